@@ -1,4 +1,4 @@
-"""What greenworker's Apps, tasks and results have in common with Celery's: each is done to both alike."""
+"""greenworker's apps, tasks and results behave like Celery's. Tests with the ``app`` fixture run against both."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.recording import Project
 
 @pytest.fixture(params=["celery", "greenworker"])
 def app(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
-    """An app of each kind with one task, made by the same words."""
+    """A Celery or greenworker app with one task, defined by the same code."""
     if request.param == "celery":
         made: Any = celery.Celery("alike", broker="memory://", backend="cache+memory://", set_as_current=False)
     else:
@@ -32,14 +32,14 @@ def app(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     made.close()
 
 
-def test_results_and_signatures_know_their_app(app: Any) -> None:
+def test_results_signatures_and_tasks_reference_their_app(app: Any) -> None:
     result = app.AsyncResult("1")
     assert (result.app, result.id, result.task_id) == (app, "1", "1")
     assert app.tasks["alike.add"].s(1).app is app
     assert app.tasks["alike.add"].app is app
 
 
-def test_what_signatures_can_do(app: Any) -> None:
+def test_signature_attributes_partial_and_immutability(app: Any) -> None:
     add = app.tasks["alike.add"]
     signature = add.s(1)
     assert (signature.type.name, signature.name, signature.subtask_type) == (add.name, add.name, None)
@@ -51,7 +51,7 @@ def test_what_signatures_can_do(app: Any) -> None:
     assert tuple(signature.clone((5,)).args) == (1,)
 
 
-def test_a_task_says_whether_it_checks_its_arguments(app: Any) -> None:
+def test_typing_option_controls_argument_checks(app: Any) -> None:
     @app.task(typing=False, name="alike.unchecked")
     def unchecked(x: int) -> int:
         return x
@@ -61,13 +61,13 @@ def test_a_task_says_whether_it_checks_its_arguments(app: Any) -> None:
         app.tasks["alike.add"].delay(1, 2, 3)
 
 
-def test_a_call_says_where_replies_go() -> None:
+def test_send_task_sets_reply_to() -> None:
     project = Project()
     project.app.send_task("alike.add", (1,), reply_to="somewhere")
     assert project.publisher.last.reply_to == "somewhere"
 
 
-def test_a_request_has_what_its_message_has(app: Any) -> None:
+def test_request_exposes_call_arguments_and_options(app: Any) -> None:
     @app.task(bind=True, name="alike.asked")
     def asked(self: Any, x: int) -> list[Any]:
         request = self.request
@@ -78,7 +78,7 @@ def test_a_request_has_what_its_message_has(app: Any) -> None:
     assert (list(args), rest) == ([1], [{}, "i", 2, True, {"tenant": "a"}])
 
 
-def test_a_group_is_in_the_request() -> None:
+def test_request_exposes_group_id_and_index() -> None:
     app = Project().app
 
     @app.task(bind=True, name="alike.grouped")
@@ -88,17 +88,17 @@ def test_a_group_is_in_the_request() -> None:
     assert grouped.apply(group_id="g", group_index=4).get() == ["g", 4]
 
 
-def test_arguments_of_the_app_by_celerys_names(tmp_path: Path) -> None:
+def test_app_accepts_celery_constructor_arguments(tmp_path: Path) -> None:
     app = App("alike", broker="amqp://h", backend=f"sqlite:///{tmp_path}/r.db", include=["os"], set_as_current=False)
     assert app.settings.results.url == f"sqlite:///{tmp_path}/r.db"
     assert app.settings.broker.url == ("amqp://h",)
 
 
-def test_wait_is_get() -> None:
+def test_wait_is_alias_of_get() -> None:
     assert AsyncResult.wait is AsyncResult.get
 
 
-def test_the_version_is_told() -> None:
+def test_version_flag_prints_version() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "greenworker", "--version"], capture_output=True, text=True, timeout=30, check=True
     )

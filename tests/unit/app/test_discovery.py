@@ -1,4 +1,4 @@
-"""``include`` and ``autodiscover_tasks``: which modules are imported, when, and what is said where one cannot be."""
+"""``include`` and ``autodiscover_tasks``: which modules are imported, when, and how import errors are reported."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TASKS = "from {package}.app import app\n\n@app.task\ndef {task}():\n    return 1
 
 @pytest.fixture
 def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Write]:
-    """Writes files into the current folder, which is on the path; what they import is forgotten afterwards."""
+    """Write modules into the current directory, which is on the path. They are unloaded afterwards."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     before = set(sys.modules)
@@ -40,7 +40,7 @@ def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Write]:
             del sys.modules[name]
 
 
-def test_tasks_of_packages_are_there_when_the_app_is_loaded(write: Write) -> None:
+def test_load_app_imports_discovered_tasks(write: Write) -> None:
     write(
         found__app="from greenworker import App\n\napp = App('found')\n"
         "app.autodiscover_tasks(['found.orders', 'found.bare', 'found.late'])\n"
@@ -55,14 +55,14 @@ def test_tasks_of_packages_are_there_when_the_app_is_loaded(write: Write) -> Non
     assert "found.bare" in sys.modules
 
 
-def test_nothing_is_imported_before_that(write: Write) -> None:
+def test_discovery_is_lazy_by_default(write: Write) -> None:
     write(found__tasks="raise AssertionError")
     app = App("found", settings=Settings(), include=["found.nowhere"])
     app.autodiscover_tasks(["found"])
     assert "found" not in sys.modules
 
 
-def test_at_once_with_force(write: Write) -> None:
+def test_force_imports_immediately(write: Write) -> None:
     write(found__tasks="", found__jobs="")
     app = App("found", settings=Settings())
     app.autodiscover_tasks(["found"], force=True)
@@ -71,20 +71,20 @@ def test_at_once_with_force(write: Write) -> None:
     assert "found.jobs" in sys.modules
 
 
-def test_included_modules(write: Write) -> None:
+def test_import_tasks_imports_included_modules(write: Write) -> None:
     write(found__jobs="")
     App("found", settings=Settings(), include=["found.jobs"]).import_tasks()
     assert "found.jobs" in sys.modules
 
 
-def test_a_module_in_place_of_a_package_has_none_beside_it(write: Write) -> None:
+def test_autodiscover_accepts_plain_module(write: Write) -> None:
     write(found_single="")
     app = App("found", settings=Settings())
     app.autodiscover_tasks(["found_single"], force=True)
     assert "found_single" in sys.modules
 
 
-def test_what_goes_wrong_in_a_module_is_told_with_its_place(write: Write, tmp_path: Path) -> None:
+def test_error_in_task_module_is_reported_with_location(write: Write, tmp_path: Path) -> None:
     app = "from greenworker import App\n\napp = App('found')\napp.autodiscover_tasks(['found'])\n"
     write(found__app=app, found__tasks="x = 1\nimport no_such_library\n")
     with pytest.raises(AppError) as raised:
@@ -94,7 +94,7 @@ def test_what_goes_wrong_in_a_module_is_told_with_its_place(write: Write, tmp_pa
     assert f"{tmp_path}/found/tasks.py:2, in <module>: import no_such_library" in text
 
 
-def test_a_missing_package_is_told(write: Write) -> None:
+def test_missing_package_raises_app_error(write: Write) -> None:
     write(found__tasks="")
     app = App("found", settings=Settings())
     for name in ("found.nothing", "found_nothing.at.all"):
@@ -103,15 +103,15 @@ def test_a_missing_package_is_told(write: Write) -> None:
         app = App("found", settings=Settings())
 
 
-def test_a_package_that_cannot_be_imported_is_no_missing_one(write: Write) -> None:
+def test_import_error_in_package_is_not_reported_as_missing_package(write: Write) -> None:
     write(found__app="", found_broken="import no_such_library")
     app = App("found", settings=Settings())
-    for _ in range(2):  # the second time, too: what failed was not forgotten
+    for _ in range(2):  # the failed import stays pending, so it raises again
         with pytest.raises(ModuleNotFoundError, match="no_such_library"):
             app.autodiscover_tasks(["found_broken"], force=True)
 
 
-def test_modules_that_discover_more(write: Write) -> None:
+def test_discovered_module_can_call_autodiscover(write: Write) -> None:
     write(
         found__app="from greenworker import App\n\napp = App('found')\napp.autodiscover_tasks(['found'])\n",
         found__tasks="from found.app import app\n\napp.autodiscover_tasks(['found.more'], force=True)\n",
@@ -140,7 +140,7 @@ def test_tasks_can_import_djangos_models(tmp_path: Path) -> None:
     assert run_python(source, env=environ) == "True\n"
 
 
-def test_without_packages_it_is_djangos_apps_that_count(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_autodiscover_without_packages_requires_django_settings(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     app = App("found", settings=Settings())
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
     with pytest.raises(AppError, match="uses Django's installed apps, but DJANGO_SETTINGS_MODULE is not set"):

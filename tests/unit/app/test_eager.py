@@ -1,4 +1,4 @@
-"""Tasks run where they are sent: ``apply``, and ``always_eager``."""
+"""Eager execution in the calling process: ``apply`` and ``always_eager``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def define(project: Project) -> Project:
 
 
 def add_tasks(app: Any, notes: list[Any], **options: Any) -> None:
-    """The same tasks for an App and for a Celery app, with more ``options``."""
+    """Define the same tasks on an App or a Celery app, with extra ``options``."""
 
     @app.task(**options, name="eager.add")  # type: ignore[untyped-decorator]
     def add(x: int, y: int = 0) -> int:
@@ -81,7 +81,7 @@ def add_tasks(app: Any, notes: list[Any], **options: Any) -> None:
         return [(self.request.parent_id, self.request.root_id, self.request.id), *inner]
 
 
-def test_apply_runs_it_here(project: Project) -> None:
+def test_apply_runs_task_locally(project: Project) -> None:
     result = project.app.tasks["eager.add"].apply((2,), {"y": 3}, task_id="t")
     assert isinstance(result, EagerResult)
     assert (result.id, result.state, result.get(), result.ready(), result.successful()) == (
@@ -94,7 +94,7 @@ def test_apply_runs_it_here(project: Project) -> None:
     assert project.publisher.sent == []
 
 
-def test_a_failure_is_in_the_result_or_raised_at_once(project: Project) -> None:
+def test_apply_returns_failure_or_raises_with_throw(project: Project) -> None:
     fail = project.app.tasks["eager.fail"]
     result = fail.apply(("gone",))
     assert (result.state, result.failed(), repr(result.result)) == ("FAILURE", True, "LookupError('gone')")
@@ -106,7 +106,7 @@ def test_a_failure_is_in_the_result_or_raised_at_once(project: Project) -> None:
         fail.apply(("gone",), throw=True)
 
 
-def test_retries_run_at_once(project: Project) -> None:
+def test_retries_run_immediately(project: Project) -> None:
     result = project.app.tasks["eager.flaky"].apply((2,))
     assert (result.state, result.get()) == ("SUCCESS", 2)
     assert project.notes == [(0, True, False), (1, True, False), (2, True, False)]  # type: ignore[attr-defined]
@@ -116,7 +116,9 @@ def test_retries_run_at_once(project: Project) -> None:
     ("task", "args", "error"),
     [("eager.flaky", (9,), LookupError), ("eager.auto", (), KeyError), ("eager.out", (), MaxRetriesExceededError)],
 )
-def test_retries_end(project: Project, task: str, args: tuple[Any, ...], error: type[Exception]) -> None:
+def test_exhausted_retries_fail_the_task(
+    project: Project, task: str, args: tuple[Any, ...], error: type[Exception]
+) -> None:
     result = project.app.tasks[task].apply(args)
     assert result.state == "FAILURE"
     with pytest.raises(error):
@@ -124,20 +126,20 @@ def test_retries_end(project: Project, task: str, args: tuple[Any, ...], error: 
 
 
 @pytest.mark.parametrize(("what", "state"), [("ignore", "IGNORED"), ("reject", "REJECTED")])
-def test_what_asks_to_leave_no_result_leaves_none(project: Project, what: str, state: str) -> None:
+def test_ignore_and_reject_set_state_without_result(project: Project, what: str, state: str) -> None:
     result = project.app.tasks["eager.ask"].apply((what,), throw=True)
     assert (result.state, result.get()) == (state, None)
 
 
-def test_links_of_apply_are_sent(project: Project) -> None:
-    """As in Celery: only always_eager keeps them here."""
+def test_apply_publishes_links(project: Project) -> None:
+    """As in Celery, links run locally only with always_eager."""
     add = project.app.tasks["eager.add"]
     result = add.apply((1, 1), link=add.s(10))
     assert project.publisher.last.args == [2, 10]
     assert (project.publisher.last.parent_id, project.publisher.last.root_id) == (result.id, result.id)
 
 
-def test_errbacks_run_here(project: Project) -> None:
+def test_apply_runs_errbacks_locally(project: Project) -> None:
     app = project.app
     errbacks = [app.tasks["eager.errback"].s(), app.tasks["eager.old_errback"].s()]
     result = app.tasks["eager.fail"].apply(("gone",), link_error=errbacks)
@@ -147,7 +149,7 @@ def test_errbacks_run_here(project: Project) -> None:
     ]
 
 
-def test_always_eager_keeps_everything_here(eager: Project) -> None:
+def test_always_eager_publishes_nothing(eager: Project) -> None:
     app, add = eager.app, eager.app.tasks["eager.add"]
     assert add.delay(1, 2).get() == 3
     assert add.s(1).apply_async((3,), link=add.s(5), countdown=3600).get() == 4
@@ -157,7 +159,7 @@ def test_always_eager_keeps_everything_here(eager: Project) -> None:
     assert eager.publisher.sent == []
 
 
-def test_always_eager_refuses_what_a_broker_would(eager: Project) -> None:
+def test_always_eager_rejects_invalid_calls(eager: Project) -> None:
     with pytest.raises(EncodeError):
         eager.app.tasks["eager.add"].delay(object())
     with pytest.raises(TypeError, match=r"eager\.add"):
@@ -172,13 +174,13 @@ def test_eager_propagates() -> None:
         project.app.tasks["eager.fail"].delay("gone")
 
 
-def test_nested_runs_know_their_parent(project: Project) -> None:
+def test_nested_apply_sets_parent_and_root_ids(project: Project) -> None:
     outer, inner = project.app.tasks["eager.parents"].apply((1,)).get()
     assert outer == (None, outer[2], outer[2])
     assert inner == (outer[2], outer[2], inner[2])
 
 
-def test_a_coroutine_is_run(project: Project) -> None:
+def test_apply_runs_coroutine(project: Project) -> None:
     @project.app.task(name="eager.slow")
     async def slow(x: int) -> int:
         await asyncio.sleep(0)
@@ -187,7 +189,7 @@ def test_a_coroutine_is_run(project: Project) -> None:
     assert slow.apply((1,)).get() == 2
 
 
-def test_a_coroutine_is_run_where_a_loop_runs_already(project: Project) -> None:
+def test_apply_runs_coroutine_inside_running_event_loop(project: Project) -> None:
     """As in the tests of an async web application."""
 
     @project.app.task(name="eager.slow", bind=True)
@@ -201,7 +203,7 @@ def test_a_coroutine_is_run_where_a_loop_runs_already(project: Project) -> None:
     assert asyncio.run(view()) == ("t", 2)
 
 
-def test_update_state_keeps_nothing(project: Project) -> None:
+def test_eager_task_can_call_update_state(project: Project) -> None:
     @project.app.task(name="eager.progress", bind=True)
     def progress(self: Any) -> str:
         self.update_state(state="PROGRESS", meta={"done": 1})
@@ -230,7 +232,7 @@ RUNS: dict[str, Callable[[Any], Any]] = {
 
 @contextmanager
 def telling(signals: Any, told: list[Any]) -> Iterator[None]:
-    """Note what the signals of a run tell, from ``signals``: ours or Celery's."""
+    """Record the task signals of ``signals``, which is greenworker's module or Celery's."""
     with ExitStack() as stack:
         for name in ("task_prerun", "task_success", "task_failure", "task_retry", "task_postrun"):
 
@@ -247,12 +249,12 @@ def telling(signals: Any, told: list[Any]) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_it_runs_as_in_celery(eager: Project, name: str) -> None:
-    """The same tasks, the same calls: one state, one result; the same was run on the way, and the same signals told."""
+def test_eager_execution_matches_celery(eager: Project, name: str) -> None:
+    """The same calls give the same state, result, side effects and signals."""
     client = celery.Celery("shop", broker="memory://", set_as_current=False)
     client.conf.task_always_eager = True
     theirs: list[Any] = []
-    add_tasks(client, theirs, shared=False)  # shared ones go to every Celery app of the process
+    add_tasks(client, theirs, shared=False)  # shared tasks would be added to every Celery app in the process
     ours: list[Any] = eager.notes  # type: ignore[attr-defined]
     with telling(celery.signals, theirs):
         expected = RUNS[name](client.tasks)
@@ -262,8 +264,8 @@ def test_it_runs_as_in_celery(eager: Project, name: str) -> None:
     assert repr(ours) == repr(theirs)
 
 
-def test_every_run_is_told_to_its_end(project: Project) -> None:
-    """Also one whose hook raises."""
+def test_postrun_signal_is_sent_if_hook_raises(project: Project) -> None:
+    """Every task_prerun is followed by a task_postrun."""
 
     class Refuses(Task):
         def before_start(self, *told: Any) -> None:

@@ -12,7 +12,7 @@ from greenworker.app.loader import load_app
 from greenworker.settings.model import Settings
 
 
-def test_shop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shop_example_loads_and_its_tasks_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(__file__).parents[3] / "examples")
     monkeypatch.setattr(sys, "path", list(sys.path))
     app = load_app("shop.tasks:app")

@@ -1,4 +1,4 @@
-"""Finding the App that ``-A`` names, and what is said when there is none."""
+"""Loading the App that ``-A`` names, and the error messages when that fails."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ counter = iter(range(10_000))
 
 @pytest.fixture
 def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Write]:
-    """Writes a module into the current folder; returns its name, which no other test has."""
+    """Write a module into the current directory and return its unique name."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [path for path in sys.path if path not in {"", str(tmp_path)}])
     before = set(sys.modules)
@@ -45,66 +45,68 @@ def message(name: str) -> str:
     return str(caught.value)
 
 
-def test_attribute(write: Write) -> None:
+def test_app_is_loaded_by_attribute_path(write: Write) -> None:
     name = write("from greenworker import App\nfirst = App('first')\nsecond = App('second')\nclass box: it = second")
     assert load_app(f"{name}:second").name == "second"
     assert load_app(f"{name}:box.it").name == "second"
 
 
-def test_module_with_one_app_whatever_its_name(write: Write) -> None:
+def test_only_app_in_module_is_found_under_any_name(write: Write) -> None:
     name = write("from greenworker import App\nshop = App('shop')\nagain = shop")
     assert load_app(name).name == "shop"
 
 
-def test_attribute_app_wins_among_several(write: Write) -> None:
+def test_attribute_named_app_is_preferred(write: Write) -> None:
     name = write("from greenworker import App\napp = App('main')\nother = App('other')")
     assert load_app(name).name == "main"
 
 
-def test_several_apps(write: Write) -> None:
+def test_ambiguous_module_error_lists_its_apps(write: Write) -> None:
     name = write("from greenworker import App\nfirst = App('first')\nsecond = App('second')")
     assert message(name) == f"app '{name}': {name} has several Apps; name one: {name}:first or {name}:second"
 
 
-def test_no_such_module(write: Write, tmp_path: Path) -> None:
+def test_missing_module_error_names_search_path(write: Write, tmp_path: Path) -> None:
     assert message("project_none.tasks:app") == (
         f"app 'project_none.tasks:app': there is no module 'project_none' in {tmp_path} or on the Python path"
     )
 
 
-def test_a_module_that_this_user_may_not_read(write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python says the same of it as of none. Root may read everything, so the answer is made up."""
+def test_unreadable_package_error_mentions_permissions(
+    write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Python reports it as missing. Root can read everything, so ``os.access`` is faked."""
     shut = tmp_path / "project_shut"
     shut.mkdir()
     monkeypatch.setattr(os, "access", lambda path, mode: path != shut or mode == os.F_OK)
     assert message("project_shut.tasks:app").endswith(f"on the Python path; this user cannot read {shut}")
 
 
-def test_dot_in_place_of_colon(write: Write) -> None:
+def test_dot_is_accepted_instead_of_colon(write: Write) -> None:
     name = write("from greenworker import App\napp = App('shop')")
     assert load_app(f"{name}.app").name == "shop"
 
 
-def test_a_package_whose_app_is_in_its_celery_module(write: Write, tmp_path: Path) -> None:
+def test_app_is_found_in_celery_submodule(write: Write, tmp_path: Path) -> None:
     (tmp_path / "project_celery").mkdir()
     (tmp_path / "project_celery" / "celery.py").write_text("from greenworker import App\napp = App('shop')")
     assert load_app("project_celery").name == "shop"
 
 
-def test_no_such_attribute(write: Write, tmp_path: Path) -> None:
+def test_missing_attribute_error_suggests_existing_app(write: Write, tmp_path: Path) -> None:
     name = write("from greenworker import App\nshop = App('shop')")
     assert message(f"{name}:app") == (
         f"app '{name}:app': {name} ({tmp_path / name}.py) has no attribute 'app'; its App is shop"
     )
 
 
-def test_module_without_an_app(write: Write) -> None:
+def test_module_without_app_error_shows_how_to_define_one(write: Write) -> None:
     assert "has no App; write app = App('shop') in it" in message(write("x = 1"))
 
 
 @pytest.mark.parametrize(("attribute", "lack"), [("", "has no App"), (":app", "has no attribute 'app'")])
-def test_a_package_whose_app_is_in_a_module(write: Write, tmp_path: Path, attribute: str, lack: str) -> None:
-    """Celery's users name the package, which need not have an __init__.py."""
+def test_package_without_app_error_suggests_submodule(write: Write, tmp_path: Path, attribute: str, lack: str) -> None:
+    """Celery users often name the package, which may have no __init__.py."""
     (tmp_path / "project_package").mkdir()
     (tmp_path / "project_package" / "tasks.py").touch()
     assert message(f"project_package{attribute}") == (
@@ -113,22 +115,22 @@ def test_a_package_whose_app_is_in_a_module(write: Write, tmp_path: Path, attrib
     )
 
 
-def test_attribute_that_is_no_app(write: Write) -> None:
+def test_non_app_attribute_is_rejected(write: Write) -> None:
     assert "expected a greenworker.App, got builtins.int: 1" in message(f"{write('x = 1')}:x")
 
 
 @pytest.mark.parametrize("attribute", ["", ":app"])
-def test_celery_app_gets_its_own_sentence(write: Write, attribute: str) -> None:
+def test_celery_app_error_suggests_changing_import(write: Write, attribute: str) -> None:
     name = write("from celery import Celery\napp = Celery('shop', set_as_current=False)")
     assert "found a celery.Celery; to run its tasks here, change the import" in message(name + attribute)
 
 
 @pytest.mark.parametrize("name", ["", ":app", "shop:", "shop..x:app", ".shop"])
-def test_names_that_are_none(write: Write, name: str) -> None:
+def test_malformed_app_name_is_rejected(write: Write, name: str) -> None:
     assert "expected module:attribute" in message(name)
 
 
-def test_error_in_the_app_comes_with_its_place(write: Write, tmp_path: Path) -> None:
+def test_import_error_shows_project_frames(write: Write, tmp_path: Path) -> None:
     name = write("""\
         def connect():
             raise OSError('no database')
@@ -144,7 +146,7 @@ def test_error_in_the_app_comes_with_its_place(write: Write, tmp_path: Path) -> 
     )
 
 
-def test_a_wrong_option_of_a_task_comes_with_the_apps_own_line(write: Write, tmp_path: Path) -> None:
+def test_invalid_task_option_error_shows_project_line(write: Write, tmp_path: Path) -> None:
     name = write("""\
         from greenworker import App
         app = App('shop')
@@ -160,22 +162,22 @@ def test_a_wrong_option_of_a_task_comes_with_the_apps_own_line(write: Write, tmp
     )
 
 
-def test_module_that_the_app_needs_and_that_is_missing(write: Write, tmp_path: Path) -> None:
+def test_missing_dependency_error_shows_import_line(write: Write, tmp_path: Path) -> None:
     text = message(write("import project_missing_library"))
     assert "ModuleNotFoundError: No module named 'project_missing_library'" in text
     assert ".py:1, in <module>: import project_missing_library" in text
 
 
-def test_syntax_error_in_the_app(write: Write, tmp_path: Path) -> None:
+def test_syntax_error_shows_location(write: Write, tmp_path: Path) -> None:
     name = write("def broken(:\n")
     assert f"{tmp_path / name}.py:1: def broken(:" in message(name)
 
 
-def test_exit_in_the_app(write: Write) -> None:
+def test_system_exit_during_import_is_reported(write: Write) -> None:
     assert "SystemExit: 3" in message(write("import sys\nsys.exit(3)"))
 
 
-def test_two_tasks_of_one_name_in_the_app(write: Write) -> None:
+def test_duplicate_task_name_is_reported_without_traceback(write: Write) -> None:
     name = write("""\
         from greenworker import App
         app = App('shop')
@@ -200,7 +202,7 @@ def test_tasks_are_registered_after_loading(write: Write) -> None:
         app.tasks["other"]
 
 
-def test_current_folder_comes_first_and_once(write: Write, tmp_path: Path) -> None:
+def test_current_directory_is_prepended_to_path_once(write: Write, tmp_path: Path) -> None:
     name = write("from greenworker import App\napp = App('shop')")
     load_app(name)
     load_app(name)
@@ -225,7 +227,7 @@ CELERY = "from celery import Celery\nreal = [Celery('shop', set_as_current=False
     ],
 )
 @pytest.mark.parametrize("package", ["project_plain", "project_with-dash"])
-def test_whatever_celery_accepts(write: Write, tmp_path: Path, package: str, source: str, suffix: str) -> None:
+def test_finds_same_app_as_celery(write: Write, tmp_path: Path, package: str, source: str, suffix: str) -> None:
     (tmp_path / package).mkdir()
     (tmp_path / package / "__init__.py").write_text(source)
     adopted: list[Celery] = []
@@ -234,6 +236,6 @@ def test_whatever_celery_accepts(write: Write, tmp_path: Path, package: str, sou
     assert adopted[0].conf is find_app(package + suffix).conf
 
 
-def test_a_proxy_that_cannot_be_evaluated_is_passed_over(write: Write) -> None:
+def test_unbound_proxy_is_skipped(write: Write) -> None:
     name = write("from flask import current_app as app\nfrom celery import current_app as tasks")
     assert "found a celery.Celery" in message(name)

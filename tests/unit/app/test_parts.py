@@ -1,4 +1,4 @@
-"""The small parts of an app: names of a script's tasks, settings from the code, shared objects, results."""
+"""Small parts of an app: task names in scripts, settings given in code, lazily shared objects, results."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SCRIPT = load_program("app_parts/script")
 
 
 @pytest.mark.parametrize("command", [["script.py"], ["-m", "script"]])
-def test_names_of_tasks_in_a_script(tmp_path: Path, command: list[str]) -> None:
+def test_tasks_in_main_module_are_named_after_app(tmp_path: Path, command: list[str]) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     environ = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
     done = subprocess.run(
@@ -40,7 +40,7 @@ def loaded(**environ: str) -> Settings:
     return load_settings(environ={"STATE_DIRECTORY": "/var/lib/gw", **environ})
 
 
-def test_code_counts_over_the_default_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_urls_in_code_override_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STATE_DIRECTORY", "/var/lib/gw")
     settings = with_code_values(loaded(), "amqp://code//", None)
     assert (settings.broker.url, settings.results.url) == (("amqp://code//",), None)
@@ -52,7 +52,7 @@ def test_code_counts_over_the_default_alone(monkeypatch: pytest.MonkeyPatch) -> 
     assert (settings.broker.url, settings.results.url) == (("amqp://a//", "amqp://b//"), "sqlite:////code/r.db")
 
 
-def test_operator_counts_over_the_code() -> None:
+def test_environment_overrides_urls_in_code() -> None:
     given = loaded(GREENWORKER_BROKER_URL="amqp://operator//", GREENWORKER_RESULTS_URL="none")
     assert with_code_values(given, "sqlite:////code/broker.db", "sqlite:////code/r.db") == given
     given = loaded(GREENWORKER_RESULTS_URL="none")
@@ -60,14 +60,14 @@ def test_operator_counts_over_the_code() -> None:
     assert (settings.broker.url, settings.results.url) == (("sqlite:////code/broker.db",), None)
 
 
-def test_wrong_url_in_the_code_is_told_without_its_password() -> None:
+def test_invalid_url_in_code_is_reported_with_password_masked() -> None:
     with pytest.raises(SettingsError) as caught:
         with_code_values(loaded(), "ampq://me:secret@host//", None)
     assert str(caught.value).startswith("App(broker=...): expected ")
     assert "ampq://me:***@host" in str(caught.value) and "secret" not in str(caught.value)
 
 
-def test_worker_and_producer_of_one_app_agree(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_and_producer_resolve_same_broker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STATE_DIRECTORY", "/var/lib/gw")
     for name in [name for name in os.environ if name.startswith("GREENWORKER_")]:
         monkeypatch.delenv(name)
@@ -75,12 +75,12 @@ def test_worker_and_producer_of_one_app_agree(monkeypatch: pytest.MonkeyPatch) -
     assert worker.use_settings(loaded()).broker == producer.settings.broker
 
 
-def test_only_a_worker_makes_the_results_store(tmp_path: Path) -> None:
+def test_results_store_is_not_created_by_default(tmp_path: Path) -> None:
     assert results_options(Settings()).create is False
     assert results_options(Settings(), create=True).create is True
 
 
-def test_shared_object_is_made_once_by_whoever_comes_first() -> None:
+def test_lazy_creates_object_once_across_threads() -> None:
     made, together = [], threading.Barrier(8)
 
     def make() -> object:
@@ -102,7 +102,7 @@ def test_shared_object_is_made_once_by_whoever_comes_first() -> None:
     assert len(made) == 1 and got == made * 8
 
 
-def test_shared_object_whose_making_failed_is_made_at_the_next_try() -> None:
+def test_lazy_retries_after_factory_fails() -> None:
     answers = iter([OSError("down"), "up"])
 
     def make() -> str:
@@ -117,7 +117,7 @@ def test_shared_object_whose_making_failed_is_made_at_the_next_try() -> None:
     assert shared.get() == "up"
 
 
-def test_only_what_was_made_here_is_given_back_for_closing() -> None:
+def test_lazy_take_returns_only_objects_it_created() -> None:
     shared = Lazy(lambda: "made")
     assert shared.take() is None
     assert shared.get() == "made" == shared.take()
@@ -127,7 +127,7 @@ def test_only_what_was_made_here_is_given_back_for_closing() -> None:
     assert shared.get() == "made"
 
 
-def test_forked_child_makes_its_own() -> None:
+def test_lazy_recreates_object_after_fork() -> None:
     shared = Lazy(os.getpid)
     parent = shared.get()
     child = os.fork()
@@ -137,8 +137,8 @@ def test_forked_child_makes_its_own() -> None:
     assert shared.get() == parent
 
 
-def test_a_child_that_python_did_not_fork_makes_its_own() -> None:
-    """uWSGI forks its workers in C, and runs none of what os.register_at_fork was given."""
+def test_lazy_recreates_object_after_fork_in_c() -> None:
+    """uWSGI forks its workers in C, without running ``os.register_at_fork`` hooks."""
     shared = Lazy(os.getpid)
     parent, name = shared.get(), sender_name()
     child = ctypes.PyDLL(None).fork()
@@ -147,13 +147,13 @@ def test_a_child_that_python_did_not_fork_makes_its_own() -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-def test_threads_of_a_forked_child_share_what_the_first_makes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """gunicorn --preload: all threads of a new worker find out at the same moment that they are in a child."""
+def test_threads_in_forked_child_share_one_lazy_object(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With gunicorn --preload, all threads of a new worker detect the fork at the same time."""
     shared = Lazy(object)
     others: list[object] = []
 
     def getpid() -> int:
-        if not others:  # while this thread looks, another one has come and gone
+        if not others:  # another thread completes get() while this one checks the pid
             others.append(None)
             others[0] = shared.get()
         return -1
@@ -163,7 +163,7 @@ def test_threads_of_a_forked_child_share_what_the_first_makes(monkeypatch: pytes
 
 
 class Store:
-    """The reading half of ResultStore, with records that tests put in; ``wait`` waits for no time at all."""
+    """The read side of a ResultStore, filled by the tests. ``wait`` never blocks."""
 
     def __init__(self) -> None:
         self.records: dict[str, ResultMeta] = {}
@@ -192,7 +192,7 @@ def store(app: App) -> Store:
     return store
 
 
-def test_states_of_a_result(app: App, store: Store) -> None:
+def test_async_result_follows_stored_state(app: App, store: Store) -> None:
     result = app.AsyncResult("1")
     assert (result.state, result.status, result.ready(), result.result) == (PENDING, PENDING, False, None)
     store.records["1"] = ResultMeta("1", STARTED, {"pid": 3})
@@ -206,7 +206,7 @@ def test_states_of_a_result(app: App, store: Store) -> None:
     assert result == AsyncResult("1", app) and str(result) == result.id == result.task_id == "1"
 
 
-def test_get_raises_what_the_task_raised(app: App, store: Store) -> None:
+def test_get_raises_task_exception(app: App, store: Store) -> None:
     store.records["1"] = ResultMeta("1", FAILURE, KeyError("k"), traceback="Traceback ...")
     result = app.AsyncResult("1")
     with pytest.raises(KeyError, match="k"):
@@ -215,7 +215,7 @@ def test_get_raises_what_the_task_raised(app: App, store: Store) -> None:
     assert result.failed() and result.ready() and not result.successful()
 
 
-def test_get_waits_in_bounded_steps_for_as_long_as_it_takes(app: App, store: Store) -> None:
+def test_get_without_timeout_waits_in_bounded_steps(app: App, store: Store) -> None:
     def after_three() -> None:
         if len(store.waits) == 3:
             store.records["1"] = ResultMeta("1", SUCCESS, "done")
@@ -225,7 +225,7 @@ def test_get_waits_in_bounded_steps_for_as_long_as_it_takes(app: App, store: Sto
     assert store.waits == [5.0, 5.0, 5.0]
 
 
-def test_get_ends_with_its_timeout(app: App, store: Store) -> None:
+def test_get_raises_after_timeout(app: App, store: Store) -> None:
     with pytest.raises(ResultTimeoutError, match="task 1: no result after 0 s"):
         app.AsyncResult("1").get(timeout=0)
     with pytest.raises(TimeoutError):
@@ -233,7 +233,7 @@ def test_get_ends_with_its_timeout(app: App, store: Store) -> None:
     assert max(store.waits) <= 0.01
 
 
-def test_final_results_are_read_once(app: App, store: Store) -> None:
+def test_final_result_is_cached(app: App, store: Store) -> None:
     result = app.AsyncResult("1")
     store.records["1"] = ResultMeta("1", SUCCESS, 4)
     assert result.ready()
@@ -241,7 +241,7 @@ def test_final_results_are_read_once(app: App, store: Store) -> None:
     assert result.get(timeout=0) == 4 and store.waits == []
 
 
-def test_results_that_are_switched_off_are_told() -> None:
+def test_get_raises_if_results_are_disabled() -> None:
     app = App("shop", settings=loaded(GREENWORKER_RESULTS_URL="none"))
     assert open_results(app.settings, lambda: app.publisher).flush(0)
     with pytest.raises(ResultsError, match="switched off"):

@@ -1,4 +1,4 @@
-"""Tasks, signatures, results and Apps are pickled by their names: each process that reads them finds its own."""
+"""Tasks, signatures, results and Apps are pickled by name, and resolve to the unpickling process's own objects."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ READ = load_program("pickling/read")
 
 
 @pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])
-def test_another_process_finds_its_own(protocol: int, tmp_path: Path) -> None:
+def test_pickles_resolve_by_name_in_another_process(protocol: int, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
 
     def run(program: str, given: bytes = b"") -> bytes:
@@ -31,7 +31,7 @@ def test_another_process_finds_its_own(protocol: int, tmp_path: Path) -> None:
     run(READ, run(WRITE))
 
 
-def test_who_has_no_such_app_is_told(tmp_path: Path) -> None:
+def test_unpickling_with_unknown_app_name_raises(tmp_path: Path) -> None:
     program = "import pickle, sys; from greenworker import App; app = App('nowhere')\n"
     program += "text = pickle.dumps(app.AsyncResult('x')).replace(b'nowhere', b'neither')\npickle.loads(text)"
     done = subprocess.run(
@@ -45,14 +45,14 @@ def test_who_has_no_such_app_is_told(tmp_path: Path) -> None:
     assert "pickled with the App 'neither', but this process has no App of that name" in done.stderr
 
 
-def test_a_copy_of_a_task_is_another_task() -> None:
+def test_copied_task_has_independent_options() -> None:
     task = App("copies", set_as_current=False).task(max_retries=3)(lambda: None)
     copied = copy.copy(task)
     copied.max_retries = 17
     assert (task.max_retries, copied.max_retries) == (3, 17)
 
 
-def test_the_names_that_stored_pickles_refer_to_do_not_change() -> None:
+def test_function_names_in_stored_pickles_are_stable() -> None:
     task = App("stored", set_as_current=False).task(name="stored.nothing")(lambda: None)
     pickled = pickle.dumps(task, 0)
     assert b"greenworker.app.process\napp_again\n" in pickled

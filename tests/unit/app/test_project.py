@@ -1,4 +1,4 @@
-"""What an App says of its project: the same in all its processes, another one for each copy of a tutorial."""
+"""Project claims: the same in all processes of a project, and distinct for separate copies of it."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ TASKS = load_program("project/tasks")
         ("/home/ada/2/tasks.py", "/home/ada/2/tasks.py"),
     ],
 )
-def test_releases_of_a_project_have_one_name(path: str, name: str) -> None:
+def test_project_name_ignores_release_directories(path: str, name: str) -> None:
     assert project_name(path) == name
 
 
 def claims(folder: Path, *command: str, **environ: str) -> list[ProjectClaim | None]:
-    """What a program says of the four tasks; it runs in ``folder``."""
+    """Run a program in ``folder`` and return the claims that it prints for the four tasks."""
     told = subprocess.run(
         [sys.executable, *command],
         cwd=folder,
@@ -46,7 +46,7 @@ def claims(folder: Path, *command: str, **environ: str) -> list[ProjectClaim | N
     return [read_claim({CLAIM_HEADER: None if line == "None" else line}) for line in told.stdout.splitlines()]
 
 
-def test_all_processes_of_a_project_say_the_same(tmp_path: Path) -> None:
+def test_claims_are_identical_however_project_is_started(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(TASKS)
     imported = claims(tmp_path, "-c", "import tasks; tasks.told()")
     assert imported == claims(tmp_path, "tasks.py") == claims(tmp_path, "-m", "tasks")
@@ -59,7 +59,7 @@ def test_all_processes_of_a_project_say_the_same(tmp_path: Path) -> None:
     assert unknown is None
 
 
-def test_nothing_is_said_where_the_broker_is_given_or_the_project_installed(tmp_path: Path) -> None:
+def test_no_claim_with_explicit_broker_or_installed_project(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(TASKS)
     url = f"sqlite:///{tmp_path}/other.db"
     assert claims(tmp_path, "tasks.py", GREENWORKER_BROKER_URL=url) == [None] * 4
@@ -69,7 +69,7 @@ def test_nothing_is_said_where_the_broker_is_given_or_the_project_installed(tmp_
     assert claims(packages, "tasks.py") == [None] * 4
 
 
-def test_no_header_does_harm() -> None:
+def test_malformed_claim_header_is_ignored() -> None:
     for text in (
         None,
         1,

@@ -1,4 +1,4 @@
-"""Retries: backoff, the next message, what ``retry`` raises; compared with Celery where it is cheap."""
+"""Retries: backoff, the retry message and what ``retry`` raises, compared with Celery where that is cheap."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def anything(*args: Any, **kwargs: Any) -> None: ...
 
 
 def running(task: Task, **changes: Any) -> TaskContext:
-    """Make a worker's run of ``task`` current."""
+    """Set the current context as if a worker were running ``task``."""
     message = replace(MESSAGE, task=task.name, **changes)
     context = TaskContext.of(message, hostname="me@here", queue="sums")
     CURRENT.set(context)
@@ -61,7 +61,7 @@ def running(task: Task, **changes: Any) -> TaskContext:
 
 
 @given(st.integers(0, 70), st.integers(0, 1000), st.integers(0, 10**6))
-def test_backoff_without_jitter_is_celerys(retries: int, factor: int, maximum: int) -> None:
+def test_backoff_without_jitter_matches_celery(retries: int, factor: int, maximum: int) -> None:
     assert backoff(retries, factor, maximum, False, random.uniform) == get_exponential_backoff_interval(
         factor, retries, maximum
     )
@@ -81,14 +81,14 @@ def test_jitter_spreads_over_the_whole_interval() -> None:
     assert drawn == [(0.0, 8.0)]
 
 
-def test_next_message_keeps_all_that_the_retry_does_not_change() -> None:
+def test_retry_message_keeps_unchanged_fields() -> None:
     message, delay = retry_message(MESSAGE, Retry(when=10), NOW)
     assert delay == 10
     assert message == replace(MESSAGE, retries=2, eta=NOW + timedelta(seconds=10))
     assert MESSAGE.retries == 1
 
 
-def test_next_message_is_new_though_this_one_came_back() -> None:
+def test_retry_message_drops_returned_header() -> None:
     came_back = replace(MESSAGE, headers={"own": 1, RETURNED: True})
     assert retry_message(came_back, Retry(), NOW)[0].headers == {"own": 1}
 
@@ -103,12 +103,12 @@ def test_next_message_is_new_though_this_one_came_back() -> None:
         (datetime(2020, 1, 1, tzinfo=UTC), datetime(2020, 1, 1, tzinfo=UTC), 0.0),
     ],
 )
-def test_when_the_next_try_is_due(when: Any, eta: datetime | None, delay: float) -> None:
+def test_retry_eta_and_delay_follow_when(when: Any, eta: datetime | None, delay: float) -> None:
     message, seconds = retry_message(MESSAGE, Retry(when=when), NOW)
     assert (message.eta, seconds) == (eta, delay)
 
 
-def test_next_message_takes_what_the_retry_gives() -> None:
+def test_retry_options_override_message_fields() -> None:
     given_options = {
         "args": (9,),
         "kwargs": {},
@@ -137,7 +137,7 @@ def test_next_message_takes_what_the_retry_gives() -> None:
     )
 
 
-def test_retry_raises_what_the_worker_needs(app: App) -> None:
+def test_retry_exception_carries_delay_reason_and_options(app: App) -> None:
     task = app.task(anything, name="t", default_retry_delay=7)
     context = running(task)
     with pytest.raises(Retry) as caught:
@@ -155,7 +155,7 @@ def test_retry_raises_what_the_worker_needs(app: App) -> None:
     assert caught.value.when == eta
 
 
-def test_retry_goes_straight_back_to_its_queue_in_the_serializer_it_came_in(app: App) -> None:
+def test_retry_keeps_original_queue_and_serializer(app: App) -> None:
     message = replace(MESSAGE, content_type="application/x-yaml")
     outgoing = app.outgoing_retry(message, Retry(), "sums")
     assert (outgoing.exchange, outgoing.routing_key) == ("", "sums")
@@ -164,7 +164,7 @@ def test_retry_goes_straight_back_to_its_queue_in_the_serializer_it_came_in(app:
     assert app.outgoing_retry(MESSAGE, Retry(), "sums").envelope.content_type == "application/json"
 
 
-def test_used_up_retries_raise_the_reason_or_celerys_error(app: App) -> None:
+def test_exhausted_retries_raise_exc_or_max_retries_exceeded(app: App) -> None:
     task = app.task(anything, name="t", max_retries=1)
     running(task, retries=1)
     with pytest.raises(MaxRetriesExceededError, match=r"Can't retry t\[1\] args:\[1, 2\] kwargs:{'z': 3}"):
@@ -179,7 +179,7 @@ def test_used_up_retries_raise_the_reason_or_celerys_error(app: App) -> None:
         task.retry(max_retries=0)
 
 
-def test_max_retries_none_never_ends(app: App) -> None:
+def test_max_retries_none_is_unlimited(app: App) -> None:
     task = app.task(anything, name="t", max_retries=None)
     running(task, retries=10**6)
     with pytest.raises(Retry):
@@ -188,8 +188,8 @@ def test_max_retries_none_never_ends(app: App) -> None:
 
 @pytest.mark.parametrize("retries", [0, 1, 2, 3])
 @pytest.mark.parametrize("max_retries", [0, 1, 2, None])
-def test_limit_is_celerys(app: App, retries: int, max_retries: int | None) -> None:
-    """The same number of tries, whoever runs them."""
+def test_retry_limit_matches_celery(app: App, retries: int, max_retries: int | None) -> None:
+    """A task gets the same number of attempts under either worker."""
     client = celery.Celery("shop", broker="memory://", set_as_current=False)
     theirs = client.task(anything, name="t", max_retries=max_retries, lazy=False, shared=False)
     theirs.push_request(id="1", args=(), kwargs={}, retries=retries, called_directly=False, delivery_info={})
@@ -203,7 +203,7 @@ def test_limit_is_celerys(app: App, retries: int, max_retries: int | None) -> No
     client.close()
 
 
-def test_retry_of_a_direct_call_raises_the_reason(app: App) -> None:
+def test_retry_in_direct_call_raises_exc(app: App) -> None:
     @app.task(bind=True)
     def fail(self: Task) -> None:
         try:
@@ -245,14 +245,14 @@ def test_retry_refuses_unknown_options(app: App) -> None:
 
 
 @pytest.mark.parametrize("options", [{"countdown": "10"}, {"time_limit": "1m"}])
-def test_retry_refuses_text_in_place_of_seconds(app: App, options: dict[str, Any]) -> None:
+def test_retry_rejects_strings_as_durations(app: App, options: dict[str, Any]) -> None:
     task = app.task(anything, name="t")
     running(task)
     with pytest.raises(ValueError, match=r"task t, retry, (countdown|time_limit): expected"):
         task.retry(**options)
 
 
-def test_which_exceptions_are_tried_again(app: App) -> None:
+def test_autoretry_skips_excluded_and_control_flow_exceptions(app: App) -> None:
     task = app.task(lambda: None, name="t", autoretry_for=(Exception,), dont_autoretry_for=[KeyError])
     assert should_autoretry(task, ValueError())
     for exc in (KeyError(), Retry(), Ignore(), Reject(), StopTask(), SystemExit()):
@@ -271,7 +271,7 @@ def test_which_exceptions_are_tried_again(app: App) -> None:
         ({"retry_backoff": 5, "retry_jitter": False, "retry_backoff_max": 7}, 2, 7),
     ],
 )
-def test_autoretry_waits_as_celery_does(app: App, options: dict[str, Any], retries: int, when: float) -> None:
+def test_autoretry_delay_matches_celery(app: App, options: dict[str, Any], retries: int, when: float) -> None:
     def fail() -> None:
         raise ValueError("v")
 
@@ -290,7 +290,7 @@ def test_autoretry_waits_as_celery_does(app: App, options: dict[str, Any], retri
     assert repr(caught.value.exc) == "ValueError('v')"
 
 
-def test_autoretry_ends_with_the_exception_itself(app: App) -> None:
+def test_exhausted_autoretry_raises_original_exception(app: App) -> None:
     task = app.task(lambda: None, name="t", autoretry_for=(ValueError,), max_retries=2)
     reason = ValueError("v")
     with pytest.raises(ValueError, match="v") as caught:
@@ -303,8 +303,8 @@ def test_autoretry_ends_with_the_exception_itself(app: App) -> None:
         autoretry(own, running(own, retries=5), reason)
 
 
-def test_limit_of_an_explicit_retry_holds_for_autoretry_after_it(app: App) -> None:
-    """``retry(max_retries=1, exc=e)`` raises ``e`` when used up; ``autoretry_for`` must not start it over."""
+def test_explicit_max_retries_also_limits_following_autoretry(app: App) -> None:
+    """``retry(max_retries=1, exc=e)`` raises ``e`` when exhausted; ``autoretry_for`` must not then retry it."""
     task = app.task(lambda: None, name="t", autoretry_for=(ValueError,), max_retries=9)
     context = running(task, retries=1)
     reason = ValueError("v")
@@ -326,7 +326,7 @@ def first_only_by_position(a: Any, /, b: Any = 0) -> None: ...
 @pytest.mark.parametrize("function", [by_name, two, first_only_by_position])
 @pytest.mark.parametrize("old", [((1, 2), {}), ((1,), {"b": 2}), ((), {"a": 1, "b": 2})])
 @pytest.mark.parametrize("new", [(None, None), ((8, 9), None), ((8,), None), (None, {"b": 7}), ((8,), {"b": 7})])
-def test_arguments_of_the_next_try_are_celerys(function: Any, old: Any, new: Any) -> None:
+def test_retry_arguments_match_celery(function: Any, old: Any, new: Any) -> None:
     client = celery.Celery("shop", broker="memory://", set_as_current=False)
     task = client.task(function, name="t", lazy=False, shared=False)
     sent: list[Any] = []
@@ -342,7 +342,7 @@ def test_arguments_of_the_next_try_are_celerys(function: Any, old: Any, new: Any
 
 
 @pytest.mark.parametrize("priority", [-1, 256])
-def test_priority_of_a_retry_that_no_message_can_carry(app: App, priority: int) -> None:
+def test_retry_rejects_out_of_range_priority(app: App, priority: int) -> None:
     task = app.task(by_name, name="t")
     with pytest.raises(ValueError, match=f"task t, retry, priority: expected .* from 0 to 255, got {priority}"):
         task.retry(priority=priority)

@@ -1,4 +1,4 @@
-"""shared_task: one definition, a task in every App of the process. Each test has a process state of its own."""
+"""shared_task registers one definition in every App of the process. Each test gets fresh process state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def new_app(name: str, **options: Any) -> App:
     return app
 
 
-def test_apps_made_later_and_earlier_have_it() -> None:
+def test_shared_task_is_registered_in_existing_and_later_apps() -> None:
     before = new_app("before")
 
     @shared_task(bind=True, max_retries=7)
@@ -48,7 +48,7 @@ def test_apps_made_later_and_earlier_have_it() -> None:
     assert add(1, 2) == [3, "after"]
 
 
-def test_it_is_sent_through_the_current_app() -> None:
+def test_shared_task_is_sent_through_current_app() -> None:
     @shared_task
     def add(x: int) -> int:
         return x
@@ -62,7 +62,7 @@ def test_it_is_sent_through_the_current_app() -> None:
     assert [message.args for message in first.publisher.messages] == [[2]]  # type: ignore[attr-defined]
 
 
-def test_what_is_assigned_is_assigned_to_the_task() -> None:
+def test_attribute_assignment_is_forwarded_to_task() -> None:
     @shared_task
     def add() -> None: ...
 
@@ -71,7 +71,7 @@ def test_what_is_assigned_is_assigned_to_the_task() -> None:
     assert app.tasks[add.name].max_retries == 9
 
 
-def test_without_an_app_it_can_be_called_and_not_sent() -> None:
+def test_shared_task_without_app_can_be_called_but_not_sent() -> None:
     @shared_task(bind=True)
     def add(self: Task, x: int) -> list[Any]:
         """Adds."""
@@ -84,7 +84,7 @@ def test_without_an_app_it_can_be_called_and_not_sent() -> None:
     assert not hasattr(add, "__no_such_thing__")
 
 
-def test_a_base_class_and_a_name() -> None:
+def test_shared_task_accepts_base_and_name() -> None:
     class Base(Task):
         max_retries = 5
 
@@ -96,7 +96,7 @@ def test_a_base_class_and_a_name() -> None:
     assert add.max_retries == 5
 
 
-def test_a_module_imported_anew_adds_nothing(process: Process) -> None:
+def test_redefining_shared_task_adds_no_duplicate(process: Process) -> None:
     app = new_app("shop")
     for _ in range(2):
 
@@ -106,7 +106,7 @@ def test_a_module_imported_anew_adds_nothing(process: Process) -> None:
     assert len(process.shared) == len(app.tasks) == 1
 
 
-def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name() -> None:
+def test_shadowed_task_defined_in_loop_cannot_be_sent() -> None:
     new_app("shop")
     tasks = []
     for factor in (2, 3):
@@ -121,16 +121,16 @@ def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name() -> None:
     assert tasks[1](10) == 30
 
 
-def test_two_functions_of_one_name_are_told() -> None:
+def test_duplicate_task_name_is_rejected() -> None:
     app = new_app("shop")
     shared_task(name="shop.add")(lambda: 1)
     with pytest.raises(AppError, match=r"two tasks are named 'shop\.add'"):
         shared_task(name="shop.add")(lambda: 2)
     assert app.tasks["shop.add"]() == 1
-    new_app("other")  # what was refused is not kept
+    new_app("other")  # the rejected task was not kept
 
 
-def test_an_app_that_is_gone_is_not_kept(process: Process) -> None:
+def test_unreferenced_app_is_garbage_collected(process: Process) -> None:
     new_app("gone", set_as_current=False)
     gc.collect()
     assert list(process.apps) == []

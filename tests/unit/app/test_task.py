@@ -1,4 +1,4 @@
-"""Defining tasks, calling them directly, and what ``self.request`` is."""
+"""Defining tasks, calling them directly, and ``self.request``."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_names_are_celerys(app: App, module: str | None) -> None:
     assert app.task(add).name == theirs.name
 
 
-def test_bound_task_gets_itself(app: App) -> None:
+def test_bound_task_receives_self(app: App) -> None:
     @app.task(bind=True)
     def bound(self: Task, x: int) -> Any:
         return self, x, self.request.called_directly
@@ -77,7 +77,7 @@ def test_request_of_a_worker_run_is_the_current_context(app: App) -> None:
     assert worker_context() is None
 
 
-def test_request_of_a_directly_called_coroutine(app: App) -> None:
+def test_directly_called_coroutine_gets_its_own_request(app: App) -> None:
     @app.task(bind=True, name="fetch")
     async def fetch(self: Task, url: str) -> tuple[str, bool]:
         await asyncio.sleep(0)
@@ -115,7 +115,7 @@ def test_options_come_from_the_settings_unless_given() -> None:
     assert plain.max_retries == 1 and own.max_retries is None
 
 
-def test_later_settings_count_for_tasks_defined_before() -> None:
+def test_new_settings_apply_to_existing_tasks() -> None:
     app = App("shop", settings=Settings())
     task = app.task(lambda: None, name="t")
     assert task.max_retries == 3
@@ -123,7 +123,7 @@ def test_later_settings_count_for_tasks_defined_before() -> None:
     assert task.max_retries == 5
 
 
-def test_defaults_are_celerys_but_for_late_acks(app: App) -> None:
+def test_defaults_match_celery_except_acks_late(app: App) -> None:
     ours = app.task(lambda: None, name="t")
     theirs = celery.Celery("shop", set_as_current=False).task(nothing, name="t", lazy=False, shared=False)
     names = ["max_retries", "default_retry_delay", "rate_limit", "time_limit", "soft_time_limit", "ignore_result"]
@@ -160,21 +160,23 @@ def test_defaults_are_celerys_but_for_late_acks(app: App) -> None:
         ({"retry_backoff_max": "10m"}, ValueError, "retry_backoff_max: expected a number of seconds, got '10m'"),
     ],
 )
-def test_wrong_options_are_told(app: App, options: dict[str, Any], error: type[Exception], words: str) -> None:
+def test_invalid_task_options_are_rejected(
+    app: App, options: dict[str, Any], error: type[Exception], words: str
+) -> None:
     with pytest.raises(error) as caught:
         app.task(name="shop.add", **options)(lambda: None)
     assert "shop.add" in str(caught.value) and words in str(caught.value)
     assert len(app.tasks) == 0
 
 
-def test_two_functions_of_one_name_are_an_error(app: App) -> None:
+def test_duplicate_task_name_error_shows_both_locations(app: App) -> None:
     app.task(lambda: 1, name="shop.add")
     with pytest.raises(AppError) as caught:
         app.task(lambda: 2, name="shop.add")
     assert str(caught.value).count("test_task.py:") == 2
 
 
-def test_the_same_function_again_takes_its_place(app: App) -> None:
+def test_redefining_same_function_replaces_task(app: App) -> None:
     def define() -> TaskClass:
         @app.task(name="shop.add")
         def add() -> None: ...
@@ -186,7 +188,7 @@ def test_the_same_function_again_takes_its_place(app: App) -> None:
     assert app.tasks["shop.add"] is latest and len(app.tasks) == 1
 
 
-def test_tasks_of_a_factory_cannot_be_sent_under_each_others_name(app: App) -> None:
+def test_shadowed_task_from_factory_cannot_be_sent(app: App) -> None:
     def make(factor: int, config: object = None) -> Any:
         @app.task(name="shop.scale")
         def scale(x: int) -> tuple[int, object]:
@@ -204,7 +206,7 @@ def test_tasks_of_a_factory_cannot_be_sent_under_each_others_name(app: App) -> N
 
 
 @pytest.mark.parametrize("values", [(2, 3), (None, "a"), ((1, 2), (1, 3)), (int, float), (uuid.SafeUUID.safe, 0)])
-def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name(app: App, values: tuple[Any, Any]) -> None:
+def test_shadowed_task_defined_in_loop_cannot_be_sent(app: App, values: tuple[Any, Any]) -> None:
     tasks = []
     for value in (*values, values[1]):
 
@@ -221,7 +223,7 @@ def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name(app: App, values:
         assert second.s(10) == same_as_second.s(10)
 
 
-def test_two_functions_that_a_decorator_gives_one_name_are_an_error(app: App) -> None:
+def test_name_clash_caused_by_decorator_suggests_functools_wraps(app: App) -> None:
     def timed(function: Callable[[], int]) -> Callable[[], int]:
         def wrapper() -> int:
             return function()
@@ -233,8 +235,8 @@ def test_two_functions_that_a_decorator_gives_one_name_are_an_error(app: App) ->
         app.task(timed(lambda: 2))
 
 
-def test_attributes_of_the_function_do_not_hide_the_tasks_own(app: App) -> None:
-    """Libraries put them there: tenacity's decorator an attribute ``retry``."""
+def test_function_attributes_do_not_shadow_task_attributes(app: App) -> None:
+    """Libraries add such attributes: tenacity's decorator sets ``retry``."""
 
     def add() -> None: ...
 
@@ -251,17 +253,17 @@ def test_only_functions_become_tasks(app: App, thing: Any) -> None:
         app.task(thing)
 
 
-def test_unknown_name_names_the_nearest(app: App) -> None:
+def test_unknown_task_error_suggests_closest_name(app: App) -> None:
     app.task(lambda: 1, name="shop.add")
     with pytest.raises(NotRegistered, match=r"no task is named 'shop.ad' \(1 registered\); did you mean 'shop.add'\?"):
         app.tasks["shop.ad"]
     assert app.tasks.find("shop.ad") is None
     with pytest.raises(NotRegistered, match=r"no task is named 'a.b.add' \(1 registered\); did you mean 'shop.add'\?"):
-        app.tasks["a.b.add"]  # as a script calls it that is started as __main__
+        app.tasks["a.b.add"]  # the name that a script run as __main__ would use
     assert "shop.add" in app.tasks and list(app.tasks) == ["shop.add"]
 
 
-def test_update_state_stores_for_the_current_run(app: App) -> None:
+def test_update_state_stores_state_for_current_task_id(app: App) -> None:
     stored = []
 
     class Store:
@@ -286,6 +288,6 @@ def test_update_state_stores_for_the_current_run(app: App) -> None:
         task.update_state(task_id="abc")
 
 
-def test_expires_of_a_task_may_be_any_time(app: App) -> None:
+def test_task_expires_accepts_seconds(app: App) -> None:
     task = app.task(lambda: None, name="t", expires=timedelta(minutes=1).total_seconds())
     assert task.expires == 60

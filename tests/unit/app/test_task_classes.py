@@ -1,4 +1,4 @@
-"""Tasks whose class is the user's: options in its body, a ``run`` and ``__call__`` of its own, hooks, registering."""
+"""Custom task classes: options as class attributes, overridden ``run`` and ``__call__``, hooks, registration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from greenworker.settings.model import Settings, TaskSettings
 from tests.support.recording import Project
 
 
-def test_options_in_the_body_of_a_class(app: App) -> None:
+def test_class_attributes_set_task_options(app: App) -> None:
     class Base(Task):
         max_retries = 5
         queue = "slow"
@@ -38,7 +38,7 @@ def test_options_in_the_body_of_a_class(app: App) -> None:
     assert (add.max_retries, add.given["max_retries"], Further.max_retries) == (6, 6, 5)
 
 
-def test_options_of_a_mixin(app: App) -> None:
+def test_mixin_attributes_set_task_options(app: App) -> None:
     class Patient:
         max_retries = None
         time_limit = 30.0
@@ -50,7 +50,7 @@ def test_options_of_a_mixin(app: App) -> None:
     assert (task.max_retries, task.time_limit) == (None, 30.0)
 
 
-def test_options_of_a_class_travel_in_its_messages(project: Project) -> None:
+def test_class_options_apply_to_sent_messages(project: Project) -> None:
     class Base(Task):
         time_limit = 30.0
         queue = "slow"
@@ -63,7 +63,7 @@ def test_options_of_a_class_travel_in_its_messages(project: Project) -> None:
     assert project.publisher.sent[-1].routing_key == "slow"
 
 
-def test_a_wrong_option_in_the_body_is_told(app: App) -> None:
+def test_invalid_class_option_is_rejected(app: App) -> None:
     class Base(Task):
         priority = 256
 
@@ -71,7 +71,7 @@ def test_a_wrong_option_in_the_body_is_told(app: App) -> None:
         app.task(base=Base, name="shop.add")(lambda: None)
 
 
-def test_a_class_based_task(project: Project) -> None:
+def test_class_based_task_can_be_registered_called_and_sent(project: Project) -> None:
     app = project.app
 
     class Add(app.Task):  # type: ignore[misc, name-defined]
@@ -98,7 +98,7 @@ def test_a_class_based_task(project: Project) -> None:
         add.delay(1, z=3)
 
 
-def test_what_cannot_be_registered(app: App) -> None:
+def test_invalid_task_classes_are_rejected(app: App) -> None:
     class Empty(app.Task):  # type: ignore[misc, name-defined]
         pass
 
@@ -117,7 +117,7 @@ def test_what_cannot_be_registered(app: App) -> None:
             make()
 
 
-def test_the_class_of_an_app() -> None:
+def test_task_cls_sets_base_class_for_app() -> None:
     class Base(Task):
         max_retries = 9
 
@@ -132,7 +132,7 @@ def test_the_class_of_an_app() -> None:
 
 
 class InContext(Task):
-    """As Flask's documentation has it, and a second one that calls on through the class above."""
+    """Wraps each call in a context, as Flask's documentation recommends, and delegates to the base class."""
 
     inside = False
 
@@ -144,7 +144,7 @@ class InContext(Task):
             InContext.inside = False
 
 
-def test_a_call_of_its_own_wraps_the_body_and_keeps_the_request(app: App) -> None:
+def test_custom_call_wraps_body_and_keeps_request(app: App) -> None:
     @app.task(base=InContext, bind=True, name="shop.seen")
     def seen(self: Task) -> list[Any]:
         return [InContext.inside, self.request.called_directly, self.request.id is not None]
@@ -153,7 +153,7 @@ def test_a_call_of_its_own_wraps_the_body_and_keeps_the_request(app: App) -> Non
     assert seen.apply().get() == [True, False, True]
 
 
-def test_hooks_are_found_when_the_class_is_made(app: App) -> None:
+def test_overridden_hooks_are_detected_at_class_creation(app: App) -> None:
     class Mixin:
         def on_success(self, *told: Any) -> None: ...
 
@@ -169,7 +169,7 @@ def test_hooks_are_found_when_the_class_is_made(app: App) -> None:
 
 
 class Told(Task):
-    """Keeps what its hooks are told."""
+    """Records the arguments of each hook call."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []
@@ -190,7 +190,7 @@ class Told(Task):
         self.told.append(("after_return", *told))
 
 
-def test_hooks_of_an_eager_run() -> None:
+def test_eager_run_calls_hooks_in_order() -> None:
     app = App("shop", task_cls=Told, settings=Settings(task=TaskSettings(default_retry_delay=0)))
 
     @app.task(name="shop.add")
@@ -223,7 +223,7 @@ def test_hooks_of_an_eager_run() -> None:
     assert not isinstance(fail.told[1][5].exception, Retry)
 
 
-def test_serializer_and_compression_hold_from_definition_to_the_wire(project: Project) -> None:
+def test_serializer_and_compression_apply_to_messages_and_retries(project: Project) -> None:
     app = project.app
     app.task(name="shop.packed", serializer="msgpack", compression="gzip")(lambda x: x).delay("ü" * 500)
     envelope = project.publisher.sent[-1].envelope
@@ -240,7 +240,9 @@ def test_serializer_and_compression_hold_from_definition_to_the_wire(project: Pr
     assert (again.content_type, again.headers["compression"]) == ("application/x-msgpack", "application/x-gzip")
 
 
-def test_it_may_send_something_else_or_nothing(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prepare_all_collects_messages_of_overridden_apply_async(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     task = project.app.task(name="shop.add")(lambda *numbers: sum(numbers))
     assert len(project.app.prepare_all("shop.add", (1,), None, {})) == 1
     send = task.apply_async

@@ -1,4 +1,4 @@
-"""How limits are written, what is told about those that are not, and which calls share one."""
+"""Task limits: their syntax, errors for invalid ones, and which calls share a limit key."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def ship(order: int, customer: str = "none", *, fast: bool = False) -> None:
 
 
 def key(kind: str, name: str = "") -> Callable[..., str]:
-    """What a call comes to, given its args, kwargs and headers."""
+    """Return a function that computes the limit key of a call from its args, kwargs and headers."""
     made = LimitKey(kind, name, inspect.signature(ship))
 
     def of(*args: Any, headers: Mapping[str, Any] | None = None, **kwargs: Any) -> str:
@@ -41,7 +41,7 @@ def key(kind: str, name: str = "") -> Callable[..., str]:
         (" 2  per argument customer ", 2, "argument", "customer"),
     ],
 )
-def test_max_running(given: str | int, count: int, kind: str, name: str) -> None:
+def test_max_running_is_parsed(given: str | int, count: int, kind: str, name: str) -> None:
     found = parse_max_running("task shop.ship", given, ship)
     assert (found.count, found.key.kind, found.key.name) == (count, kind, name)
 
@@ -50,7 +50,7 @@ def test_max_running(given: str | int, count: int, kind: str, name: str) -> None
     ("given", "kind", "name", "period"),
     [("by args for 1h", "args", "", 3_600.0), ("by argument order for 90s", "argument", "order", 90.0)],
 )
-def test_unique(given: str, kind: str, name: str, period: float) -> None:
+def test_unique_is_parsed(given: str, kind: str, name: str, period: float) -> None:
     found = parse_unique("task shop.ship", given, ship)
     assert (found.key.kind, found.key.name, found.period) == (kind, name, period)
 
@@ -70,14 +70,14 @@ def test_unique(given: str, kind: str, name: str, period: float) -> None:
         ({"unique": "by argument id for 1h"}, "task shop.ship, unique: the function has no argument 'id'"),
     ],
 )
-def test_what_cannot_be_read_is_told_at_the_definition(options: dict[str, Any], told: str) -> None:
+def test_invalid_limit_is_rejected_at_task_definition(options: dict[str, Any], told: str) -> None:
     with pytest.raises(ValueError) as caught:
         App("shop", set_as_current=False).task(name="shop.ship", **options)(ship)
     assert str(caught.value).startswith("task shop.ship, ")
     assert told in str(caught.value)
 
 
-def test_options_may_be_assigned() -> None:
+def test_limit_can_be_assigned_after_definition() -> None:
     task = App("shop", set_as_current=False).task(name="shop.ship")(ship)
     assert limits_of(task).max_running is None
     task.max_running = 3
@@ -86,26 +86,26 @@ def test_options_may_be_assigned() -> None:
     assert found.count == 3
 
 
-def test_calls_are_equal_however_they_are_written() -> None:
+def test_args_key_is_same_for_positional_and_keyword_calls() -> None:
     by_args = key("args")
     assert by_args(1, "a") == by_args(1, customer="a") == by_args(customer="a", order=1, fast=False)
     assert len({by_args(1, "a"), by_args(2, "a"), by_args(1), by_args(1, "a", fast=True), by_args("1", "a")}) == 5
     assert by_args(datetime(2026, 1, 1, tzinfo=UTC)) != by_args(datetime(2026, 1, 2, tzinfo=UTC))
 
 
-def test_calls_that_share_an_argument_or_a_header() -> None:
+def test_argument_and_header_keys_depend_only_on_that_value() -> None:
     by_customer, by_tenant = key("argument", "customer"), key("header", "tenant")
     assert by_customer(1, "a") == by_customer(2, customer="a") != by_customer(1, "b")
     assert by_tenant(1, headers={"tenant": "a"}) == by_tenant(2, headers={"tenant": "a", "other": 1})
     assert by_tenant(1, headers={"tenant": "a"}) != by_tenant(1, headers={"tenant": "b"}) != by_tenant(1)
 
 
-def test_what_json_cannot_write_is_told() -> None:
+def test_non_json_key_value_raises_encode_error() -> None:
     with pytest.raises(EncodeError, match=r"task shop\.ship: the values that identify a call must be JSON"):
         key("args")(object())
 
 
-def test_without_a_shared_store_it_says_what_is_needed() -> None:
+def test_missing_limit_store_error_suggests_redis() -> None:
     settings = load_settings(overrides={("broker", "url"): "amqp://shop:secret@rabbit.example.org//"}, environ={})
     with pytest.raises(AppError) as caught:
         open_limits(settings)
@@ -113,7 +113,7 @@ def test_without_a_shared_store_it_says_what_is_needed() -> None:
     assert "amqp://shop:***@rabbit.example.org" in str(caught.value)
 
 
-def test_the_operators_word_counts(tmp_path: Path) -> None:
+def test_limit_section_overrides_task_options(tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.write_text(
         "[limit shop.*]\nrate_limit = 5/m\nmax_running = 2 per argument customer\nunique = by args for 1m\n"
@@ -128,7 +128,7 @@ def test_the_operators_word_counts(tmp_path: Path) -> None:
     assert limits_of(app.task(name="news.ship", rate_limit="1/s")(ship)).rate_limit == "1/s"
 
 
-def test_a_section_that_does_not_fit_the_task_is_told(tmp_path: Path) -> None:
+def test_limit_section_with_unknown_argument_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.write_text("[limit shop.*]\nmax_running = 2 per argument tenant\n")
     task = App("shop", config=file, set_as_current=False).task(name="shop.ship")(ship)
@@ -137,7 +137,7 @@ def test_a_section_that_does_not_fit_the_task_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", ["rate_limit = 5", "max_running = 0", "unique = by args", "rate_scope = all"])
-def test_a_section_that_cannot_be_read_is_told_with_its_place(line: str, tmp_path: Path) -> None:
+def test_invalid_limit_section_is_reported_with_location(line: str, tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.write_text(f"[limit shop.*]\n{line}\n")
     with pytest.raises(SettingsError, match=r"shop\.ini:2: bad value .* for \[limit shop\.\*\] .*: expected"):

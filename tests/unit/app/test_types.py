@@ -1,4 +1,4 @@
-"""mypy and pyright know the arguments and the result of a task, and report wrong calls and no others."""
+"""mypy and pyright infer a task's argument and result types, and report exactly the invalid calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CALLS = REPOSITORY / "tests" / "support" / "typed_calls.py"
 WRONG = {number for number, line in enumerate(CALLS.read_text().splitlines(), 1) if line.endswith("# wrong")}
 
 
-def test_mypy_reports_the_wrong_calls_alone() -> None:
+def test_mypy_reports_only_invalid_calls() -> None:
     command = [sys.executable, "-m", "mypy", "--strict", "--no-error-summary", str(CALLS)]
     done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=50, cwd=REPOSITORY)
     reported = {int(number) for number in re.findall(r"typed_calls\.py:(\d+): error", done.stdout)}
@@ -24,8 +24,8 @@ def test_mypy_reports_the_wrong_calls_alone() -> None:
 
 
 @pytest.mark.full
-def test_pyright_reports_the_wrong_calls_alone(tmp_path: Path) -> None:
-    """It comes from the npm registry, 38 MB of it."""
+def test_pyright_reports_only_invalid_calls(tmp_path: Path) -> None:
+    """Downloads pyright (38 MB) from the npm registry."""
     if shutil.which("npx") is None:
         pytest.skip("npx is not there: apt-get install npm")
     shutil.copy(CALLS, tmp_path)

@@ -34,7 +34,7 @@ def w(greenworker_app: App, alarms: list[str]) -> Any:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_apply_gives_what_a_worker_gives(w: Any, alarms: list[str], case: str) -> None:
+def test_apply_gives_same_result_as_worker(w: Any, alarms: list[str], case: str) -> None:
     build, expected = CASES[case]
     result = build(w, w.errback("called")).apply()
     if isinstance(expected, Raises):
@@ -59,7 +59,7 @@ def test_the_worker_fixture_runs_a_chord(w: Any) -> None:
     assert chord(w.tasks["add"].chunks([(1, 1), (2, 2), (3, 3)], 2))(w.echo()).get(timeout=30) == [[2, 4], [6]]
 
 
-def test_options_and_arguments_reach_the_first_tasks(w: Any, assert_enqueued: Enqueued) -> None:  # noqa: F811
+def test_workflow_options_and_arguments_reach_first_tasks(w: Any, assert_enqueued: Enqueued) -> None:  # noqa: F811
     flow = group(w.add(1) | w.add(1), w.add(2, 2).set(immutable=True)) | w.total()
     result = flow.apply_async((5,), countdown=30, priority=3, task_id="end", link_error=w.errback("tag"))
     (first,), (second,) = assert_enqueued("flow.add", args=(5, 1)), assert_enqueued("flow.add", args=(2, 2))
@@ -83,7 +83,7 @@ MISTAKES: list[tuple[Callable[[Any], Any], type[Exception], str]] = [
 
 
 @pytest.mark.parametrize(("build", "kind", "text"), MISTAKES)
-def test_a_mistake_is_raised_before_anything_is_sent(
+def test_invalid_workflow_raises_before_anything_is_sent(
     w: Any,
     assert_enqueued: Enqueued,  # noqa: F811
     build: Callable[[Any], Any],
@@ -96,7 +96,7 @@ def test_a_mistake_is_raised_before_anything_is_sent(
 
 
 @pytest.mark.parametrize(("url", "reason"), [("none", "stores no results"), ("rpc://", "to the caller only")])
-def test_a_chord_needs_a_store(w: Any, greenworker_app: App, url: str, reason: str) -> None:
+def test_chord_requires_result_store(w: Any, greenworker_app: App, url: str, reason: str) -> None:
     settings = greenworker_app.settings
     without = replace(settings, results=replace(settings.results, url=url))
     with greenworker_app.lent(without), pytest.raises(AppError, match=reason):
@@ -112,6 +112,6 @@ def test_a_workflow_is_a_signature(w: Any, greenworker_app: App) -> None:
         greenworker_app.bulk([flow])
 
 
-def test_chunks_go_to_the_queue_of_their_task(w: Any, assert_enqueued: Enqueued) -> None:  # noqa: F811
+def test_chunks_use_queue_of_their_task(w: Any, assert_enqueued: Enqueued) -> None:  # noqa: F811
     w.tasks["add"].queue = "sums"
     assert [each.options for each in w.tasks["add"].chunks([(1, 1)] * 3, 2).tasks] == [{"queue": "sums"}] * 2

@@ -1,4 +1,4 @@
-"""Dead letters: how they look, what is read of them again, and what they become when they are sent once more."""
+"""Dead letters: their format, reading them back, and requeueing them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def dead(headers: Any = None, properties: Any = None, reason: str = "why") -> En
     return dead_letter(came, queue="celery", reason=reason, kind="malformed", at=AT, hostname="gw@here")
 
 
-def test_the_message_is_unchanged_and_says_why_it_is_here() -> None:
+def test_dead_letter_keeps_message_and_adds_reason_headers() -> None:
     letter = dead({"task": "t", "n": [1]}, {"correlation_id": "a", "priority": 4, "delivery_mode": 1})
     assert (letter.body, letter.content_type, letter.content_encoding) == (b"\xff no json", "text/x", "binary")
     assert letter.headers == {
@@ -37,7 +37,7 @@ def test_the_message_is_unchanged_and_says_why_it_is_here() -> None:
     assert letter.properties == {"correlation_id": "a", "priority": 4, "delivery_mode": 2}
 
 
-def test_nothing_in_it_acts_on_the_broker_any_more() -> None:
+def test_fields_that_broker_acts_on_are_renamed_or_removed() -> None:
     letter = dead({"CC": ["elsewhere"]}, {"expiration": "1000", "user_id": "guest", "delivery_tag": 4})
     assert letter.headers["x-greenworker-was-cc"] == ["elsewhere"]
     assert letter.headers["x-greenworker-was-expiration"] == "1000"
@@ -46,12 +46,12 @@ def test_nothing_in_it_acts_on_the_broker_any_more() -> None:
     assert letter.properties == {"delivery_mode": 2}
 
 
-def test_the_reason_is_bounded() -> None:
+def test_long_reason_is_truncated() -> None:
     assert len(dead(reason="x" * 1_000_000).headers["x-greenworker-reason"]) == dead_letters.MAX_REASON_CHARS
 
 
 @pytest.mark.parametrize("large", ["x" * 120_000, b"x" * 120_000, ["x" * 1000] * 120])
-def test_its_headers_fit_into_a_frame(large: Any) -> None:
+def test_oversized_header_is_dropped_to_fit_frame(large: Any) -> None:
     """RabbitMQ refuses a header section above frame_max, 131,072 bytes by default, and closes the connection."""
     letter = dead({"task": "t", "large": large, "tenant": "a"}, reason="x" * 10_000)
     assert letter.headers["x-greenworker-cut"] == "large"
@@ -67,14 +67,14 @@ def test_many_headers_fit_into_a_frame() -> None:
     assert letter.headers["x-greenworker-reason"] == "why"
 
 
-# --- read again
+# --- reading dead letters
 
 
 def bury(envelope: Envelope, reason: str = "why", tries: int = 2) -> Envelope:
     return dead_letter(envelope, queue="mail", reason=reason, kind="rejected", at=AT, hostname="gw@here", tries=tries)
 
 
-def test_it_says_what_it_was_and_why_it_is_here() -> None:
+def test_read_dead_letter_returns_task_and_death_details() -> None:
     buried = read_dead_letter(bury(encode_task(TaskMessage("id-1", "shop.add"))), "celery")
     burial = buried.last_death
     assert (buried.id, buried.task) == ("id-1", "shop.add")
@@ -82,12 +82,12 @@ def test_it_says_what_it_was_and_why_it_is_here() -> None:
     assert (burial.at, burial.hostname) == (AT.isoformat(), "gw@here")
 
 
-def test_protocol_1_has_its_names_in_the_body() -> None:
+def test_protocol_1_id_and_task_are_read_from_body() -> None:
     buried = read_dead_letter(bury(encode_task(TaskMessage("id-1", "shop.add"), protocol=1)), "celery")
     assert (buried.id, buried.task) == ("id-1", "shop.add")
 
 
-def test_anything_can_be_read() -> None:
+def test_foreign_or_malformed_dead_letter_is_readable() -> None:
     strange: list[dict[str, Any]] = [
         {},
         {"task": 7, "id": ["x"], "x-greenworker-tries": "many"},
@@ -102,7 +102,7 @@ def test_anything_can_be_read() -> None:
         assert len(buried.deaths) == 1
 
 
-def test_it_becomes_what_it_was_and_remembers_its_burials() -> None:
+def test_requeue_restores_message_and_keeps_bounded_history() -> None:
     sent = encode_task(TaskMessage("id-1", "shop.add", args=[1], headers={"trace": "x"}))
     may_be_twice = mark_sent_again(sent).headers
     envelope = Envelope(sent.body, sent.content_type, sent.content_encoding, may_be_twice, {"expiration": "1000"})

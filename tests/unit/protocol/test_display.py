@@ -1,4 +1,4 @@
-"""bounded_repr: like repr for small things, bounded for all."""
+"""bounded_repr matches repr for small values and truncates large ones."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ class Rude:
     ],
     ids=repr,
 )
-def test_small_values_look_as_in_python(value: Any) -> None:
+def test_small_values_match_repr(value: Any) -> None:
     assert bounded_repr(value) == repr(value)
 
 
-def test_depth() -> None:
+def test_deep_nesting_is_elided() -> None:
     assert bounded_repr([[[[1]]]]) == "[[[[...]]]]"
     assert bounded_repr({"a": {"b": {"c": {"d": 1}}}}) == "{'a': {'b': {'c': {...}}}}"
     endless: list[Any] = []
@@ -65,7 +65,7 @@ def test_depth() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_length(value: Any) -> None:
+def test_long_values_are_truncated_with_balanced_brackets(value: Any) -> None:
     text = bounded_repr(value, 100)
     assert len(text) <= 120
     assert "..." in text
@@ -73,18 +73,18 @@ def test_length(value: Any) -> None:
         assert text.count(opening) == text.count(closing)
 
 
-def test_objects_of_any_kind() -> None:
+def test_dict_subclass_broken_repr_and_huge_int_are_handled() -> None:
     assert bounded_repr(OrderedDict(a=1)) == "{'a': 1}"
     assert bounded_repr([Rude()]) == "[<Rude, its repr raised RuntimeError>]"
     assert bounded_repr(10**5000) == "<int of 16610 bits>"
 
 
-def test_shown_names_the_type() -> None:
+def test_preview_includes_type_name() -> None:
     assert preview("a") == "'a' (str)"
     assert preview(None) == "nothing"
 
 
-def test_bounded_text() -> None:
+def test_bounded_text_truncates_with_ellipsis() -> None:
     assert bounded_text("abc", 3) == "abc"
     assert bounded_text("abcd", 3) == "..."
     assert bounded_text("abcdefgh", 6) == "abc..."

@@ -18,13 +18,13 @@ BODIES = {"empty": b"", "random": random.Random(1).randbytes(5_000), "zeros": by
 
 @pytest.mark.parametrize("name", ["gzip", "bzip2", "lzma", *["zstd"] * HAS_ZSTD])
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
-def test_both_ways_with_kombu(name: str, body: bytes) -> None:
+def test_compression_interoperates_with_kombu(name: str, body: bytes) -> None:
     assert kombus.decompress(*compress(body, name)) == body
     assert decompress(*kombus.compress(body, name), len(body)) == body
 
 
 @pytest.mark.parametrize("name", ["gzip", "bzip2", "lzma"])
-def test_what_is_too_large_too_short_or_too_long_is_refused(name: str) -> None:
+def test_decompress_rejects_oversized_truncated_and_trailing_data(name: str) -> None:
     size = len(BODIES["random"])
     packed, content_type = compress(BODIES["random"], name)
     for body, max_bytes, reason in [
@@ -37,7 +37,7 @@ def test_what_is_too_large_too_short_or_too_long_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["pickle", "msgpack", "yaml"])
-def test_other_formats_than_json(name: str) -> None:
+def test_non_json_serializers_round_trip_and_reject_damaged_input(name: str) -> None:
     value = {"text": "ä" * 100, "bytes": b"\xff" * 300, "numbers": [1, 2.5, None]}
     content_type, encoding, body = dumps(value, name)
     body = body.encode() if isinstance(body, str) else body

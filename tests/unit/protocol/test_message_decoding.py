@@ -1,4 +1,4 @@
-"""What decode_task refuses, and the reasons it gives; and what it puts up with."""
+"""What decode_task accepts, what it rejects, and the reasons it gives."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def reason(came: Envelope, accept: Any = ("json",), limits: Limits | None = None
 
 
 @pytest.mark.parametrize(("given", "read"), [(-1, -1), ("5", 5), (2.0, 2), ("high", None), ([1], None), (1e999, None)])
-def test_no_priority_is_a_reason_to_refuse_a_message(given: Any, read: int | None) -> None:
+def test_invalid_priority_never_rejects_message(given: Any, read: int | None) -> None:
     assert decode_task(envelope(properties={"priority": given}), ("json",)).priority == read
 
 
-def test_the_least_that_a_message_of_protocol_2_has() -> None:
+def test_minimal_protocol_2_message_is_decoded() -> None:
     message = decode_task(envelope(), ("json",))
     assert message == TaskMessage(
         id="a1",
@@ -57,7 +57,7 @@ def test_the_least_that_a_message_of_protocol_2_has() -> None:
     )
 
 
-def test_the_least_that_a_message_of_protocol_1_has() -> None:
+def test_minimal_protocol_1_message_is_decoded() -> None:
     message = decode_task(old(), ("json",))
     assert (message.id, message.task, message.args, message.kwargs) == ("a1", "shop.add", [2, 2], {"z": 1})
     assert message.protocol == 1
@@ -137,28 +137,28 @@ def test_the_least_that_a_message_of_protocol_1_has() -> None:
         (old(retries=None, eta="x"), ["eta", "ISO 8601"]),
     ],
 )
-def test_what_is_wrong_is_said(came: Envelope, words: list[str]) -> None:
+def test_malformed_message_is_rejected_with_reason(came: Envelope, words: list[str]) -> None:
     said = reason(came)
     for word in words:
         assert word in said
     assert len(said) < 1000
 
 
-def test_a_kwargs_key_that_is_no_text() -> None:
+def test_non_string_kwargs_key_is_rejected() -> None:
     came = envelope(b"- []\n- {3: x}\n- {}\n", content_type="application/x-yaml")
     said = reason(came, ("yaml",))
     assert "kwargs" in said
     assert "a key 3 (int)" in said
 
 
-def test_what_was_huge_is_short_in_the_reason() -> None:
+def test_huge_values_are_truncated_in_reason() -> None:
     assert len(reason(envelope(b'"' + b"x" * 1_000_000 + b'"'))) < 300
     assert len(reason(envelope(headers={"eta": "x" * 1_000_000}))) < 300
     assert len(reason(envelope(content_type="x" * 1_000_000))) < 300
     assert len(reason(envelope(headers={"compression": "x" * 1_000_000}))) < 400
 
 
-def test_a_body_above_the_bound_is_not_looked_at() -> None:
+def test_oversized_body_is_rejected_before_parsing() -> None:
     said = reason(envelope(b"no json" * 100), limits=Limits(max_body_bytes=100))
     assert "at most 100 bytes" in said
     assert "[worker] max_body_bytes" in said
@@ -181,24 +181,24 @@ def test_a_decompression_bomb_is_not_unpacked(name: str, pack: Any) -> None:
     assert decode_task(envelope(exactly, {"compression": name}), ("json",), Limits(1_000_000)).args == [2, 2]
 
 
-def test_real_gzip_is_unpacked_too() -> None:
-    """kombu's gzip is zlib's format; a client in another language may take the name at its word."""
+def test_gzip_file_format_is_accepted() -> None:
+    """kombu's "gzip" is really the zlib format, but a client in another language may send true gzip."""
     assert decode_task(envelope(gzip.compress(BODY), {"compression": b"gzip"}), ("json",)).args == [2, 2]
 
 
-def test_too_many_headers() -> None:
+def test_too_many_headers_are_rejected() -> None:
     said = reason(envelope(headers={str(n): n for n in range(50)}), limits=Limits(max_headers=20))
     assert "headers: expected at most 20, got 52" in said
 
 
-def test_depth_is_bounded_by_the_limit() -> None:
+def test_nesting_beyond_max_depth_is_rejected() -> None:
     nested = b"[" * 9 + b"]" * 9
     body = b"[[" + nested + b"], {}, {}]"  # 11 levels
     assert decode_task(envelope(body), ("json",), Limits(max_depth=11)).kwargs == {}
     assert "10 levels" in reason(envelope(body), limits=Limits(max_depth=10))
 
 
-def test_pickle_is_decoded_only_where_it_is_named() -> None:
+def test_pickle_is_decoded_only_if_accepted() -> None:
     class Bomb:
         def __reduce__(self) -> Any:
             return (pytest.fail, ("it was unpickled",))
@@ -231,15 +231,15 @@ def test_headers_may_be_bytes() -> None:
 
 @pytest.mark.parametrize("given", [17, uuid.UUID(int=17)])
 def test_ids_may_be_numbers_and_uuids(given: Any) -> None:
-    """Celery's clients send what they are given as task_id."""
+    """Celery clients send whatever they are given as task_id."""
     came = envelope(headers={"id": given, "root_id": given}, properties={"correlation_id": given})
     message = decode_task(came, ("json",))
     assert message.id == message.root_id == message.correlation_id == str(given)
 
 
 @pytest.mark.parametrize("given", ["('\ud800',)", b"('\xed\xa0\x80',)"])
-def test_any_text_may_be_in_what_shows_the_arguments_to_people(given: Any) -> None:
-    """Celery's clients put the arguments there as they are; RabbitMQ's driver gives such text as bytes."""
+def test_argsrepr_with_surrogates_is_accepted(given: Any) -> None:
+    """Celery clients do not escape argsrepr, and the RabbitMQ driver delivers such text as bytes."""
     message = decode_task(envelope(headers={"argsrepr": given, "kwargsrepr": given}), ("json",))
     assert message.argsrepr is not None
     assert message.argsrepr == message.kwargsrepr
@@ -248,7 +248,7 @@ def test_any_text_may_be_in_what_shows_the_arguments_to_people(given: Any) -> No
 
 @pytest.fixture
 def own_serializer() -> Iterator[str]:
-    """One that a project registers with kombu, with an encoding that no codec has."""
+    """A custom serializer registered with kombu, whose content encoding is not a known codec."""
     registry.register(
         "packed",
         lambda value: zlib.compress(json.dumps(value).encode()),
@@ -260,7 +260,7 @@ def own_serializer() -> Iterator[str]:
     registry.unregister("packed")
 
 
-def test_a_projects_own_serializer_counts_by_name_and_by_content_type(own_serializer: str) -> None:
+def test_custom_serializer_is_accepted_by_name_or_content_type(own_serializer: str) -> None:
     sent = encode_task(TaskMessage("a1", "shop.add", [2, 2]), serializer=own_serializer)
     assert (sent.content_type, sent.content_encoding) == ("application/x-packed", "x-own")
     for accept in ([own_serializer], ["application/x-packed"]):
@@ -281,7 +281,7 @@ def test_a_projects_own_serializer_counts_by_name_and_by_content_type(own_serial
     ],
 )
 @pytest.mark.parametrize("name", ["eta", "expires"])
-def test_times(name: str, value: Any, moment: datetime | None) -> None:
+def test_eta_and_expires_are_normalized_to_utc(name: str, value: Any, moment: datetime | None) -> None:
     found = getattr(decode_task(envelope(headers={name: value}), ("json",)), name)
     assert found == moment
     assert found is None or found.utcoffset() == timedelta(0)
@@ -306,38 +306,38 @@ def test_time_limits_are_hard_then_soft(value: Any, hard: Any, soft: Any) -> Non
     assert (message.time_limit, message.soft_time_limit) == (hard, soft)
 
 
-def test_ignore_result_may_be_left_to_the_task() -> None:
+def test_missing_ignore_result_header_decodes_as_none() -> None:
     assert decode_task(envelope(), ("json",)).ignore_result is None
     assert decode_task(envelope(headers={"ignore_result": False}), ("json",)).ignore_result is False
 
 
-def test_only_the_senders_own_headers_are_passed_on() -> None:
+def test_only_custom_headers_are_kept() -> None:
     headers = {"tenant": "a", "x-death": [{}], "CC": ["other"], "stamps": {}, "lang": "py", "shadow": None}
     message = decode_task(envelope(headers=headers), ("json",))
     assert message.headers == {"tenant": "a"}
     assert encode_task(message).headers.keys().isdisjoint({"x-death", "CC"})
 
 
-def test_escaped_type_markers_are_seen() -> None:
-    """Any letter of a key may be escaped in JSON; kombu's decoder sees through that, so does ours."""
+def test_escaped_json_type_markers_are_decoded() -> None:
+    """JSON allows any character of a key to be escaped. kombu's decoder handles that, and so must ours."""
     body = b'[[{"\\u005f_type\\u005F_": "uuid", "__value__": {"hex": "00000000000000000000000000000005"}}], {}, {}]'
     assert str(decode_task(envelope(body), ("json",)).args[0]) == "00000000-0000-0000-0000-000000000005"
 
 
-def test_other_encodings_of_json() -> None:
+def test_json_body_is_decoded_from_other_encodings_and_types() -> None:
     text = '[["\xe9"], {}, {}]'
     for name, encoding in (("utf-16", "utf-16"), ("ISO-8859-1", "latin-1"), ("binary", "utf-8"), (None, "utf-8")):
         came = envelope(text.encode(encoding), content_encoding=name)
         assert decode_task(came, ("json",)).args == ["\xe9"]
-    assert decode_task(envelope(text), ("json",)).args == ["\xe9"]  # some transports hand out text
+    assert decode_task(envelope(text), ("json",)).args == ["\xe9"]  # some transports deliver str
     assert decode_task(envelope(memoryview(text.encode())), ("json",)).args == ["\xe9"]
 
 
-def test_yaml_that_contains_itself_ends() -> None:
+def test_recursive_yaml_does_not_hang() -> None:
     came = envelope(b"- &a [*a, *a]\n- {}\n- {}\n", content_type="application/x-yaml")
     assert len(decode_task(came, ("yaml",)).args) == 2
 
 
-def test_yaml_makes_no_objects() -> None:
+def test_yaml_python_object_tags_are_rejected() -> None:
     came = envelope(b"- [!!python/object/apply:os.getpid []]\n- {}\n- {}\n", content_type="application/x-yaml")
     assert "application/x-yaml" in reason(came, ("yaml",))

@@ -1,4 +1,4 @@
-"""What encode_task writes, and what it refuses. Equality with Celery's own messages is tested under conformance."""
+"""What encode_task writes and what it rejects. The conformance tests compare its messages with Celery's."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_properties_and_headers_of_protocol_2() -> None:
     assert envelope.headers["argsrepr"] == "[2, 2]"
 
 
-def test_a_retry_keeps_what_is_shown_of_its_arguments() -> None:
+def test_given_argsrepr_and_kwargsrepr_are_kept() -> None:
     message = dataclasses.replace(MESSAGE, argsrepr="(secret)", kwargsrepr="")
     assert encode_task(message).headers["argsrepr"] == "(secret)"
     assert encode_task(message).headers["kwargsrepr"] == ""
@@ -37,20 +37,20 @@ def test_a_retry_keeps_what_is_shown_of_its_arguments() -> None:
 
 @pytest.mark.parametrize("compression", ["gzip", "bzip2", "xz", "zstd"])
 def test_a_compressed_message_can_be_decoded_again(compression: str) -> None:
-    """As a retry does, without a limit on its size."""
+    """A retry decodes the message again, without a size limit."""
     message = dataclasses.replace(MESSAGE, args=["x" * 3_000_000])
     envelope = encode_task(message, compression=compression)
     assert decode_again(envelope, message).args == message.args
 
 
-def test_optional_headers_that_say_nothing_are_left_out() -> None:
+def test_unset_optional_headers_are_omitted() -> None:
     needed = {"lang", "task", "id", "group", "root_id", "parent_id", "timelimit", "argsrepr", "kwargsrepr", "origin"}
     assert set(encode_task(MESSAGE).headers) == needed
     said = dataclasses.replace(MESSAGE, group_index=0, ignore_result=False)
     assert set(encode_task(said).headers) == needed | {"group_index", "ignore_result"}
 
 
-def test_the_senders_headers_cannot_change_the_protocols() -> None:
+def test_custom_headers_cannot_override_protocol_headers() -> None:
     message = dataclasses.replace(MESSAGE, headers={"retries": 9, "compression": "gzip", "tenant": "a"})
     envelope = encode_task(message)
     assert not {"retries", "compression"} & set(envelope.headers)
@@ -59,14 +59,14 @@ def test_the_senders_headers_cannot_change_the_protocols() -> None:
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-def test_a_message_that_was_decoded_is_sent_in_either_protocol(protocol: int) -> None:
+def test_decoded_message_can_be_reencoded_in_other_protocol(protocol: int) -> None:
     first = decode_task(encode_task(MESSAGE, protocol=3 - protocol), ("json",))
     second = decode_task(encode_task(first, protocol=protocol), ("json",))
     assert (second.args, second.protocol) == ([2, 2], protocol)
 
 
 @pytest.mark.parametrize("serializer", ["json", "yaml", "msgpack", "pickle"])
-def test_serializers(serializer: str) -> None:
+def test_each_serializer_round_trips(serializer: str) -> None:
     message = dataclasses.replace(MESSAGE, eta=datetime(2031, 1, 1, tzinfo=UTC))
     envelope = encode_task(message, serializer=serializer)
     assert isinstance(envelope.body, bytes)
@@ -87,7 +87,9 @@ def test_serializers(serializer: str) -> None:
         ({}, {"protocol": 3}, ["protocol", "1 or 2", "3"]),
     ],
 )
-def test_what_cannot_be_encoded_is_said(changes: dict[str, Any], options: dict[str, Any], words: list[str]) -> None:
+def test_unencodable_message_raises_with_reason(
+    changes: dict[str, Any], options: dict[str, Any], words: list[str]
+) -> None:
     with pytest.raises(EncodeError) as caught:
         encode_task(dataclasses.replace(MESSAGE, **changes), **options)
     for word in words:
@@ -95,7 +97,7 @@ def test_what_cannot_be_encoded_is_said(changes: dict[str, Any], options: dict[s
     assert len(str(caught.value)) < 1000
 
 
-def test_arguments_that_contain_themselves_cannot_be_encoded() -> None:
+def test_circular_or_too_deep_arguments_raise_encode_error() -> None:
     args: list[Any] = []
     args.append(args)
     with pytest.raises(EncodeError, match="Circular reference"):

@@ -1,4 +1,4 @@
-"""Whatever is sent to a node's mailbox is a command or a MalformedMessage; and kombu's own messages are commands."""
+"""Any pidbox message decodes to a command or raises MalformedMessage; kombu's own messages are commands."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def envelope(body: Any, **headers: Any) -> Envelope:
     return Envelope(json.dumps(body), "application/json", "utf-8", headers, {})
 
 
-def test_a_message_of_kombus_and_its_reply() -> None:
+def test_kombu_command_is_decoded_and_reply_encoded() -> None:
     command = decode_command(envelope(MESSAGE, clock=7, expires=0), ["json"])
     assert (command.method, command.arguments, command.destination) == ("ping", {"a": 1}, None)
     assert (command.reply_to, command.ticket, command.clock, command.expires) == ("r", "t", 7, math.inf)
@@ -48,7 +48,7 @@ def test_a_message_of_kombus_and_its_reply() -> None:
     changed=st.dictionaries(st.sampled_from(sorted(MESSAGE)), VALUES),
     headers=st.dictionaries(st.sampled_from(["clock", "expires"]), VALUES),
 )
-def test_anything_is_a_command_or_malformed(changed: dict[str, Any], headers: dict[str, Any]) -> None:
+def test_arbitrary_input_is_command_or_malformed_message(changed: dict[str, Any], headers: dict[str, Any]) -> None:
     try:
         command = decode_command(envelope({**MESSAGE, **changed}, **headers), ["json"])
     except MalformedMessage as exc:
@@ -58,6 +58,6 @@ def test_anything_is_a_command_or_malformed(changed: dict[str, Any], headers: di
         assert str(command)
 
 
-def test_what_is_too_long_is_not_read() -> None:
+def test_oversized_command_is_rejected_before_parsing() -> None:
     with pytest.raises(MalformedMessage, match="expected at most 4194304 bytes"):
         decode_command(Envelope(b"[" * (MAX_BODY_BYTES + 1), "application/json", "utf-8", {}, {}), ["json"])

@@ -1,4 +1,4 @@
-"""Result documents that are odd, hostile or no documents. Equality with Celery's is tested under conformance."""
+"""Unusual, hostile and invalid result documents. The conformance tests compare valid ones with Celery's."""
 
 from __future__ import annotations
 
@@ -26,32 +26,32 @@ from greenworker.protocol.serialization import encode
 DONE = datetime(2031, 1, 2, tzinfo=UTC)
 
 
-def test_date_done_is_null_before_the_end() -> None:
+def test_date_done_is_null_for_unready_states() -> None:
     for status in (STARTED, RETRY):
         assert encode_meta(ResultMeta("t", status, date_done=DONE))["date_done"] is None
     assert encode_meta(ResultMeta("t", SUCCESS, date_done=DONE))["date_done"] == "2031-01-02T00:00:00+00:00"
 
 
-def test_round_trip() -> None:
+def test_result_meta_round_trips() -> None:
     meta = ResultMeta("t", SUCCESS, [1], None, [[["c", None], None]], DONE, "p", "g")
     assert decode_meta(encode_meta(meta)) == meta
 
 
-def test_errors_about_names_that_are_no_utf_8_can_be_read() -> None:
-    """A lone surrogate stands for a byte of a file's name."""
+def test_exception_with_surrogates_can_be_decoded() -> None:
+    """A lone surrogate represents a non-UTF-8 byte in a file name."""
     meta = ResultMeta("t", FAILURE, ValueError("caf\udce9.txt"), 'raise ValueError("caf\udce9.txt")')
-    for traceback in (encode_meta(meta)["traceback"], meta.traceback):  # as it is stored, and as others may store it
+    for traceback in (encode_meta(meta)["traceback"], meta.traceback):  # as we store it, and as other writers may
         read = decode_meta({**encode_meta(meta), "traceback": traceback})
         assert read.result.args == ("caf\udce9.txt",)
         assert read.traceback == 'raise ValueError("caf\\udce9.txt")'
 
 
-def test_an_exception_as_the_result_of_a_success_is_a_value_that_cannot_be_encoded() -> None:
+def test_exception_returned_as_success_value_raises_encode_error() -> None:
     with pytest.raises(EncodeError):
         encode(encode_meta(ResultMeta("t", SUCCESS, ValueError("returned"))), "json")
 
 
-def test_result_that_cannot_be_encoded() -> None:
+def test_unserializable_result_raises_encode_error() -> None:
     with pytest.raises(EncodeError, match="as json"):
         encode(encode_meta(ResultMeta("t", SUCCESS, object())), "json")
 
@@ -69,7 +69,7 @@ def test_result_that_cannot_be_encoded() -> None:
         ({"status": SUCCESS, "task_id": "t", "traceback": 3}, ["traceback", "text"]),
     ],
 )
-def test_no_documents(document: Any, words: list[str]) -> None:
+def test_invalid_document_is_rejected_with_reason(document: Any, words: list[str]) -> None:
     with pytest.raises(ResultsError) as caught:
         decode_meta(document)
     for word in words:
@@ -96,15 +96,15 @@ def test_no_documents(document: Any, words: list[str]) -> None:
         ("m" * 10_000, "n" * 10_000),
     ],
 )
-def test_only_exceptions_are_ever_made(module: Any, name: Any) -> None:
+def test_decode_exception_only_instantiates_exceptions(module: Any, name: Any) -> None:
     exc = decode_exception({"exc_module": module, "exc_type": name, "exc_message": ["echo hello", 1]})
     assert isinstance(exc, Exception)
     assert exc.args == ("echo hello", 1)
     assert type(exc).__init__ is Exception.__init__
 
 
-def test_nothing_is_imported() -> None:
-    """A module whose attributes are made on demand (as in greenworker's own package) is not asked for any."""
+def test_decode_exception_imports_nothing() -> None:
+    """Nor does it trigger a module's lazy ``__getattr__``, such as the one in greenworker's own package."""
     lazy = types.ModuleType("lazy_module_of_this_test")
     lazy.__dict__["__getattr__"] = lambda name: pytest.fail(f"asked for {name}")
     sys.modules[lazy.__name__] = lazy
@@ -118,12 +118,12 @@ def test_nothing_is_imported() -> None:
     assert "antigravity" not in sys.modules
 
 
-def test_a_message_that_is_no_list_is_one_argument() -> None:
+def test_non_list_exc_message_becomes_single_argument() -> None:
     exc = decode_exception({"exc_module": "builtins", "exc_type": "ValueError", "exc_message": "text"})
     assert (type(exc), exc.args) == (ValueError, ("text",))
 
 
-def test_exceptions_that_resist() -> None:
+def test_exception_with_broken_or_unserializable_args_is_encoded() -> None:
     class NoArgsError(Exception):
         @property
         def args(self) -> Any:
@@ -136,6 +136,6 @@ def test_exceptions_that_resist() -> None:
     encode(document, "json")
 
 
-def test_a_result_in_an_exception_state_that_is_no_exception_document_is_left() -> None:
+def test_non_exception_result_in_exception_state_is_unchanged() -> None:
     assert decode_meta({"status": FAILURE, "task_id": "t", "result": "text"}).result == "text"
     assert decode_meta({"status": RETRY, "task_id": "t", "result": None}).result is None

@@ -1,4 +1,4 @@
-"""Signed messages: what was altered on the way does not pass, what a broker may change does no harm."""
+"""Signed messages: tampering is detected, and the changes that brokers make are tolerated."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def with_header(envelope: Envelope, name: str, value: Any) -> Envelope:
 
 
 @pytest.mark.parametrize("keys", [(NEW,), (NEW, OLD), (OLD, NEW)])
-def test_any_of_the_keys_will_do_while_they_are_changed(keys: tuple[str, ...]) -> None:
+def test_any_configured_key_is_accepted_during_rotation(keys: tuple[str, ...]) -> None:
     check_signature(signed(NEW, OLD), keys)
 
 
@@ -49,19 +49,19 @@ ALTERED = {
 
 
 @pytest.mark.parametrize("what", ALTERED)
-def test_what_was_altered_does_not_pass(what: str) -> None:
+def test_tampered_message_is_rejected(what: str) -> None:
     with pytest.raises(UnsignedMessage, match="altered, or the sender uses another key"):
         check_signature(ALTERED[what](signed()), (NEW, OLD))
 
 
-def test_another_key_or_none_does_not_pass() -> None:
+def test_wrong_key_or_missing_signature_is_rejected() -> None:
     with pytest.raises(UnsignedMessage, match="another key"):
         check_signature(signed(OTHER), (NEW, OLD))
     with pytest.raises(UnsignedMessage, match="does the sender have the key"):
         check_signature(encode_task(TaskMessage("id-1", "shop.add")), (NEW,))
 
 
-def test_what_brokers_and_tracers_change_does_no_harm() -> None:
+def test_broker_and_tracing_changes_keep_signature_valid() -> None:
     envelope = signed()
     came = Envelope(
         envelope.body.decode() if isinstance(envelope.body, bytes) else envelope.body,
@@ -73,6 +73,6 @@ def test_what_brokers_and_tracers_change_does_no_harm() -> None:
     check_signature(came, (NEW,))
 
 
-def test_a_dead_letter_that_is_sent_again_is_as_valid_as_before() -> None:
+def test_requeued_dead_letter_keeps_valid_signature() -> None:
     letter = dead_letter(signed(), queue="celery", reason="why", kind="rejected", at=datetime.now(UTC))
     check_signature(for_requeue(letter, read_dead_letter(letter, "celery"), datetime.now(UTC)), (NEW,))

@@ -1,4 +1,4 @@
-"""Tracebacks of exceptions that are too large to print are short, and made soon; all others are Python's own."""
+"""Tracebacks of huge exceptions are truncated and formatted quickly; all others match Python's."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from greenworker.protocol.results import MAX_ARGUMENT_CHARS, encode_exception
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS, traceback_text
 
 LONG = "z" * 20_000_000
-QUICK = 0.5  # seconds; without the bounds each takes a multiple
+QUICK = 0.5  # seconds; without the limits each case takes several times as long
 
 
 def raised(call: Callable[[], Any]) -> BaseException:
@@ -78,7 +78,7 @@ ENDLESS: dict[str, tuple[Callable[[], BaseException], list[str]]] = {
 
 @pytest.mark.timing
 @pytest.mark.parametrize("kind", ENDLESS)
-def test_an_endless_exception_is_told_in_short_and_soon(kind: str) -> None:
+def test_huge_exception_is_formatted_briefly_and_quickly(kind: str) -> None:
     make, words = ENDLESS[kind]
     exc = make()
     began = time.process_time()
@@ -104,12 +104,12 @@ def test_an_endless_exception_is_told_in_short_and_soon(kind: str) -> None:
     ],
     ids=["plain", "syntax", "causes", "group", "not raised"],
 )
-def test_an_ordinary_one_is_as_python_prints_it(exc: BaseException) -> None:
+def test_ordinary_traceback_matches_python(exc: BaseException) -> None:
     assert traceback_text(exc, exc.__traceback__) == "".join(traceback.format_exception(exc))
 
 
 @pytest.mark.timing
-def test_the_repr_of_an_exception_is_bounded_too() -> None:
+def test_exception_repr_is_bounded() -> None:
     exc = ValueError([*range(1_000_000)])
     began = time.process_time()
     text = bounded_repr(exc)

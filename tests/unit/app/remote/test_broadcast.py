@@ -1,4 +1,4 @@
-"""Replies of several nodes in one mapping."""
+"""Merging the replies of several nodes into one mapping."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from greenworker.app.remote.broadcast import by_node
 
 
-def test_two_nodes_with_one_name_are_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_duplicate_node_name_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert by_node([{"a@x": 1}, {"b@x": 2}]) == {"a@x": 1, "b@x": 2}
     assert caplog.text == ""
     assert by_node([{"a@x": 1}, {"b@x": 2}, {"a@x": 3}]) == {"a@x": 3, "b@x": 2}

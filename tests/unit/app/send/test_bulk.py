@@ -1,4 +1,4 @@
-"""Many tasks in one confirm."""
+"""Bulk sending: many tasks per publisher confirm."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.recording import Project, RecordingPublisher
 
 
 class FailingPublisher(RecordingPublisher):
-    """Counts its rounds; in round ``bad`` confirms the first two messages alone, or tells nothing of what it did."""
+    """Records batch sizes. Batch ``bad`` fails after two confirms, or with an unknown outcome unless ``known``."""
 
     def __init__(self, bad: int = -1, known: bool = True) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ def define(app: App) -> Any:
     return add
 
 
-def test_calls_of_every_kind(project: Project) -> None:
+def test_bulk_accepts_signatures_dicts_and_tuples(project: Project) -> None:
     add = define(project.app)
     calls = [
         add.s(1),
@@ -78,7 +78,7 @@ def test_calls_of_every_kind(project: Project) -> None:
     assert messages[4].callbacks is not None
 
 
-def test_a_task_sends_itself_with_each(project: Project) -> None:
+def test_task_bulk_sends_one_message_per_argument_list(project: Project) -> None:
     results = define(project.app).bulk(([number] for number in range(3)), queue="q")
     assert [message.args for message in project.publisher.messages] == [[0], [1], [2]]
     assert {outgoing.routing_key for outgoing in project.publisher.sent} == {"q"}
@@ -100,7 +100,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("keys", [(), ("secret",)], ids=["unsigned", "signed"])
-def test_the_messages_are_those_of_single_calls(options: dict[str, Any], keys: tuple[str, ...]) -> None:
+def test_bulk_messages_match_single_sends(options: dict[str, Any], keys: tuple[str, ...]) -> None:
     project = Project(security=SecuritySettings(keys=keys))
     define(project.app)
     calls = [((1,), None), ([2], {"y": "ä"}), ((), {"y": [3]}), (None, None)]
@@ -113,7 +113,7 @@ def test_the_messages_are_those_of_single_calls(options: dict[str, Any], keys: t
         assert dataclasses.astuple(project.publisher.sent[-1]) == dataclasses.astuple(outgoing)
 
 
-def test_calls_with_ids_of_their_own_keep_them(project: Project) -> None:
+def test_bulk_keeps_explicit_task_ids(project: Project) -> None:
     define(project.app)
     results = project.app.bulk(("shop.add", (1,), None, {"task_id": f"id-{number}"}) for number in range(3))
     assert [result.id for result in results] == ["id-0", "id-1", "id-2"]
@@ -121,13 +121,13 @@ def test_calls_with_ids_of_their_own_keep_them(project: Project) -> None:
 
 
 @pytest.mark.parametrize("wrong", [("shop.add", "12"), ("shop.add", (), [1]), ("shop.add", (object(),))])
-def test_a_wrong_call_after_good_ones_is_an_error(project: Project, wrong: Any) -> None:
+def test_invalid_call_after_valid_ones_raises(project: Project, wrong: Any) -> None:
     define(project.app)
     with pytest.raises((TypeError, EncodeError), match=r"task shop\.add: (args|kwargs) must be|cannot be encoded"):
         project.app.bulk([("shop.add", (1,)), ("shop.add", (2,)), wrong])
 
 
-def test_a_chunk_is_one_round_and_all_that_is_in_memory(app: App) -> None:
+def test_bulk_buffers_and_publishes_one_chunk_at_a_time(app: App) -> None:
     add, publisher = define(app), FailingPublisher()
     app.use_publisher(publisher)
     taken = 0
@@ -145,7 +145,7 @@ def test_a_chunk_is_one_round_and_all_that_is_in_memory(app: App) -> None:
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_the_error_names_what_is_not_published(app: App, known: bool) -> None:
+def test_bulk_error_lists_sent_and_unsent_calls(app: App, known: bool) -> None:
     add, publisher = define(app), FailingPublisher(bad=1, known=known)
     app.use_publisher(publisher)
     endless = (add.s(number) for number in itertools.count())
@@ -163,10 +163,10 @@ def test_the_error_names_what_is_not_published(app: App, known: bool) -> None:
 
 
 class Locks:
-    """A limits store in memory, as far as unique tasks need it."""
+    """An in-memory limit store with just what unique tasks need."""
 
     def __init__(self) -> None:
-        self.holders: dict[str, str] = {}  # by the name of the lock
+        self.holders: dict[str, str] = {}  # keyed by lock name
 
     def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
         return [ClaimResult(self.holders.setdefault(claim.name, claim.holder), "") for claim in claims]
@@ -176,8 +176,8 @@ class Locks:
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_of_equal_tasks_none_counts_as_sent_if_the_first_is_not(app: App, known: bool) -> None:
-    """Only the first is published. The others have its result, so they need it to be."""
+def test_duplicates_of_unpublished_unique_task_count_as_unsent(app: App, known: bool) -> None:
+    """Only the first of equal tasks is published. The others share its result, so they depend on that publish."""
     publisher, locks = FailingPublisher(bad=1, known=known), Locks()
     app.use_publisher(publisher)
     app.use_limits(cast(LimitStore, locks))
@@ -193,8 +193,8 @@ def test_of_equal_tasks_none_counts_as_sent_if_the_first_is_not(app: App, known:
     assert again[-1].id == again[-2].id == publisher.messages[-1].id
 
 
-def test_a_lock_whose_answer_was_lost_is_freed(app: App) -> None:
-    """Or the next call would find its lock held by a task that was never sent."""
+def test_unique_lock_is_released_if_acquire_reply_is_lost(app: App) -> None:
+    """Otherwise the next call would find the lock held by a task that was never sent."""
 
     class Forgetful(Locks):
         def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
@@ -210,13 +210,13 @@ def test_a_lock_whose_answer_was_lost_is_freed(app: App) -> None:
 
 
 @pytest.mark.parametrize("call", [3, (), (1, 2, 3, 4, 5), (None, [1]), "shop.add"])
-def test_what_is_no_call(app: App, call: Any) -> None:
+def test_malformed_call_raises_type_error(app: App, call: Any) -> None:
     with pytest.raises(TypeError, match="bulk: expected"):
         app.bulk([call])
 
 
-def test_a_publish_error_out_of_a_router_is_not_taken_for_one_of_the_bulk(app: App) -> None:
-    """It says nothing about the tasks that were sent, so it must not be told which those are."""
+def test_publish_error_from_router_is_not_wrapped_in_bulk_error(app: App) -> None:
+    """The router's error is unrelated to the bulk's messages, so it must not list them as sent or unsent."""
 
     def route(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> None:
         if args == (1,):
@@ -230,11 +230,11 @@ def test_a_publish_error_out_of_a_router_is_not_taken_for_one_of_the_bulk(app: A
 
 
 def test_a_router_may_send_tasks_itself(app: App) -> None:
-    """It is asked while nobody publishes: with a single connection, it would wait for itself."""
+    """The router is never called during a publish: with a single connection, that would deadlock."""
     publishing = False
 
     class LazyPublisher(RecordingPublisher):
-        """Publishes each message as soon as it is made."""
+        """Publishes each message as soon as the iterable yields it."""
 
         def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
             nonlocal publishing

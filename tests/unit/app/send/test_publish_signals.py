@@ -1,4 +1,4 @@
-"""before_task_publish and after_task_publish: what receivers see, and that what they change is what is sent."""
+"""before_task_publish and after_task_publish: what receivers get, and that their changes are sent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.recording import NOW
 
 
 class Listener:
-    """Notes what it is told, and changes what ``change`` changes."""
+    """Records both signals, and applies ``change`` to the arguments of before_task_publish."""
 
     def __init__(self, change: Any = None) -> None:
         self.told: list[tuple[str, dict[str, Any]]] = []
@@ -55,8 +55,8 @@ def app(broker: RecordingPublisher) -> Iterator[App]:
 
 
 @pytest.mark.parametrize("options", [{}, {"compression": "gzip"}, {"serializer": "msgpack"}, {"serializer": "yaml"}])
-def test_what_a_receiver_changes_is_sent(app: App, broker: RecordingPublisher, options: dict[str, Any]) -> None:
-    """Headers (how tracing travels), properties, args and kwargs, whatever wrote them."""
+def test_changes_by_receiver_are_published(app: App, broker: RecordingPublisher, options: dict[str, Any]) -> None:
+    """Covers headers (used for tracing), properties, args and kwargs, with any serializer or compression."""
 
     def change(arguments: dict[str, Any]) -> None:
         args, kwargs, _ = arguments["body"]
@@ -78,7 +78,7 @@ def test_what_a_receiver_changes_is_sent(app: App, broker: RecordingPublisher, o
     assert after["headers"]["trace"] == "abc"
 
 
-def test_nothing_is_changed_where_nobody_changes_anything(app: App, broker: RecordingPublisher) -> None:
+def test_passive_receiver_leaves_message_unchanged(app: App, broker: RecordingPublisher) -> None:
     options = {"task_id": "id-1", "priority": 3}
     app.send_task("shop.add", [1], **options)
     listener = Listener()
@@ -88,7 +88,7 @@ def test_nothing_is_changed_where_nobody_changes_anything(app: App, broker: Reco
     assert (listener.told[0][1]["exchange"], listener.told[0][1]["routing_key"]) == ("", "celery")
 
 
-def test_after_is_told_of_what_was_confirmed_alone(app: App, broker: RecordingPublisher) -> None:
+def test_after_task_publish_is_not_sent_for_failed_publish(app: App, broker: RecordingPublisher) -> None:
     listener = Listener()
     broker.errors.append(PublishError("away"))
     with pytest.raises(PublishError):
@@ -98,8 +98,8 @@ def test_after_is_told_of_what_was_confirmed_alone(app: App, broker: RecordingPu
     ]
 
 
-def test_the_caller_learns_which_of_its_messages_were_not_sent(app: App, broker: RecordingPublisher) -> None:
-    """Not which of the copies that went on."""
+def test_publish_error_lists_callers_original_messages(app: App, broker: RecordingPublisher) -> None:
+    """The error must not list the copies that were made for the receivers."""
     own = [app.prepare("shop.add", [number], None, {}) for number in range(3)]
     keep = Listener(lambda arguments: arguments["headers"].update(trace="abc"))
 
@@ -116,8 +116,8 @@ def test_the_caller_learns_which_of_its_messages_were_not_sent(app: App, broker:
     assert [id(each) for each in caught.value.unpublished] == [id(each) for each in own[1:]]
 
 
-def test_what_is_moved_and_not_sent_is_not_told(app: App, broker: RecordingPublisher) -> None:
-    """A retry is; a dead letter and a task that is parked for its ETA are not."""
+def test_moved_messages_send_no_publish_signals(app: App, broker: RecordingPublisher) -> None:
+    """A retry sends the signals; a dead letter and a task parked for its ETA do not."""
     listener = Listener()
     request = make_request(app=app, task="shop.add")
     delivery = request.delivery

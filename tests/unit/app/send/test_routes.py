@@ -1,4 +1,4 @@
-"""Where messages go: the call's word, the router's, ``[route PATTERN]``, the task's own, the default; in this order."""
+"""Routing precedence, highest first: call options, router, ``[route PATTERN]``, task options, default queue."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.recording import RecordingPublisher
 
 
 class Routed:
-    """An app with routes; ``way`` sends a task of it and tells the queue and the priority that the message got."""
+    """An app with routes. ``way`` sends a task and returns the message's queue and priority."""
 
     def __init__(self, routes: Mapping[str, RouteSettings] | None = None, **app_options: Any) -> None:
         queues = {"topical": QueueSettings(exchange="news", exchange_type="topic", routing_key="news.#")}
@@ -25,7 +25,7 @@ class Routed:
         self.app.use_publisher(self.publisher)
 
     def way(self, task: str = "shop.add", **options: Any) -> tuple[str, int | None]:
-        """A message without a priority has 0, as Celery's have."""
+        """A message without a priority gets 0, as in Celery."""
         self.app.send_task(task, **options)
         return self.publisher.sent[-1].routing_key, self.publisher.last.priority
 
@@ -42,7 +42,7 @@ class Routed:
         ("Shop.mail", "*"),
     ],
 )
-def test_the_pattern_that_spells_out_the_most_counts(name: str, pattern: str) -> None:
+def test_most_specific_pattern_wins(name: str, pattern: str) -> None:
     patterns = ("*", "shop.*", "shop.add*", "shop.?", "shop.add", "s*")
     for order in (patterns, patterns[::-1]):
         sections = {each: RouteSettings(queue=each) for each in order if not (each == "shop.*" and name == "shop.x")}
@@ -51,14 +51,14 @@ def test_the_pattern_that_spells_out_the_most_counts(name: str, pattern: str) ->
         assert found.queue == pattern
 
 
-def test_of_equal_patterns_the_first_counts() -> None:
+def test_first_of_equally_specific_patterns_wins() -> None:
     sections = {"a*": RouteSettings(queue="first"), "*b": RouteSettings(queue="second")}
     assert find_section(sections, "ab") is sections["a*"]
     assert find_section(dict(reversed(sections.items())), "ab") is sections["*b"]
     assert find_section(sections, "cd") is None
 
 
-def test_what_counts_over_what() -> None:
+def test_precedence_is_call_router_route_task_default() -> None:
     answers: list[Any] = []
     routed = Routed(
         {"shop.*": RouteSettings(queue="by-route", priority=2)}, router=lambda *call: answers.pop() if answers else None
@@ -74,7 +74,7 @@ def test_what_counts_over_what() -> None:
     assert routed.way("other.own") == ("by-task", 1)
     assert routed.way("shop.own") == ("by-route", 2)
     assert routed.way("shop.unknown") == ("by-route", 2)
-    # What wrappers hand on.
+    # Wrappers often pass these options on as None.
     for nothing in ({"queue": None, "priority": None}, {"exchange": None, "routing_key": None}):
         assert routed.way("shop.own", **nothing) == ("by-route", 2)
         assert routed.way("other.own", **nothing) == ("by-task", 1)
@@ -88,8 +88,8 @@ def test_what_counts_over_what() -> None:
     assert routed.way("shop.own") == ("by-route", 3)
 
 
-def test_a_way_counts_as_a_whole() -> None:
-    """The queue of a task or a route is no part of the exchange that somebody else names."""
+def test_destination_is_not_mixed_from_different_sources() -> None:
+    """The queue of a task or route is not combined with an exchange that the call or the router names."""
     answers: list[Any] = []
     routed = Routed({"*": RouteSettings(queue="by-route")}, router=lambda *call: answers.pop() if answers else None)
     routed.app.send_task("shop.add", exchange="news", routing_key="news.local")
@@ -105,7 +105,7 @@ def test_a_way_counts_as_a_whole() -> None:
     assert (routed.publisher.sent[-1].exchange, routed.publisher.sent[-1].routing_key) == ("news", "news.kept")
 
 
-def test_the_router_sees_the_call() -> None:
+def test_router_receives_name_arguments_and_options() -> None:
     calls: list[Any] = []
 
     def router(name: str, args: Any, kwargs: Any, options: Any, task: Any = None, **more: Any) -> None:
@@ -126,7 +126,7 @@ def test_the_router_sees_the_call() -> None:
         ({"priority": 256}, ValueError, "priority"),
     ],
 )
-def test_a_router_that_answers_nonsense_is_told(answer: Any, error: type[Exception], text: str) -> None:
+def test_invalid_router_return_value_raises(answer: Any, error: type[Exception], text: str) -> None:
     routed = Routed(router=lambda *call: answer)
     with pytest.raises(error) as raised:
         routed.way()
@@ -135,7 +135,7 @@ def test_a_router_that_answers_nonsense_is_told(answer: Any, error: type[Excepti
     assert routed.publisher.sent == []
 
 
-def test_what_the_router_raises_comes_out() -> None:
+def test_router_exception_propagates() -> None:
     routed = Routed(router=lambda *call: 1 / 0)  # type: ignore[arg-type, return-value]
     with pytest.raises(ZeroDivisionError):
         routed.way()
@@ -147,7 +147,7 @@ def test_a_retry_keeps_its_queue() -> None:
     assert routed.app.outgoing_retry(message, Retry(), "where-it-came-from").routing_key == "where-it-came-from"
 
 
-def test_every_way_to_send_is_routed() -> None:
+def test_all_send_methods_apply_routes() -> None:
     routed = Routed({"shop.*": RouteSettings(queue="by-route")})
 
     @routed.app.task(name="shop.add")

@@ -1,4 +1,4 @@
-"""What ``delay``, ``apply_async`` and ``send_task`` put on the broker; compared with a real Celery client's."""
+"""The messages that ``delay``, ``apply_async`` and ``send_task`` publish, compared with a real Celery client's."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def client() -> Iterator[celery.Celery]:
 
 
 def taken(client: celery.Celery) -> tuple[TaskMessage, dict[str, Any]]:
-    """The client's latest message as a worker decodes it, and its raw headers."""
+    """Return the client's latest message as a worker decodes it, and its raw headers."""
     with client.connection_for_read() as connection, connection.channel() as channel:
         message = client.amqp.queues[client.conf.task_default_queue](channel).get(no_ack=True)
         envelope = Envelope(
@@ -62,7 +62,7 @@ CALLS: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("options", [{}, {"time_limit": 8, "soft_time_limit": 7, "priority": 3, "ignore_result": True}])
-def test_messages_are_celerys(
+def test_messages_match_celery(
     app: App, publisher: RecordingPublisher, client: celery.Celery, call: dict[str, Any], options: dict[str, Any]
 ) -> None:
     task_id = str(uuid.uuid4())
@@ -78,8 +78,8 @@ def test_messages_are_celerys(
     assert not any(their_headers[name] for name in left_out), "they say nothing"
 
 
-def test_what_changes_between_two_calls_is_in_the_next_message(project: Project) -> None:
-    """Messages are made from the one before, as long as nothing else differs."""
+def test_message_template_reflects_changes_between_calls(project: Project) -> None:
+    """Messages are built from a cached template as long as the options stay the same."""
     app, publisher = project.app, project.publisher
     task = app.task(add, name="shop.add")
     task.delay(1)
@@ -112,14 +112,14 @@ def test_what_changes_between_two_calls_is_in_the_next_message(project: Project)
     assert (publisher.sent[-1].routing_key, publisher.last.content_type) == ("other", "application/x-yaml")
 
 
-def test_names_without_an_end_do_not_fill_the_memory(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_template_cache_is_bounded(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "MAX_TEMPLATES", 3)
     for number in range(10):
         app.send_task(f"made.up{number}")
     assert len(app._templates._templates) == 3
 
 
-def test_delay_and_names(app: App, publisher: RecordingPublisher) -> None:
+def test_delay_sets_task_name_arguments_and_ids(app: App, publisher: RecordingPublisher) -> None:
     result = app.task(add, name="shop.add").delay(1, y=2)
     message = publisher.last
     assert (message.task, message.args, message.kwargs) == ("shop.add", [1], {"y": 2})
@@ -134,7 +134,7 @@ def test_an_id_is_a_random_uuid() -> None:
     assert {(each.version, each.variant) for each in uuids} == {(4, uuid.RFC_4122)}
 
 
-def test_a_uuid_is_taken_as_an_id(app: App, publisher: RecordingPublisher) -> None:
+def test_uuid_object_is_accepted_as_task_id(app: App, publisher: RecordingPublisher) -> None:
     given = uuid.uuid4()
     result = app.send_task("shop.add", task_id=given, root_id=given)
     sent = publisher.last
@@ -142,7 +142,7 @@ def test_a_uuid_is_taken_as_an_id(app: App, publisher: RecordingPublisher) -> No
     assert app.AsyncResult(given) == result
 
 
-def test_ids_are_new_each_time_and_replies_go_to_one_place(app: App, publisher: RecordingPublisher) -> None:
+def test_calls_get_unique_ids_and_same_reply_to(app: App, publisher: RecordingPublisher) -> None:
     task = app.task(add, name="shop.add")
     task.delay(1)
     task.delay(1)
@@ -161,13 +161,15 @@ def test_ids_are_new_each_time_and_replies_go_to_one_place(app: App, publisher: 
         ({"eta": "2031-01-01T00:00:00+00:00"}, datetime(2031, 1, 1, tzinfo=UTC), None),
     ],
 )
-def test_times(app: App, publisher: RecordingPublisher, options: Any, eta: Any, expires: Any) -> None:
+def test_countdown_eta_and_expires_are_converted_to_utc(
+    app: App, publisher: RecordingPublisher, options: Any, eta: Any, expires: Any
+) -> None:
     app.send_task("shop.add", (1,), **options)
     assert (publisher.last.eta, publisher.last.expires) == (eta, expires)
 
 
 @pytest.mark.parametrize(("zone", "warnings"), [("Europe/Berlin", 1), ("UTC", 0)])
-def test_a_date_without_a_zone_is_told_of_where_it_matters(
+def test_naive_eta_warns_unless_local_zone_is_utc(
     app: App, recwarn: pytest.WarningsRecorder, monkeypatch: pytest.MonkeyPatch, zone: str, warnings: int
 ) -> None:
     monkeypatch.setenv("TZ", zone)
@@ -184,7 +186,7 @@ def test_a_date_without_a_zone_is_told_of_where_it_matters(
         assert warning.filename == __file__
 
 
-def test_the_broker_keeps_what_is_due_much_later(app: App, publisher: RecordingPublisher) -> None:
+def test_long_countdown_is_parked_on_broker(app: App, publisher: RecordingPublisher) -> None:
     app.send_task("shop.add", countdown=1e6)
     assert publisher.sent[-1].delay == 1e6
     app.send_task("shop.add", countdown=5)
@@ -236,7 +238,7 @@ def test_the_broker_keeps_what_is_due_much_later(app: App, publisher: RecordingP
         ({"serializer": "bogus"}, EncodeError, "bogus"),
     ],
 )
-def test_what_cannot_be_sent_is_told_and_not_sent(
+def test_invalid_call_raises_and_publishes_nothing(
     app: App, publisher: RecordingPublisher, call: dict[str, Any], error: type[Exception], words: str
 ) -> None:
     with pytest.raises(error) as caught:
@@ -252,8 +254,8 @@ def nested(levels: int) -> list[Any]:
     return value
 
 
-def test_what_workers_would_refuse_for_its_size_is_refused_here() -> None:
-    """By the same limits: whoever sent it would wait for its result for ever."""
+def test_message_over_worker_limits_is_rejected_by_sender() -> None:
+    """The sender applies the worker's limits; otherwise it would wait forever for the result."""
     worker = WorkerSettings(max_body_bytes=2_000, max_headers=30, max_depth=20)
     project = Project(worker=worker)
     app, publisher = project.app, project.publisher
@@ -274,7 +276,7 @@ def test_what_workers_would_refuse_for_its_size_is_refused_here() -> None:
         ("max_body_bytes", {"args": [["x" * 1_000] * 2], "compression": "zlib"}),
         ("at most 30, got", {"headers": {f"x-{number}": number for number in range(30)}}),
     ]
-    for _ in range(2):  # the second time by a draft
+    for _ in range(2):  # the second pass uses a message template
         for call in fits:
             app.send_task("shop.add", **call)
             decode_task(publisher.sent.pop().envelope, ["json"], limits)
@@ -296,7 +298,7 @@ def test_what_workers_would_refuse_for_its_size_is_refused_here() -> None:
         lambda **named: None,
     ],
 )
-def test_arguments_that_fit_are_those_that_python_takes(project: Project, function: Callable[..., None]) -> None:
+def test_argument_check_matches_python_call_rules(project: Project, function: Callable[..., None]) -> None:
     task = project.app.task(function, name="shop.any")
     for count in range(5):
         for named in ({}, {"y": 1}):
@@ -333,9 +335,7 @@ def test_children_of_a_running_task_carry_its_root_and_parent(app: App, publishe
     assert publisher.last.root_id == publisher.last.id
 
 
-def test_a_task_called_directly_by_a_running_one_sends_under_the_running_one(
-    app: App, publisher: RecordingPublisher
-) -> None:
+def test_task_sent_from_direct_call_has_running_task_as_parent(app: App, publisher: RecordingPublisher) -> None:
     task = app.task(add, name="shop.add")
 
     @app.task(name="shop.outer")
@@ -350,9 +350,7 @@ def test_a_task_called_directly_by_a_running_one_sends_under_the_running_one(
     assert (publisher.last.root_id, publisher.last.parent_id) == ("parent", "parent")
 
 
-def test_task_options_count_for_send_task_too_and_the_call_counts_over_them(
-    app: App, publisher: RecordingPublisher
-) -> None:
+def test_send_task_uses_task_options_unless_call_overrides_them(app: App, publisher: RecordingPublisher) -> None:
     app.task(add, name="shop.add", queue="sums", time_limit=9, compression="gzip", serializer="yaml")
     app.send_task("shop.add", (1,))
     outgoing, message = publisher.sent[-1], publisher.last
@@ -363,8 +361,8 @@ def test_task_options_count_for_send_task_too_and_the_call_counts_over_them(
     assert (outgoing.routing_key, message.time_limit, message.content_type) == ("other", None, "application/json")
 
 
-def test_nobody_waits_for_a_result_that_is_ignored(app: App) -> None:
-    """As in Celery: it will never come. One that is asked for by its id alone is waited for."""
+def test_get_returns_none_immediately_for_ignored_result(app: App) -> None:
+    """As in Celery, because the result will never arrive. A result looked up by id alone is still waited for."""
     quiet = app.task(name="shop.quiet", ignore_result=True)(add)
     assert quiet.delay(1).get() is None
     assert app.send_task("shop.elsewhere", ignore_result=True).get() is None
@@ -372,7 +370,7 @@ def test_nobody_waits_for_a_result_that_is_ignored(app: App) -> None:
     assert not quiet.apply_async((1,), ignore_result=False).ignored
 
 
-def test_ways_to_a_queue() -> None:
+def test_queue_options_resolve_to_exchange_and_routing_key() -> None:
     queues = {
         "mail": QueueSettings(exchange="letters", exchange_type="topic", routing_key="letters.out", max_priority=9),
         "big": QueueSettings(type="quorum"),
@@ -404,8 +402,10 @@ def test_settings_of_the_app_are_loaded_at_first_use(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("file", ["shop.ini", None])
-def test_a_worker_that_reads_no_file_is_told_of_the_apps(caplog: pytest.LogCaptureFixture, file: str | None) -> None:
-    """Its senders read that one, and may send to another broker."""
+def test_worker_without_config_file_warns_that_app_config_is_ignored(
+    caplog: pytest.LogCaptureFixture, file: str | None
+) -> None:
+    """Producers do read that file, and may send to a different broker."""
     App("shop", config=file, set_as_current=False).use_settings(Settings())
     assert ("App(config='shop.ini') is ignored here" in caplog.text) is (file is not None)
     caplog.clear()
@@ -414,7 +414,7 @@ def test_a_worker_that_reads_no_file_is_told_of_the_apps(caplog: pytest.LogCaptu
     assert caplog.text == ""
 
 
-def test_close_lets_go_of_what_the_app_made_and_of_nothing_else(project: Project) -> None:
+def test_close_leaves_injected_publisher_open(project: Project) -> None:
     project.app.close()
     assert project.publisher.closed == 0
     assert project.app.use_settings(Settings()) is project.app.settings

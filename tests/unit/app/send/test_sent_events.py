@@ -1,4 +1,4 @@
-"""task-sent: goes out with its tasks, and never costs them anything."""
+"""task-sent events are published together with their tasks, and never make a send fail."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def app(broker: Losing) -> App:
     return app
 
 
-def test_many_tasks_share_one_message_in_their_own_round_trip(app: App, broker: Losing) -> None:
+def test_bulk_publishes_one_event_message_in_same_batch_as_tasks(app: App, broker: Losing) -> None:
     results = app.bulk([("shop.add", (number,)) for number in range(3)])
     assert broker.batches == [4]
     *tasks, told = broker.sent
@@ -53,7 +53,7 @@ def test_many_tasks_share_one_message_in_their_own_round_trip(app: App, broker: 
     assert len(tasks) == 3
 
 
-def test_a_lost_event_is_no_error_and_a_lost_task_is(app: App, broker: Losing) -> None:
+def test_unconfirmed_event_is_ignored_but_unconfirmed_task_raises(app: App, broker: Losing) -> None:
     broker.lost = ["celeryev"]
     app.bulk([("shop.add", (1,))])
     broker.lost = ["celeryev", ""]

@@ -1,4 +1,4 @@
-"""A producer's connection to RabbitMQ that breaks: what was refused before must not be taken for published."""
+"""Publishing to RabbitMQ when the connection breaks: refused or unconfirmed messages never count as published."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from greenworker.protocol.message import Envelope
 
 
 class Broker:
-    """A connection whose broker says what ``answers`` hold, one after another, and then hangs up."""
+    """A fake connection that replays the events in ``answers`` and then disconnects."""
 
     frame_max = 131_072
     channel_id = 1
@@ -64,7 +64,7 @@ def outgoing(*keys: str) -> list[Outgoing]:
     return [Outgoing(Envelope("", None, None, {}, {}), key) for key in keys]
 
 
-def test_what_was_refused_before_the_connection_broke_is_not_published(broker: Broker) -> None:
+def test_messages_refused_before_disconnect_stay_unconfirmed(broker: Broker) -> None:
     link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     messages = outgoing("taken", "nowhere", "full", "unanswered")
     broker.answers += [
@@ -79,16 +79,14 @@ def test_what_was_refused_before_the_connection_broke_is_not_published(broker: B
     assert len(link.unconfirmed) == 3
 
 
-def test_a_broker_that_answers_no_more_delays_the_opening_until_the_deadline_alone(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_channel_setup_timeout_is_capped_by_deadline(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     allowed: list[float] = []
     monkeypatch.setattr(broker, "confirm_select", lambda: allowed.append(broker.reply_timeout))
     AmqpPublisherConnection(["amqp://"], ConnectionOptions(), time.monotonic() + 1.0)
     assert allowed[0] <= 1.0
 
 
-def test_of_several_parts_each_is_written_before_the_next_is_made(broker: Broker) -> None:
+def test_each_part_is_written_before_next_is_built(broker: Broker) -> None:
     link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     written: list[int] = []
 
@@ -104,7 +102,7 @@ def test_of_several_parts_each_is_written_before_the_next_is_made(broker: Broker
     assert link.unconfirmed == []
 
 
-def test_a_part_that_cannot_be_encoded_ends_what_the_parts_before_it_began(broker: Broker) -> None:
+def test_encode_error_is_raised_after_earlier_parts_are_confirmed(broker: Broker) -> None:
     link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     wrong = [*outgoing("fine"), *outgoing("q" * 300)]
     broker.answers.append(("basic_ack", 2, True))
@@ -114,7 +112,7 @@ def test_a_part_that_cannot_be_encoded_ends_what_the_parts_before_it_began(broke
     assert not broker.answers, "raised before the first part was confirmed"
 
 
-def test_a_declaration_that_is_refused_takes_nothing_confirmed_with_it(
+def test_refused_declaration_does_not_affect_confirmed_messages(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(connection: object, queue: QueueSpec) -> None:
@@ -129,7 +127,7 @@ def test_a_declaration_that_is_refused_takes_nothing_confirmed_with_it(
     assert link.unconfirmed == refused
 
 
-def test_on_a_connection_that_is_closed_already_nothing_is_taken_for_published(broker: Broker) -> None:
+def test_publish_on_closed_connection_leaves_all_unconfirmed(broker: Broker) -> None:
     def refuse(timeout: float) -> None:
         raise RecoverableConnectionError("the connection is closed")
 

@@ -1,4 +1,4 @@
-"""How deliveries that wait in the process are handed out, and how a prefetch is shared out."""
+"""The order in which prefetched deliveries are released, and how the prefetch is split over channels and queues."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def delivery(queue: str, tag: int = 1) -> Delivery:
 
 
 def has_nothing(queue: str) -> bool:
-    """The broker's answer: no message waits there."""
+    """A backlog check that always reports an empty queue."""
     return False
 
 
@@ -41,8 +41,8 @@ def arranger_of(weights: dict[str, int], *, strict: bool = False) -> tuple[Queue
 
 
 @pytest.mark.parametrize("prefetch", [1, 4, 20, 1000])
-def test_by_weight_the_first_1000_are_750_to_250(prefetch: int) -> None:
-    """Both queues have more: a broker that refills each queue's share while the last one is worked on."""
+def test_deliveries_are_released_in_proportion_to_weights(prefetch: int) -> None:
+    """Both queues have a backlog: the broker refills each buffer while the previous batch is processed."""
     arranger, out = arranger_of({"a": 3, "b": 1})
     while len(out) < 1000:
         for queue in ("a", "b"):
@@ -54,7 +54,7 @@ def test_by_weight_the_first_1000_are_750_to_250(prefetch: int) -> None:
     assert abs(Counter(d.queue for d in out[:1000])["a"] - 750) <= prefetch
 
 
-def test_a_queue_that_was_empty_for_a_moment_catches_up_and_for_long_does_not_starve_others() -> None:
+def test_idle_queue_catches_up_without_starving_others() -> None:
     arranger, out = arranger_of({"a": 1, "b": 1})
     for _ in range(1000):
         arranger.add(delivery("b"))
@@ -68,7 +68,7 @@ def test_a_queue_that_was_empty_for_a_moment_catches_up_and_for_long_does_not_st
     assert 100 < counts["a"] <= 100 + PREFETCH
 
 
-def test_strict_order() -> None:
+def test_strict_order_drains_first_queue_first() -> None:
     arranger, out = arranger_of({"a": 1, "b": 9}, strict=True)
     for number in range(5):
         arranger.add(delivery("b", number))
@@ -79,8 +79,8 @@ def test_strict_order() -> None:
 
 
 @pytest.mark.parametrize("strict", [True, False])
-def test_a_queue_with_a_backlog_is_waited_for_and_one_without_is_not(strict: bool) -> None:
-    """A window that was full tells of a backlog. All that was here of it is settled: more of it is on its way."""
+def test_scheduler_waits_only_for_queue_with_backlog(strict: bool) -> None:
+    """A full window indicates a backlog, so once its deliveries are settled, more are on their way."""
     out: list[Delivery] = []
     arranger = QueueScheduler(out.append, has_nothing, strict=strict)
     arranger.set_queues({"a": 100, "b": 1}, {"a": 4, "b": 4})
@@ -112,8 +112,8 @@ def test_a_queue_with_a_backlog_is_waited_for_and_one_without_is_not(strict: boo
     assert [d.queue for d in out[8:]] == ["b", "b"]
 
 
-def test_a_queue_is_waited_for_as_long_as_the_broker_says_that_it_has_more() -> None:
-    """A slow broker is no empty queue. Patience alone would have ended the wait, and cost the queue its share."""
+def test_scheduler_waits_while_broker_reports_backlog() -> None:
+    """A slow broker must not look like an empty queue. A timeout alone would cost the queue its share."""
     out: list[Delivery] = []
     answers = [True, True, False]
     asked: list[str] = []
@@ -124,7 +124,7 @@ def test_a_queue_is_waited_for_as_long_as_the_broker_says_that_it_has_more() -> 
 
     arranger = QueueScheduler(out.append, has_backlog, strict=False)
     arranger.set_queues({"a": 100, "b": 1}, {"a": 4, "b": 4})
-    arranger.add(delivery("b"))  # and nothing of a: its consumer has just begun
+    arranger.add(delivery("b"))  # nothing from a yet: its consumer has just started
 
     def b_is_out() -> bool:
         arranger.release(4, PREFETCH, time.monotonic())
@@ -135,7 +135,7 @@ def test_a_queue_is_waited_for_as_long_as_the_broker_says_that_it_has_more() -> 
     assert asked == ["a"] * 3
 
 
-def test_no_more_than_the_room_and_the_rest_can_be_taken_back() -> None:
+def test_release_respects_capacity_and_take_all_returns_rest() -> None:
     arranger, out = arranger_of({"a": 1, "b": 1})
     for queue in ("a", "b", "a"):
         arranger.add(delivery(queue))
@@ -144,7 +144,7 @@ def test_no_more_than_the_room_and_the_rest_can_be_taken_back() -> None:
     assert out == []
     assert [d.queue for d in arranger.take_all("a")] == ["a", "a"]
     assert arranger.waiting == 1
-    arranger.set_queues({"c": 1})  # b is consumed no more, what came of it is not lost
+    arranger.set_queues({"c": 1})  # b is no longer consumed, but its buffered delivery is kept
     arranger.add(delivery("c"))
     arranger.release(10, PREFETCH, time.monotonic())
     assert sorted(d.queue for d in out) == ["b", "c"]
@@ -153,14 +153,14 @@ def test_no_more_than_the_room_and_the_rest_can_be_taken_back() -> None:
 
 
 @given(st.integers(1, 5_000_000))
-def test_shares_of_a_prefetch_fit_16_bits_and_are_never_0(prefetch: int) -> None:
+def test_prefetch_shares_are_nonzero_and_fit_16_bits(prefetch: int) -> None:
     shares = split_prefetch(prefetch)
     assert sum(shares) == prefetch
     assert all(1 <= share <= MAX_WINDOW for share in shares)
     assert max(shares) - min(shares) <= 1
 
 
-def test_a_channel_has_few_outstanding_while_there_are_channels_enough() -> None:
+def test_large_prefetch_is_spread_over_channels() -> None:
     assert split_prefetch(1_999) == [1_999]
     assert split_prefetch(10_001) == [1_667] * 5 + [1_666]
     assert len(split_prefetch(100_000)) == PREFERRED_MAX_CHANNELS
@@ -168,7 +168,7 @@ def test_a_channel_has_few_outstanding_while_there_are_channels_enough() -> None
 
 
 @given(st.integers(1, MAX_WINDOW), st.lists(st.integers(1, 100), min_size=1, max_size=8), st.booleans())
-def test_windows_fit_16_bits_and_let_each_queue_have_everything(
+def test_windows_fit_16_bits_and_allow_each_queue_full_prefetch(
     prefetch: int, weights: list[int], strict: bool
 ) -> None:
     queues = [QueueSpec(f"q{number}", weight=weight) for number, weight in enumerate(weights)]
@@ -177,5 +177,5 @@ def test_windows_fit_16_bits_and_let_each_queue_have_everything(
     assert all(min(prefetch, MAX_WINDOW) <= window <= MAX_WINDOW for window in windows.values())
 
 
-def test_no_queue_has_no_windows() -> None:
+def test_split_windows_without_queues_is_empty() -> None:
     assert split_windows(10, [], strict=False) == {}

@@ -1,4 +1,4 @@
-"""The chunked reader: whatever pieces the bytes come in, the same deliveries and the same ordinary methods come out."""
+"""The chunked AMQP reader yields the same deliveries and methods however the byte stream is split."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def frame(kind: int, channel: int, payload: bytes) -> bytes:
 
 
 def message(channel: int, tag: int, body: bytes, consumer: bytes = CONSUMER, split_at: int = 1000) -> bytes:
-    """basic.deliver, its header without properties, its body in frames of ``split_at`` bytes."""
+    """Return basic.deliver, a header without properties, and the body in frames of ``split_at`` bytes."""
     method = struct.pack(">HHB", 60, 60, len(consumer)) + consumer + struct.pack(">QB", tag, tag % 2)
     route = b"\x01x\x03key"
     header = struct.pack(">HHQH", 60, 0, len(body), 0)
@@ -34,7 +34,7 @@ def message(channel: int, tag: int, body: bytes, consumer: bytes = CONSUMER, spl
 
 
 class Chunks:
-    """What stands for py-amqp's transport: hands out the bytes in the given pieces, then times out."""
+    """A fake py-amqp transport that returns the given chunks and then times out."""
 
     connected = True
     sock = None
@@ -53,7 +53,7 @@ class Chunks:
 
 
 class Recorder:
-    """A connection whose bytes come from a list; what it made of them, with the compiled piece (if any) or without."""
+    """Feeds chunks to a connection and records what it parses, with or without the compiled extension."""
 
     def __init__(self, pieces: list[bytes], *, compiled: bool = True) -> None:
         self.delivered: list[tuple[Any, ...]] = []
@@ -92,7 +92,7 @@ events = st.lists(
 
 
 @given(events, st.data())
-def test_any_pieces(events: list[tuple[str, int, bytes]], data: st.DataObject) -> None:
+def test_parsing_is_independent_of_chunk_boundaries(events: list[tuple[str, int, bytes]], data: st.DataObject) -> None:
     stream, deliveries, methods = b"", [], []
     for tag, (kind, channel, payload) in enumerate(events, 1):
         if kind == "deliver":
@@ -114,7 +114,7 @@ def test_any_pieces(events: list[tuple[str, int, bytes]], data: st.DataObject) -
 
 
 @given(st.lists(st.tuples(st.integers(1, 2), bodies), min_size=1, max_size=3), st.data())
-def test_damaged_bytes_do_the_same_with_the_compiled_piece_and_without(
+def test_compiled_and_python_parsers_agree_on_corrupt_input(
     messages: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     stream = bytearray(b"".join(message(channel, tag, body) for tag, (channel, body) in enumerate(messages, 1)))
@@ -132,8 +132,8 @@ def test_damaged_bytes_do_the_same_with_the_compiled_piece_and_without(
     assert ends[0] == ends[1]
 
 
-def test_one_ordinary_method_a_call() -> None:
-    """py-amqp's wait looks for its reply after each."""
+def test_drain_events_returns_after_each_non_delivery_method() -> None:
+    """py-amqp's ``wait`` checks for its reply after each method."""
     recorder = Recorder([frame(1, 1, b"\0\x0a\0\x0a1") + message(1, 1, b"x") + frame(1, 1, b"\0\x0a\0\x0a2")])
     recorder.connection.drain_events(timeout=1)
     assert (len(recorder.methods), len(recorder.delivered)) == (1, 0)
@@ -142,7 +142,7 @@ def test_one_ordinary_method_a_call() -> None:
     assert (len(recorder.methods), len(recorder.delivered)) == (2, 1)
 
 
-def test_deliveries_to_others_are_py_amqps() -> None:
+def test_deliveries_for_other_consumers_go_to_py_amqp() -> None:
     stream = message(1, 1, b"body", consumer=b"pidbox")
     recorder = Recorder([stream])
     recorder.read_all()
@@ -150,8 +150,8 @@ def test_deliveries_to_others_are_py_amqps() -> None:
     assert [kind for kind, _, _ in recorder.methods] == [1, 2, 3]
 
 
-def test_a_sink_that_reads_on_loses_nothing() -> None:
-    """A delivery's handler may wait for a reply, which reads further deliveries from within."""
+def test_reentrant_read_from_sink_loses_no_frames() -> None:
+    """A delivery handler may wait for a reply, which reads further frames reentrantly."""
     stream = message(1, 1, b"first") + frame(1, 1, b"\0\x0a\0\x0areply") + message(1, 2, b"second")
     recorder = Recorder([stream[:-3], stream[-3:]])
     seen: list[int] = []
@@ -167,7 +167,7 @@ def test_a_sink_that_reads_on_loses_nothing() -> None:
     assert len(recorder.methods) == 1
 
 
-def test_a_dead_network_is_not_taken_for_a_wait_that_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etimedout_is_connection_error_not_read_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     def recv(size: int) -> bytes:
         raise TimeoutError(errno.ETIMEDOUT, "Connection timed out")
 
@@ -185,7 +185,7 @@ def test_a_dead_network_is_not_taken_for_a_wait_that_is_over(monkeypatch: pytest
         (message(1, 1, b"body")[:30] + frame(1, 1, b"\0\x0a\0\x0a"), "content frame"),
     ],
 )
-def test_bytes_that_are_no_amqp(stream: bytes, expected: str) -> None:
+def test_invalid_frames_raise_unexpected_frame(stream: bytes, expected: str) -> None:
     if expected == "content frame":
         method_end = message(1, 1, b"body").index(b"\xce") + 1
         stream = message(1, 1, b"body")[:method_end] + frame(1, 1, b"\0\x0a\0\x0a")

@@ -1,4 +1,4 @@
-"""What a broker URL and the connection settings come to, without a broker."""
+"""Parsing of broker URLs and connection settings. No broker is needed."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ from greenworker.settings.urls import broker_of, database_path, scheme_of
         ("redis://host/0", "redis", False),
     ],
 )
-def test_schemes(url: str, scheme: str, amqp: bool) -> None:
+def test_url_scheme_selects_driver(url: str, scheme: str, amqp: bool) -> None:
     assert scheme_of(url) == scheme
     assert (broker_of(url).driver == "amqp") is amqp
 
 
-def test_database_path() -> None:
+def test_sqlite_url_gives_database_path() -> None:
     assert database_path("sqlite:////var/lib/x/queue.db") == Path("/var/lib/x/queue.db")
 
 
 @given(st.text(st.characters(min_codepoint=33, max_codepoint=126, exclude_characters="%"), min_size=1))
-def test_a_password_with_anything_in_it_reaches_kombu_whole(password: str) -> None:
+def test_password_with_special_characters_reaches_kombu_intact(password: str) -> None:
     parsed = parse_url(kombu_url(f"amqp://user:{password}@host:5673/vhost"))
     assert parsed["password"] == password
     assert (parsed["userid"], parsed["hostname"], parsed["port"]) == ("user", "host", 5673)
     assert ";" not in kombu_url(f"amqp://user:{password}@host:5673/vhost"), "kombu would split there"
 
 
-def test_an_encoded_password_stays_encoded() -> None:
+def test_percent_encoded_password_and_vhost_are_not_encoded_twice() -> None:
     assert parse_url(kombu_url("amqp://user:a%40b@[::1]:5673/v%2Fw"))["password"] == "a@b"
     assert parse_url(kombu_url("amqp://user:a%40b@[::1]:5673/v%2Fw"))["virtual_host"] == "v/w"
 

@@ -1,4 +1,4 @@
-"""The plain kombu path, on kombu's own memory and filesystem transports."""
+"""The generic kombu driver, on kombu's memory and filesystem transports."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def pump_until(source: KombuSource, condition: Callable[[], bool]) -> None:
     wait_until(condition, step=lambda: source.pump(0.2))
 
 
-def test_a_message_comes_as_it_was_sent(
+def test_message_is_delivered_unchanged(
     publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
 ) -> None:
     publisher.publish([Outgoing(envelope(7), queue.name, queue=queue)])
@@ -104,7 +104,7 @@ def test_a_message_comes_as_it_was_sent(
     assert source.unsettled == 1
 
 
-def test_no_more_than_the_prefetch_are_unsettled(
+def test_unsettled_deliveries_never_exceed_prefetch(
     publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
 ) -> None:
     publisher.publish([Outgoing(envelope(number), queue.name, queue=queue) for number in range(20)])
@@ -127,7 +127,7 @@ def test_no_more_than_the_prefetch_are_unsettled(
     assert source.unsettled == 0
 
 
-def test_requeued_and_unsettled_messages_come_again(
+def test_requeued_and_unsettled_messages_are_redelivered(
     publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
 ) -> None:
     publisher.publish([Outgoing(envelope(number), queue.name, queue=queue) for number in range(3)])
@@ -150,7 +150,7 @@ def test_requeued_and_unsettled_messages_come_again(
         source.pump(0.1)
 
 
-def test_a_replacement_takes_the_place_of_its_delivery(
+def test_replace_publishes_new_message_and_settles_delivery(
     publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
 ) -> None:
     publisher.publish([Outgoing(envelope(1), queue.name, queue=queue)])
@@ -164,32 +164,32 @@ def test_a_replacement_takes_the_place_of_its_delivery(
     assert source.unsettled == 1
 
 
-def test_a_message_that_celery_gave_an_expiration_can_be_sent_on(publisher: KombuPublisher, queue: QueueSpec) -> None:
-    """The property has milliseconds as text, and kombu's client wants seconds as a number."""
+def test_message_with_celery_expiration_can_be_republished(publisher: KombuPublisher, queue: QueueSpec) -> None:
+    """The property holds milliseconds as a string, but kombu's producer expects seconds as a number."""
     sent = envelope(1)
     sent.properties["expiration"] = "60000"
     publisher.publish([Outgoing(sent, queue.name, queue=queue)])
 
 
-def test_publishing_opens_one_channel_however_often(publisher: KombuPublisher, queue: QueueSpec) -> None:
+def test_publisher_reuses_one_channel(publisher: KombuPublisher, queue: QueueSpec) -> None:
     for number in range(3):
         publisher.publish([Outgoing(envelope(number), queue.name, queue=queue)])
     assert len(publisher._connection.connection.channels) == 1
 
 
-def test_an_unknown_transport_is_told_as_a_broker_error() -> None:
+def test_unknown_transport_raises_broker_error() -> None:
     with pytest.raises(BrokerError, match=r"nosuch://.*\*\*\*"):
         open_any(["nosuch://user:secret@host"], CONNECTING)
 
 
-def test_a_missing_driver_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_package_is_named_in_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pymongo", None)  # as if it were not installed
     with pytest.raises(BrokerError, match="package that is not installed: pymongo"):
         open_any(["mongodb://user:secret@host"], CONNECTING)
 
 
 @pytest.mark.timing
-def test_a_broker_that_is_not_there_ends_a_publish_in_time() -> None:
+def test_publish_to_unreachable_broker_times_out() -> None:
     publisher = publisher_at("kombu+redis://127.0.0.1:1/0", ConnectionOptions(connect_timeout=0.2))
     began = time.monotonic()
     with pytest.raises(PublishError, match="not published"):
@@ -197,7 +197,7 @@ def test_a_broker_that_is_not_there_ends_a_publish_in_time() -> None:
     assert time.monotonic() - began < 5
 
 
-def test_single_messages_are_fetched_from_a_queue_that_is_not_consumed(
+def test_fetch_gets_messages_from_unconsumed_queue(
     publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
 ) -> None:
     side = QueueSpec(f"{queue.name}.side")
@@ -215,8 +215,8 @@ def test_single_messages_are_fetched_from_a_queue_that_is_not_consumed(
     assert source.fetch(side, 5, queue.name) == 0
 
 
-def test_what_a_project_knows_of_its_broker_reaches_kombu(tmp_path: Path, queue: QueueSpec) -> None:
-    """The folders of this transport are nowhere but in the transport options."""
+def test_project_transport_options_reach_kombu(tmp_path: Path, queue: QueueSpec) -> None:
+    """This transport's folders are configured only in the transport options."""
     options = {"data_folder_in": str(tmp_path), "data_folder_out": str(tmp_path), "control_folder": str(tmp_path / "c")}
     celery = Celery("shop", broker="filesystem://", set_as_current=False)
     celery.conf.broker_transport_options = options
@@ -228,7 +228,7 @@ def test_what_a_project_knows_of_its_broker_reaches_kombu(tmp_path: Path, queue:
 
 
 @pytest.mark.parametrize("url", ["filesystem"], indirect=True)
-def test_a_message_that_kombu_cannot_read_does_not_keep_others_away(
+def test_undecodable_message_does_not_block_others(
     publisher: KombuPublisher,
     open_source: Callable[[list[Delivery]], KombuSource],
     queue: QueueSpec,
@@ -244,20 +244,20 @@ def test_a_message_that_kombu_cannot_read_does_not_keep_others_away(
     assert "kombu's transport cannot decode a message" in caplog.text
 
 
-def test_a_pause_between_two_questions_ends_when_the_loop_is_woken(
+def test_wake_interrupts_pause_between_polls(
     open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
 ) -> None:
     source = open_source([])
     source.start([queue], 10)
     source._interval = source._pause = 30.0
-    source.pump(0.0)  # nothing comes, and so the next question is far off
+    source.pump(0.0)  # nothing arrives, so the next poll is far off
     began = time.monotonic()
     source.wake()
     source.pump(30.0)
     assert time.monotonic() - began < 15
 
 
-def test_a_broker_without_broadcasts_is_told_of_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_broadcast_support_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     listener = Listener(lambda: open_any([f"sqla+sqlite:///{tmp_path}/broker.db"], CONNECTING))
     for _ in range(2):
         listener.start()

@@ -1,4 +1,4 @@
-"""The small parts of the Redis path, without a Redis: addresses, keys, messages, bindings, errors, prefixes."""
+"""Parts of the Redis driver that need no server: addresses, keys, messages, bindings, errors, prefixes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ from greenworker.settings.urls import BROKER_URLS
         ),
     ],
 )
-def test_addresses(url: str, address: RedisAddress) -> None:
+def test_url_is_parsed_into_address(url: str, address: RedisAddress) -> None:
     assert parse_address(url) == address
 
 
@@ -78,7 +78,7 @@ def test_addresses(url: str, address: RedisAddress) -> None:
         ("sentinel://secret/0", "master_name"),
     ],
 )
-def test_addresses_that_are_none_are_told_without_what_they_hold(url: str, wrong: str) -> None:
+def test_invalid_url_error_does_not_leak_its_contents(url: str, wrong: str) -> None:
     with pytest.raises(ValueError, match=wrong) as caught:
         parse_address(url)
     assert "secret" not in str(caught.value)
@@ -95,7 +95,7 @@ def test_addresses_that_are_none_are_told_without_what_they_hold(url: str, wrong
         ("redis+socket:///run/r.sock?virtual_host=1", None),
     ],
 )
-def test_settings_take_redis_urls_and_join_the_sentinels_of_one(text: str, urls: tuple[str, ...] | None) -> None:
+def test_broker_url_setting_merges_sentinels_of_one_master(text: str, urls: tuple[str, ...] | None) -> None:
     assert BROKER_URLS.parse(text) == (urls or tuple(text.split(";")))
 
 
@@ -107,11 +107,11 @@ def test_settings_take_redis_urls_and_join_the_sentinels_of_one(text: str, urls:
         ("sentinel://:p@a;b:1/2?master_name=m", "sentinel://:p@a:26379/2;sentinel://:p@b:1/2"),
     ],
 )
-def test_kombus_urls(url: str, kombus: str) -> None:
+def test_address_is_converted_to_kombu_url(url: str, kombus: str) -> None:
     assert kombu_redis_url(parse_address(url)) == kombus
 
 
-def test_keys_are_kombus() -> None:
+def test_keys_match_kombu() -> None:
     assert list(PRIORITY_STEPS) == Channel.priority_steps
     assert (Channel.sep, Channel.unacked_key, Channel.unacked_index_key) == (SEPARATOR, UNACKED, UNACKED_INDEX)
     assert bindings_key("x") == Channel.keyprefix_queue % "x"
@@ -121,7 +121,7 @@ def test_keys_are_kombus() -> None:
 
 
 class _KombusChannel:
-    """Enough of kombu's channel to ask it for a key."""
+    """The part of kombu's Channel that is needed to compute a key."""
 
     sep = Channel.sep
     priority_steps = Channel.priority_steps
@@ -130,7 +130,7 @@ class _KombusChannel:
         return int(Channel.priority(self, n))
 
 
-def test_tags_are_told_apart_and_in_order() -> None:
+def test_tags_sort_by_number() -> None:
     tags = [tag_of("s", number) for number in (11, 9, 100)]
     assert sorted(tags, key=number_of) == [tag_of("s", number) for number in (9, 11, 100)]
 
@@ -139,7 +139,7 @@ NO_DECIMAL = b'{"body": "", "headers": {"x": {"__type__": "decimal", "__value__"
 
 
 @pytest.mark.parametrize("body", ["[[], {}, {}]", b"\x00\xff", ""])
-def test_a_message_comes_out_as_it_went_in(body: str | bytes) -> None:
+def test_message_round_trips_through_pack_and_unpack(body: str | bytes) -> None:
     sent = Envelope(body, "application/json", "utf-8", {"a": [], "b": {}}, {"correlation_id": "1", "delivery_mode": 1})
     text = pack(sent, "exchange", "key")
     received = unpack(text, "q")
@@ -152,7 +152,7 @@ def test_a_message_comes_out_as_it_went_in(body: str | bytes) -> None:
 
 
 @pytest.mark.parametrize("way", ["base64", "base64 in lines", "base64 with a blank", "text", "text with escapes"])
-def test_a_large_message_is_read_and_restored_whole_however_its_body_is_written(way: str) -> None:
+def test_large_message_is_unpacked_and_restored_in_any_body_encoding(way: str) -> None:
     data = b"abc?>" * 1_000_000
     body, expected = {
         "base64": (base64.b64encode(data).decode(), data),
@@ -169,8 +169,8 @@ def test_a_large_message_is_read_and_restored_whole_however_its_body_is_written(
     assert (restored.envelope.body, restored.envelope.headers, restored.redelivered) == (expected, {"a": ""}, True)
 
 
-def test_a_restored_message_says_so_once() -> None:
-    """The next try of a task that was redelivered is a message of its own."""
+def test_restored_message_is_redelivered_without_leaking_header() -> None:
+    """The retry of a redelivered task is a new message, and must not inherit the mark."""
     text = pack(Envelope(b"[]", "application/json", "utf-8", {"task": "t"}, {"priority": 7}), "", "q")
     entry = read_entry(b"[" + text + entry_end("q").encode())
     assert (entry.exchange, entry.routing_key, entry.list_of("q")) == ("", "q", queue_key("q", 6))
@@ -183,14 +183,14 @@ def test_a_restored_message_says_so_once() -> None:
 
 @pytest.mark.parametrize("raw", [b"\xff", b"[1", b'"', b"{}", b'{"properties": 1}', b"", NO_DECIMAL])
 @pytest.mark.parametrize("queue", ["q", 'a "quoted", "", "queue"', "schl\u00fcssel"])
-def test_what_is_no_message_goes_back_as_it_was(raw: bytes, queue: str) -> None:
+def test_malformed_message_is_restored_unchanged(raw: bytes, queue: str) -> None:
     entry = read_entry(b"[" + raw + entry_end(queue).encode())
     assert entry.message == raw
     assert entry.routing_key == queue
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b"nothing", b'[{}, "x"]'])
-def test_what_is_no_entry_is_told(raw: bytes) -> None:
+def test_malformed_unacked_entry_raises(raw: bytes) -> None:
     with pytest.raises(ValueError):
         read_entry(raw)
 
@@ -199,11 +199,11 @@ def test_what_is_no_entry_is_told(raw: bytes) -> None:
     ("properties", "priority"),
     [({}, 0), ({"priority": 5}, 5), ({"priority": 99}, 9), ({"priority": "x"}, 0), ({"priority": math.inf}, 0)],
 )
-def test_priorities(properties: dict[str, object], priority: int) -> None:
+def test_priority_is_clamped_and_defaults_to_zero(properties: dict[str, object], priority: int) -> None:
     assert priority_of(properties) == priority
 
 
-def test_bindings_match_as_kombus() -> None:
+def test_binding_lookup_matches_kombu() -> None:
     topic = TopicExchange(None)
     patterns = ["orders.*", "#.new", "a.#", "x"]
     bindings = [SEPARATOR.join((key, topic.key_to_pattern(key), key)).encode() for key in patterns]
@@ -229,13 +229,13 @@ def test_bindings_match_as_kombus() -> None:
         (ResponseError("SESSIONOVER its lease has expired"), "SESSIONOVER"),
     ],
 )
-def test_codes_of_errors(error: ResponseError, code: str) -> None:
+def test_error_code_is_extracted_from_response_error(error: ResponseError, code: str) -> None:
     assert error_code(error) == code
     assert str(error) in describe_error(error)
 
 
 class IdleLink:
-    """A connection that is opened, and hung up."""
+    """A fake connection that records whether it was dropped."""
 
     url = "redis://"
 
@@ -246,8 +246,8 @@ class IdleLink:
         self.dropped = True
 
 
-def test_a_publisher_leaves_a_master_that_became_a_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Redis before 7 puts the refusal of a script's write behind text of its own."""
+def test_publisher_reconnects_when_master_becomes_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Redis before 7 prefixes the READONLY error of a script with text of its own."""
     refusal = "Error running script (call to f_1): @user_script:7: @user_script: 7: -READONLY You can't write"
     replies: list[ResponseError | list[bool]] = [ResponseError(refusal), [True]]
     links: list[IdleLink] = []
@@ -269,7 +269,7 @@ def test_a_publisher_leaves_a_master_that_became_a_replica(monkeypatch: pytest.M
     assert [link.dropped for link in links] == [True, False]
 
 
-def test_numbers_of_takes_never_overlap() -> None:
+def test_successive_takes_use_disjoint_tag_numbers() -> None:
     session = RedisSession(60.0, 3_600.0)
     first = session.take([QueueQuota("q", 10)], 10, strict=False)
     second = session.take([QueueQuota("q", 10)], 10, strict=False)
@@ -279,12 +279,12 @@ def test_numbers_of_takes_never_overlap() -> None:
     assert result.credits == {"q": 3}
 
 
-def test_news() -> None:
+def test_lease_status_is_parsed_from_reply() -> None:
     assert LeaseStatus.of([1, 0, 1, -1]) == LeaseStatus(True, False, True, None)
     assert LeaseStatus.of([0, 1, 0, 1500]) == LeaseStatus(False, True, False, 1.5)
 
 
-def test_a_missing_package_is_told_by_whoever_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_redis_package_is_reported_by_each_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)  # as if it were not installed
     url, connecting = "redis://h", ConnectionOptions()
     told = r"package that is not installed: redis \(pip install 'redis>=5' packaging\)"

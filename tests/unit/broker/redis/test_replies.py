@@ -1,4 +1,4 @@
-"""Redis' replies are read whole, in whatever pieces they come."""
+"""Redis replies are parsed correctly however the byte stream is split."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def coming(data: bytes, at_once: int = 1_000) -> ReplyReader:
 
 
 @given(st.lists(REPLIES, max_size=3), st.integers(1, 30))
-def test_they_are_what_was_written(sent: list[Any], at_once: int) -> None:
+def test_replies_round_trip_in_any_chunk_size(sent: list[Any], at_once: int) -> None:
     replies = coming(b"".join(map(written, sent)), at_once)
     assert [replies.read() for _ in sent] == sent
     with pytest.raises(RedisConnectionError, match="closed"):
         replies.read()
 
 
-def test_a_refusal_is_a_reply_unless_the_connection_is_of_no_use() -> None:
+def test_error_reply_is_returned_but_connection_error_is_raised() -> None:
     replies = coming(b"-NOSCRIPT No matching script\r\n+OK\r\n-LOADING Redis is loading\r\n")
     assert isinstance(replies.read(), NoScriptError)
     assert replies.read() == b"OK"
@@ -53,12 +53,12 @@ def test_a_refusal_is_a_reply_unless_the_connection_is_of_no_use() -> None:
 @pytest.mark.parametrize(
     "data", [b"HTTP/1.1 400\r\n", b"\r\n", b"$1\r\nab\r\n", b"*1\r\n" * 20, b"x" * 2_000_000], ids=len
 )
-def test_what_is_no_reply_is_told(data: bytes) -> None:
+def test_malformed_reply_raises_invalid_response(data: bytes) -> None:
     with pytest.raises(InvalidResponse, match="expected"):
         coming(data, 100_000).read()
 
 
-def test_silence_is_no_fault_between_two_replies_but_within_one() -> None:
+def test_timeout_is_error_only_in_middle_of_reply() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.settimeout(0.02)

@@ -1,4 +1,4 @@
-"""What ends at its time in the embedded broker: delays of parked messages, leases of deliveries, expiry."""
+"""Deadlines in the embedded broker: delays of parked messages, delivery leases and expiry."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
 
 
 @pytest.mark.timing
-def test_a_parked_message_is_not_seen_before_it_is_due_and_wakes_the_consumer_then(path: Path) -> None:
+def test_parked_message_is_hidden_until_due_then_wakes_consumer(path: Path) -> None:
     consumer = Consumer(path)
     publish(path, outgoing("later", delay=0.4), outgoing("now"))
     published = time.monotonic()
@@ -28,7 +28,7 @@ def test_a_parked_message_is_not_seen_before_it_is_due_and_wakes_the_consumer_th
     took = time.monotonic() - published
     assert late.envelope.body == "later"
     assert not late.redelivered
-    assert took >= 0.35  # the wall clock decides, so a little less on the monotonic one may be
+    assert took >= 0.35  # the delay uses the wall clock, so the monotonic time may be slightly shorter
     assert took < 0.9  # woken when due, not by the poll
     consumer.close()
 
@@ -42,7 +42,7 @@ def test_many_parked_messages_fall_due_at_once(path: Path, consumer: Consumer) -
 # --- leases -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_is_kept_while_the_consumer_lives(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_live_consumer_keeps_its_lease(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     consumer = Consumer(path, options=SourceOptions(lease_timeout=0.6))
     other = Consumer(path)
     publish(path, outgoing())
@@ -60,9 +60,7 @@ def test_a_lease_is_kept_while_the_consumer_lives(path: Path, caplog: pytest.Log
     other.close()
 
 
-def test_a_lost_lease_redelivers_elsewhere_and_the_late_ack_does_nothing(
-    path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_expired_lease_redelivers_and_late_ack_is_ignored(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     stuck = Consumer(path, options=SourceOptions(lease_timeout=0.3))
     publish(path, outgoing("1"), outgoing("2"))
     mine, unfinished = stuck.take(2)
@@ -85,7 +83,7 @@ def test_a_lost_lease_redelivers_elsewhere_and_the_late_ack_does_nothing(
     assert count(path, "owner IS NULL") == 1
 
 
-def test_what_was_finished_after_the_lease_but_not_handed_on_yet_is_settled(path: Path) -> None:
+def test_ack_after_lease_expiry_succeeds_if_not_yet_redelivered(path: Path) -> None:
     stuck = Consumer(path, options=SourceOptions(lease_timeout=0.2))
     publish(path, outgoing())
     (delivery,) = stuck.take(1)
@@ -115,7 +113,7 @@ def test_a_reused_row_never_makes_a_stale_tag_valid(path: Path) -> None:
     consumer.close()
 
 
-def test_sessions_of_another_boot_are_dead_at_once(path: Path) -> None:
+def test_sessions_from_previous_boot_expire_immediately(path: Path) -> None:
     consumer = Consumer(path)
     publish(path, outgoing())
     consumer.take(1)
@@ -128,7 +126,7 @@ def test_sessions_of_another_boot_are_dead_at_once(path: Path) -> None:
     consumer.close()
 
 
-def test_a_session_given_up_cannot_be_renewed_and_begins_anew(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewing_released_session_starts_new_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     store = QueueStore(path, create=True)
@@ -153,13 +151,13 @@ def test_a_session_given_up_cannot_be_renewed_and_begins_anew(path: Path, monkey
 # --- expiry -----------------------------------------------------------------------------------------------------------
 
 
-def test_expired_messages_go_and_persistent_ones_stay(path: Path, consumer: Consumer) -> None:
+def test_expiration_deletes_only_transient_messages(path: Path, consumer: Consumer) -> None:
     consumer.source.stop()
     publish(path, outgoing("transient", delivery_mode=1, expiration="1"), outgoing("persistent", expiration="1"))
     consumer.pump_until(lambda: count(path) == 1)
 
 
-def test_a_queue_without_a_consumer_expires_with_what_is_in_it(path: Path, consumer: Consumer) -> None:
+def test_unconsumed_queue_expires_with_its_messages_and_bindings(path: Path, consumer: Consumer) -> None:
     store = QueueStore(path)
     with store.transaction() as tx:
         store.declare_queue(tx, QueueDeclaration("reply", expires_after=0.2))
@@ -184,7 +182,7 @@ def test_a_consumed_queue_does_not_expire(path: Path) -> None:
     consumer.close()
 
 
-def test_a_consumed_queue_that_vanished_is_made_again(path: Path, consumer: Consumer) -> None:
+def test_deleted_queue_is_redeclared_by_its_consumer(path: Path, consumer: Consumer) -> None:
     store = QueueStore(path)
     store.delete_queue("celery")
     consumer.pump_until(lambda: store.has_queue("celery"))

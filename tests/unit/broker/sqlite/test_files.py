@@ -1,4 +1,4 @@
-"""Opening the queue file: who creates, with which modes, and what an operator reads when it does not open."""
+"""Opening the queue file: who creates it, its permissions, and the error messages when opening fails."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.queue_file import Consumer, outgoing, publish
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as several users")
 GROUP = "nogroup"
-STRANGER = 65_533  # no user and no group of any machine
+STRANGER = 65_533  # a uid and gid that no machine assigns
 
 
 def mode(path: Path) -> int:
@@ -46,7 +46,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "state" / "greenworker.db"
 
 
-def test_the_worker_makes_folder_and_files_that_only_it_can_write(path: Path) -> None:
+def test_worker_creates_files_writable_only_by_owner(path: Path) -> None:
     store = create(path)
     assert mode(path.parent) == 0o750
     assert mode(path) == 0o640
@@ -55,7 +55,7 @@ def test_the_worker_makes_folder_and_files_that_only_it_can_write(path: Path) ->
     store.close()
 
 
-def test_modes_are_not_left_to_the_umask(path: Path) -> None:
+def test_file_modes_ignore_umask(path: Path) -> None:
     before = os.umask(0o077)
     try:
         store = create(path, file_group=grp.getgrgid(os.getegid()).gr_name)
@@ -67,7 +67,7 @@ def test_modes_are_not_left_to_the_umask(path: Path) -> None:
     store.close()
 
 
-def test_a_producer_never_makes_a_missing_file(path: Path) -> None:
+def test_producer_never_creates_missing_file(path: Path) -> None:
     with pytest.raises(StateFolderError) as told:
         publish(path, outgoing())
     assert str(path) in str(told.value)
@@ -80,7 +80,7 @@ def test_a_producer_never_makes_a_missing_file(path: Path) -> None:
     assert list(path.parent.iterdir()) == []
 
 
-def test_a_producer_does_not_make_tables_in_an_empty_file(path: Path) -> None:
+def test_producer_does_not_create_tables_in_empty_file(path: Path) -> None:
     path.parent.mkdir()
     path.touch()
     with pytest.raises(StateFolderError, match="has no tables yet"):
@@ -90,7 +90,7 @@ def test_a_producer_does_not_make_tables_in_an_empty_file(path: Path) -> None:
     publish(path, outgoing())
 
 
-def test_a_file_of_a_newer_version_is_not_touched(path: Path) -> None:
+def test_newer_schema_version_is_rejected(path: Path) -> None:
     create(path).close()
     with sqlite3.connect(path) as db:
         db.execute(f"PRAGMA user_version = {QUEUE_SCHEMA.version + 1}")
@@ -100,7 +100,7 @@ def test_a_file_of_a_newer_version_is_not_touched(path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [0, 1])
-def test_another_programs_database_is_not_touched(path: Path, version: int) -> None:
+def test_foreign_database_is_rejected_and_unchanged(path: Path, version: int) -> None:
     path.parent.mkdir()
     with sqlite3.connect(path) as db:
         db.execute("CREATE TABLE accounts (id)")
@@ -112,14 +112,14 @@ def test_another_programs_database_is_not_touched(path: Path, version: int) -> N
     assert path.read_bytes() == before
 
 
-def test_a_damaged_file_says_how_to_save_what_can_be_saved(path: Path) -> None:
+def test_corrupt_file_error_explains_recovery(path: Path) -> None:
     path.parent.mkdir()
     path.write_bytes(b"no database at all " * 400)
     with pytest.raises(StateFolderError, match=r"damaged.*-wal.*recover"):
         create(path)
 
 
-def test_damage_while_in_use_is_told_as_such(path: Path) -> None:
+def test_corruption_while_in_use_is_reported(path: Path) -> None:
     consumer = Consumer(path)
     publish(path, *[outgoing("x" * 3_000)] * 50)
     consumer.source._store.read("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -135,8 +135,8 @@ def test_damage_while_in_use_is_told_as_such(path: Path) -> None:
     consumer.close()
 
 
-def test_the_log_is_moved_into_the_file_while_nobody_writes(path: Path) -> None:
-    """SQLite before 3.51.3 may damage the file otherwise, so it must not do that by itself, after a commit."""
+def test_wal_is_checkpointed_only_while_nobody_writes(path: Path) -> None:
+    """SQLite before 3.51.3 may otherwise corrupt the file, so automatic checkpoints after commits must be off."""
     consumer, publisher = Consumer(path, prefetch=600), SqlitePublisher(path)
     for _ in range(600):
         publisher.publish([outgoing("x" * 20_000)])
@@ -152,7 +152,7 @@ def test_the_log_is_moved_into_the_file_while_nobody_writes(path: Path) -> None:
     assert not log.exists()
 
 
-def test_a_full_disk_loses_nothing_and_is_told(path: Path) -> None:
+def test_full_disk_is_reported_and_loses_nothing(path: Path) -> None:
     consumer = Consumer(path, prefetch=10)
     publisher = SqlitePublisher(path)
     publisher.publish([outgoing("kept")] * 5)
@@ -168,8 +168,8 @@ def test_a_full_disk_loses_nothing_and_is_told(path: Path) -> None:
     consumer.close()
 
 
-def test_a_disk_that_is_too_full_to_open_the_file_is_told_as_such(path: Path) -> None:
-    """SQLite calls it a disk I/O error."""
+def test_full_disk_on_open_is_reported_as_no_space(path: Path) -> None:
+    """SQLite reports it as a disk I/O error."""
     store = create(path)
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE  # type: ignore[misc]
@@ -178,7 +178,7 @@ def test_a_disk_that_is_too_full_to_open_the_file_is_told_as_such(path: Path) ->
 
 
 @pytest.mark.timing
-def test_a_lock_that_another_process_keeps_ends_in_an_error(path: Path) -> None:
+def test_publish_times_out_on_held_lock(path: Path) -> None:
     create(path).close()
     holder = sqlite3.connect(path, isolation_level=None)
     publisher = SqlitePublisher(path)
@@ -194,7 +194,7 @@ def test_a_lock_that_another_process_keeps_ends_in_an_error(path: Path) -> None:
     holder.close()
 
 
-def test_a_lock_that_is_given_up_is_waited_for(path: Path) -> None:
+def test_publish_waits_for_lock_to_be_released(path: Path) -> None:
     create(path).close()
     holder = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     holder.execute("BEGIN IMMEDIATE")
@@ -207,7 +207,7 @@ def test_a_lock_that_is_given_up_is_waited_for(path: Path) -> None:
 
 
 def test_a_time_limit_right_after_begin_leaves_no_transaction(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or the file would stay locked for all processes."""
+    """Otherwise the file would stay locked for all processes."""
     store = create(path)
 
     def begin_and_raise(begin: Callable[[], object], deadline: float) -> None:
@@ -222,7 +222,7 @@ def test_a_time_limit_right_after_begin_leaves_no_transaction(path: Path, monkey
     store.close()
 
 
-def test_a_wake_folder_that_cannot_be_used_is_told(path: Path) -> None:
+def test_unusable_wake_folder_is_reported(path: Path) -> None:
     create(path).close()
     folder = path.with_name("greenworker.db.wake")
     folder.rmdir()
@@ -231,7 +231,7 @@ def test_a_wake_folder_that_cannot_be_used_is_told(path: Path) -> None:
         Consumer(path)
 
 
-def test_only_known_values_of_synchronous(path: Path) -> None:
+def test_synchronous_option_is_validated_and_applied(path: Path) -> None:
     with pytest.raises(ValueError, match="normal, full"):
         create(path, synchronous="off")
     store = create(path, synchronous="full")
@@ -240,19 +240,19 @@ def test_only_known_values_of_synchronous(path: Path) -> None:
     store.close()
 
 
-def test_many_workers_may_make_the_file_at_the_same_moment(path: Path) -> None:
+def test_concurrent_workers_can_create_file(path: Path) -> None:
     code = load_program("sqlite_files/create")
     children = [subprocess.Popen([sys.executable, "-c", code, str(path)]) for _ in range(6)]
     assert [child.wait(30) for child in children] == [0] * 6
 
 
-def test_an_unknown_group_is_an_error_that_names_the_setting(path: Path) -> None:
+def test_unknown_group_error_names_setting(path: Path) -> None:
     with pytest.raises(StateFolderError, match=r"\[broker\] file_group.*no-such-group"):
         create(path, file_group="no-such-group")
     assert not path.exists()
 
 
-def test_a_file_that_was_replaced_is_not_written_to(path: Path) -> None:
+def test_replaced_file_is_not_written_to(path: Path) -> None:
     consumer = Consumer(path)
     publisher = SqlitePublisher(path)
     publisher.publish([outgoing("old")])
@@ -287,7 +287,7 @@ def produce_as(uid: int, gid: int, path: Path) -> subprocess.CompletedProcess[st
 
 @pytest.fixture
 def open_path() -> Iterator[Path]:
-    """A path whose upper folders everyone may enter; pytest's own temporary folders are closed to others."""
+    """A path whose parents are accessible to all users, unlike pytest's temporary directories."""
     folder = Path(tempfile.mkdtemp(prefix="everyone-"))
     folder.chmod(0o755)
     yield folder / "state" / "greenworker.db"
@@ -295,7 +295,7 @@ def open_path() -> Iterator[Path]:
 
 
 @needs_root
-def test_a_member_of_the_configured_group_can_produce_and_wakes_the_worker(open_path: Path) -> None:
+def test_group_member_can_publish_and_wake_worker(open_path: Path) -> None:
     gid = grp.getgrnam(GROUP).gr_gid
     consumer = Consumer(open_path, options=SourceOptions(file_group=GROUP))
     assert (open_path.stat().st_gid, open_path.parent.stat().st_gid) == (gid, gid)
@@ -308,9 +308,9 @@ def test_a_member_of_the_configured_group_can_produce_and_wakes_the_worker(open_
 
 
 @needs_root
-def test_a_member_may_produce_while_no_worker_runs_and_the_worker_reads_it_later(open_path: Path) -> None:
+def test_group_member_can_publish_while_no_worker_runs(open_path: Path) -> None:
     gid = grp.getgrnam(GROUP).gr_gid
-    create(open_path, file_group=GROUP).close()  # the last one to close removes -wal and -shm: the producer makes them
+    create(open_path, file_group=GROUP).close()  # the last close removes -wal and -shm, so the producer creates them
     done = produce_as(STRANGER, gid, open_path)
     assert done.returncode == 0, done.stderr
     consumer = Consumer(open_path, options=SourceOptions(file_group=GROUP))
@@ -319,7 +319,7 @@ def test_a_member_may_produce_while_no_worker_runs_and_the_worker_reads_it_later
 
 
 @needs_root
-def test_a_stranger_reads_who_owns_the_file_and_what_to_do(open_path: Path) -> None:
+def test_permission_error_names_owner_and_fix(open_path: Path) -> None:
     store = create(open_path, file_group=GROUP)
     done = produce_as(STRANGER, STRANGER, open_path)
     assert done.returncode != 0
@@ -331,7 +331,7 @@ def test_a_stranger_reads_who_owns_the_file_and_what_to_do(open_path: Path) -> N
 
 
 @needs_root
-def test_an_existing_folder_of_our_own_is_opened_to_the_group(open_path: Path) -> None:
+def test_existing_own_folder_is_made_group_writable(open_path: Path) -> None:
     open_path.parent.mkdir(mode=0o750)  # as systemd's StateDirectory= makes it
     create(open_path, file_group=GROUP).close()
     assert mode(open_path.parent) == 0o2770
@@ -339,7 +339,7 @@ def test_an_existing_folder_of_our_own_is_opened_to_the_group(open_path: Path) -
 
 
 @needs_root
-def test_a_folder_that_holds_other_things_is_left_alone(open_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_folder_with_other_files_keeps_its_permissions(open_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     open_path.parent.mkdir(mode=0o755)
     open_path.with_name("something-else").touch()
     create(open_path, file_group=GROUP).close()
@@ -348,7 +348,7 @@ def test_a_folder_that_holds_other_things_is_left_alone(open_path: Path, caplog:
 
 
 @needs_root
-def test_a_worker_that_is_no_member_of_the_group_is_told_so(open_path: Path) -> None:
+def test_worker_outside_file_group_reports_missing_membership(open_path: Path) -> None:
     open_path.parent.mkdir()
     os.chown(open_path.parent, STRANGER, STRANGER)
     code = load_program("sqlite_files/create_as_non_member")
@@ -362,7 +362,7 @@ def test_a_worker_that_is_no_member_of_the_group_is_told_so(open_path: Path) -> 
     assert "without being a member" in done.stderr
 
 
-def test_publisher_options_reach_the_file(path: Path) -> None:
+def test_publisher_applies_synchronous_option(path: Path) -> None:
     create(path).close()
     publisher = SqlitePublisher(path, PublisherOptions(synchronous="full"))
     assert publisher._open()[0].read("PRAGMA synchronous") == [(2,)]

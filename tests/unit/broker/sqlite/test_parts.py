@@ -1,4 +1,4 @@
-"""The small parts of the embedded broker: queue order, topics, heads, bells, tags."""
+"""Small parts of the embedded broker: queue order, topic patterns, message heads, wakeup sockets, tags."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ def test_picks_of_queues_interleave() -> None:
     assert make_order(a=3, b=1).plan(4, []) == []
 
 
-def test_a_queue_that_was_empty_has_no_claim_to_what_others_got_meanwhile() -> None:
+def test_empty_queue_accumulates_no_credit() -> None:
     order = make_order(a=1, b=1)
     order.plan(100, ["a"])
     order.reset_credit("b")
     assert Counter(order.plan(10, ["a", "b"])) == {"a": 5, "b": 5}
 
 
-def test_a_head_keeps_what_a_message_says_and_nothing_of_the_transport() -> None:
+def test_head_keeps_message_fields_and_drops_transport_fields() -> None:
     before = envelope(
         b"\x00\xff", headers={"id": "1", "n": [1, None, {"a": "ü"}]}, correlation_id="c", priority=4, delivery_tag="old"
     )
@@ -87,7 +87,7 @@ def test_a_head_keeps_what_a_message_says_and_nothing_of_the_transport() -> None
     assert (after.content_type, after.content_encoding) == ("application/json", "utf-8")
 
 
-def test_headers_with_dates_survive_and_others_are_an_error() -> None:
+def test_datetime_header_round_trips_and_unserializable_header_raises() -> None:
     now = datetime(2026, 1, 2, tzinfo=UTC)
     head = decode_message(pack_envelope(envelope(headers={"at": now}), "", "q"))
     assert head["headers"] == {"at": now}
@@ -103,7 +103,7 @@ def test_priorities_are_bounded(value: object, priority: int) -> None:
     assert priority_of({}) == 0
 
 
-def test_expiration_counts_for_transient_messages_alone() -> None:
+def test_expiration_applies_only_to_transient_messages() -> None:
     assert time_to_live_of({"delivery_mode": 1, "expiration": "1500"}) == 1.5
     assert time_to_live_of({"delivery_mode": 2, "expiration": "1500"}) is None
     assert time_to_live_of({"delivery_mode": 1, "expiration": "soon"}) is None
@@ -111,12 +111,12 @@ def test_expiration_counts_for_transient_messages_alone() -> None:
     assert time_to_live_of({}) is None
 
 
-def test_tags_name_row_and_attempt() -> None:
+def test_tag_is_parsed_into_row_and_attempt() -> None:
     assert parse_tag("12.3") == (12, 3)
 
 
 @pytest.mark.parametrize("depth", [1, 60])
-def test_bells_ring_whatever_the_length_of_their_path(tmp_path: Path, depth: int) -> None:
+def test_wakeup_works_with_any_path_length(tmp_path: Path, depth: int) -> None:
     folder = tmp_path.joinpath(*["deep"] * depth)
     folder.mkdir(parents=True)
     bell, ringer = WakeupSocket(folder), WakeupNotifier(folder)
@@ -124,7 +124,7 @@ def test_bells_ring_whatever_the_length_of_their_path(tmp_path: Path, depth: int
     ringer.notify()
     ringer.notify()
     assert bell.wait(5.0)
-    assert not bell.wait(0.01)  # both rings were taken by one wait
+    assert not bell.wait(0.01)  # one wait consumed both notifications
     ringer.notify(exclude=bell.name)
     assert not bell.wait(0.01)
     bell.close()
@@ -134,8 +134,8 @@ def test_bells_ring_whatever_the_length_of_their_path(tmp_path: Path, depth: int
     assert list(folder.iterdir()) == []
 
 
-def test_a_ringer_waits_for_the_first_worker_to_make_the_folder(tmp_path: Path) -> None:
-    """After a copy of the file alone, say from a backup, there is none."""
+def test_notifier_tolerates_folder_created_later(tmp_path: Path) -> None:
+    """The folder is missing if only the database file was copied, for example from a backup."""
     ringer = WakeupNotifier(tmp_path / "later")
     ringer.notify()
     (tmp_path / "later").mkdir()
@@ -146,7 +146,7 @@ def test_a_ringer_waits_for_the_first_worker_to_make_the_folder(tmp_path: Path) 
     ringer.close()
 
 
-def test_a_full_bell_counts_as_rung(tmp_path: Path) -> None:
+def test_full_wakeup_socket_counts_as_notified(tmp_path: Path) -> None:
     bell, ringer = WakeupSocket(tmp_path), WakeupNotifier(tmp_path)
     for _ in range(5_000):
         ringer.notify()
@@ -156,7 +156,7 @@ def test_a_full_bell_counts_as_rung(tmp_path: Path) -> None:
     ringer.close()
 
 
-def test_the_bell_of_a_dead_process_is_taken_down_by_the_next_ring(tmp_path: Path) -> None:
+def test_notify_removes_socket_of_dead_process(tmp_path: Path) -> None:
     child = os.fork()
     if child == 0:
         WakeupSocket(tmp_path)

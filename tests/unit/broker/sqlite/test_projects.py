@@ -1,4 +1,4 @@
-"""Several projects on one queue file: who gets which message."""
+"""Routing messages between several projects that share one queue file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.queue_file import QUEUE, Consumer, envelope
 
 
 class Project:
-    """A project in a file of its own, with ``tasks``: name -> code."""
+    """A project with its own source file. ``tasks`` maps task names to their code."""
 
     def __init__(self, file: Path, tasks: Mapping[str, str], is_installed: bool = False) -> None:
         file.touch()
@@ -33,7 +33,7 @@ class Project:
 
 
 class Machine:
-    """Workers of several projects, and their clients, on one file."""
+    """Workers and clients of several projects that share one queue file."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -52,14 +52,14 @@ class Machine:
     def send(
         self, task: str, project: Project | None = None, *, code: str | None = None, queue: str = "celery"
     ) -> None:
-        """Send a task. ``project``: that of the sender, if it defines the task."""
+        """Send a task. ``project`` is the sender's project, if that defines the task."""
         headers = {"task": task, "id": task}
         if project is not None:
             headers[CLAIM_HEADER] = str(ProjectClaim(project.name, code or project.tasks[task]))
         self._publisher.publish([Outgoing(envelope(headers=headers), queue, queue=QueueSpec(queue))])
 
     def settle_down(self) -> None:
-        """All workers that run take what they get."""
+        """Pump all running workers until they have taken their messages."""
         for _ in range(4):
             for consumer in self._consumers:
                 if not consumer.source.closed:
@@ -83,7 +83,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 
 def taken(consumer: Consumer) -> list[str]:
-    """The tasks that it got since the last time, and acks now."""
+    """Ack the deliveries received since the last call and return their task names."""
     got, consumer.got[:] = consumer.got[:], []
     for delivery in got:
         assert delivery.queue == "celery"
@@ -93,12 +93,12 @@ def taken(consumer: Consumer) -> list[str]:
 
 
 def look_again(consumer: Consumer) -> None:
-    """As if half a minute had passed."""
+    """Make the periodic project check due, as if half a minute had passed."""
     assert consumer.source._projects is not None
     consumer.source._projects._next_at = 0.0
 
 
-def test_a_task_sent_by_name_goes_to_whoever_has_it(machine: Machine) -> None:
+def test_task_sent_by_name_goes_to_project_that_defines_it(machine: Machine) -> None:
     one, two = machine.worker(machine.project("one", a="1")), machine.worker(machine.project("two", b="2"))
     for _ in range(10):
         machine.send("a")
@@ -108,7 +108,7 @@ def test_a_task_sent_by_name_goes_to_whoever_has_it(machine: Machine) -> None:
     assert taken(two) == ["b"] * 10
 
 
-def test_a_task_that_nobody_has_stays_with_who_took_it(machine: Machine) -> None:
+def test_unknown_task_stays_with_worker_that_took_it(machine: Machine) -> None:
     one, two = machine.worker(machine.project("one", a="1")), machine.worker(machine.project("two", b="2"))
     machine.send("c")
     machine.settle_down()
@@ -116,7 +116,7 @@ def test_a_task_that_nobody_has_stays_with_who_took_it(machine: Machine) -> None
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_of_equal_names_each_project_gets_its_own(machine: Machine, first: int) -> None:
+def test_same_task_name_is_routed_to_senders_project(machine: Machine, first: int) -> None:
     projects = machine.project("one", add="1"), machine.project("two", add="2")
     early = machine.worker(projects[first])
     machine.send("add", projects[1 - first])
@@ -129,7 +129,7 @@ def test_of_equal_names_each_project_gets_its_own(machine: Machine, first: int) 
     assert (taken(early), taken(late)) == (["add"], ["add"])
 
 
-def test_tasks_wait_for_a_worker_that_is_down_even_if_the_code_is_the_same(machine: Machine) -> None:
+def test_task_waits_for_its_stopped_worker_even_if_another_has_same_code(machine: Machine) -> None:
     one, two = machine.project("one", add="1"), machine.project("two", add="1")
     running, down = machine.worker(one), machine.worker(two)
     down.source.close()
@@ -141,7 +141,7 @@ def test_tasks_wait_for_a_worker_that_is_down_even_if_the_code_is_the_same(machi
     assert taken(back) == ["add"]
 
 
-def test_another_copy_of_the_project_reaches_its_worker(machine: Machine) -> None:
+def test_task_from_copy_of_project_reaches_original_worker(machine: Machine) -> None:
     project, copy = machine.project("one", add="1"), machine.project("copy", add="1")
     worker = machine.worker(project)
     machine.send("add", copy)
@@ -150,19 +150,19 @@ def test_another_copy_of_the_project_reaches_its_worker(machine: Machine) -> Non
     assert taken(worker) == ["add", "add"]
 
 
-def test_another_release_is_run_when_its_own_worker_does_not_come(machine: Machine) -> None:
+def test_task_of_other_release_runs_after_waiting_for_its_worker(machine: Machine) -> None:
     worker, release = machine.worker(machine.project("one", add="1")), machine.project("next", add="2")
     machine.send("add", release)
     machine.settle_down()
     assert taken(worker) == []
     machine.change("UPDATE projects SET awaited_until = 1 WHERE has_workers = 0")
     look_again(worker)
-    machine.send("add", release)  # those that come now do not wait
+    machine.send("add", release)  # later messages do not wait
     machine.settle_down()
     assert taken(worker) == ["add", "add"]
 
 
-def test_tasks_of_a_project_without_workers_wait_for_its_first(machine: Machine) -> None:
+def test_task_of_project_without_workers_waits_for_first_worker(machine: Machine) -> None:
     worker, other = machine.worker(machine.project("one", a="1")), machine.project("two", b="2")
     machine.send("b", other)
     machine.settle_down()
@@ -175,7 +175,7 @@ def test_tasks_of_a_project_without_workers_wait_for_its_first(machine: Machine)
     assert taken(first) == ["b"]
 
 
-def test_they_are_found_by_a_worker_of_the_same_project_elsewhere(machine: Machine) -> None:
+def test_waiting_task_is_taken_by_same_project_at_another_path(machine: Machine) -> None:
     machine.worker(machine.project("one", a="1"))
     machine.send("b", machine.project("web", b="2"))
     machine.settle_down()
@@ -184,7 +184,7 @@ def test_they_are_found_by_a_worker_of_the_same_project_elsewhere(machine: Machi
     assert taken(worker) == ["b"]
 
 
-def test_releases_are_one_project(machine: Machine) -> None:
+def test_releases_count_as_one_project(machine: Machine) -> None:
     machine.worker(machine.project("one", b="1"))
     releases = machine.project("shop", a="1"), machine.project("shop", a="2")
     for release in releases:
@@ -197,7 +197,7 @@ def test_releases_are_one_project(machine: Machine) -> None:
     assert taken(worker) == ["a"]
 
 
-def test_what_waits_for_a_deleted_project_is_refused(machine: Machine) -> None:
+def test_task_of_deleted_project_is_released_to_other_workers(machine: Machine) -> None:
     worker, other = machine.worker(machine.project("one", a="1")), machine.project("two", b="2")
     machine.send("b", other)
     machine.settle_down()
@@ -207,7 +207,7 @@ def test_what_waits_for_a_deleted_project_is_refused(machine: Machine) -> None:
     assert taken(worker) == ["b"]
 
 
-def test_an_installed_project_runs_all_that_it_has(machine: Machine) -> None:
+def test_installed_project_runs_every_task_it_defines(machine: Machine) -> None:
     checkout = machine.project("checkout", add="1")
     machine.worker(checkout).source.close()
     installed = machine.worker(machine.project("installed", add="2", is_installed=True))
@@ -216,7 +216,7 @@ def test_an_installed_project_runs_all_that_it_has(machine: Machine) -> None:
     assert taken(installed) == ["add"]
 
 
-def test_no_message_goes_to_and_fro_when_both_are_listed_wrongly(machine: Machine) -> None:
+def test_message_does_not_bounce_between_projects_with_stale_task_lists(machine: Machine) -> None:
     one, two = machine.worker(machine.project("one", a="1")), machine.worker(machine.project("two", b="2"))
     machine.change("INSERT INTO project_tasks SELECT 'old', name FROM projects")
     machine.send("old")
@@ -224,20 +224,20 @@ def test_no_message_goes_to_and_fro_when_both_are_listed_wrongly(machine: Machin
     assert taken(one) + taken(two) == ["old"]
 
 
-def test_whoever_puts_something_aside_wakes_the_others(machine: Machine) -> None:
+def test_setting_message_aside_wakes_other_workers(machine: Machine) -> None:
     one, two = machine.project("one", a="1"), machine.project("two", b="2")
     taker, owner = machine.worker(one), machine.worker(two)
     machine.settle_down()
     machine.send("b")
     bell = owner.source._maintenance.wakeup
-    bell.clear()  # of the sender's ring
+    bell.clear()  # discard the sender's notification
     taker.source.pump(0.01)
     assert select.select([bell.fileno()], [], [], 5.0)[0]
     owner.source.pump(0.01)
     assert taken(owner) == ["b"]
 
 
-def test_what_was_put_aside_counts_as_waiting_and_is_purged(machine: Machine) -> None:
+def test_messages_set_aside_are_counted_and_purged(machine: Machine) -> None:
     machine.worker(machine.project("one", a="1"))
     other = machine.project("two", b="2")
     for queue in ("celery", "celery2"):
@@ -249,7 +249,7 @@ def test_what_was_put_aside_counts_as_waiting_and_is_purged(machine: Machine) ->
         assert [store.size("celery"), store.size("celery2")] == [0, 1]
 
 
-def test_what_a_worker_gives_back_stays_with_its_project(machine: Machine) -> None:
+def test_requeued_message_stays_with_its_project(machine: Machine) -> None:
     other = machine.worker(machine.project("one", a="1"))
     project = machine.project("two", b="2")
     machine.send("b", project)
@@ -264,7 +264,7 @@ def test_what_a_worker_gives_back_stays_with_its_project(machine: Machine) -> No
     assert taken(other) == []
 
 
-def test_a_worker_whose_broker_is_named_runs_whatever_waits(machine: Machine) -> None:
+def test_worker_with_explicit_broker_takes_messages_of_any_project(machine: Machine) -> None:
     machine.worker(machine.project("one", a="1")).source.close()
     for count in (1, 150):
         other = machine.worker(machine.project("one", a="1"))
@@ -278,7 +278,7 @@ def test_a_worker_whose_broker_is_named_runs_whatever_waits(machine: Machine) ->
         named.source.close()
 
 
-def test_nothing_is_put_aside_where_nobody_shares(tmp_path: Path) -> None:
+def test_claim_header_is_ignored_without_project_sharing(tmp_path: Path) -> None:
     consumer = Consumer(tmp_path / "broker.db")
     SqlitePublisher(tmp_path / "broker.db").publish(
         [Outgoing(envelope(headers={"task": "x", CLAIM_HEADER: f"1 {tmp_path}"}), "celery", queue=QUEUE)]

@@ -1,4 +1,4 @@
-"""The embedded broker's publisher: replacements of deliveries, exchanges, many threads, queues that are missing."""
+"""The embedded broker's publisher: replacing deliveries, exchanges, concurrent threads, missing queues."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def replacement(delivery: object, message: Outgoing) -> Replacement:
     return Replacement(delivery, message)  # type: ignore[arg-type]
 
 
-def test_a_replacement_comes_and_its_delivery_goes_in_one_step(path: Path, consumer: Consumer) -> None:
+def test_replace_is_atomic(path: Path, consumer: Consumer) -> None:
     publish(path, outgoing("first try"))
     (delivery,) = consumer.take(1)
     publisher = SqlitePublisher(path)
@@ -34,7 +34,7 @@ def test_a_replacement_comes_and_its_delivery_goes_in_one_step(path: Path, consu
     publisher.close()
 
 
-def test_a_failed_replacement_leaves_the_delivery_as_it_was(path: Path, consumer: Consumer) -> None:
+def test_failed_replace_leaves_delivery_unsettled(path: Path, consumer: Consumer) -> None:
     publish(path, outgoing())
     (delivery,) = consumer.take(1)
     publisher = SqlitePublisher(path)
@@ -47,7 +47,7 @@ def test_a_failed_replacement_leaves_the_delivery_as_it_was(path: Path, consumer
     publisher.close()
 
 
-def test_replacements_that_are_committed_are_not_among_those_to_try_again(path: Path) -> None:
+def test_committed_chunks_are_not_reported_as_unpublished(path: Path) -> None:
     consumer, publisher, total = Consumer(path, prefetch=500), SqlitePublisher(path), 2 * CHUNK
     publish(path, *[outgoing(str(number)) for number in range(total)])
     deliveries = consumer.take(total)
@@ -65,7 +65,7 @@ def test_replacements_that_are_committed_are_not_among_those_to_try_again(path: 
     consumer.close()
 
 
-def test_what_another_consumer_has_by_now_is_not_replaced(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_delivery_taken_over_by_another_consumer_is_not_replaced(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     stuck = Consumer(path, options=SourceOptions(lease_timeout=0.2))
     publish(path, outgoing("original"))
     (delivery,) = stuck.take(1)
@@ -94,14 +94,14 @@ def test_a_settled_delivery_is_not_replaced(path: Path, consumer: Consumer) -> N
     publisher.close()
 
 
-def test_a_missing_queue_is_an_error_that_names_those_there_are(path: Path, consumer: Consumer) -> None:
+def test_missing_queue_error_lists_existing_queues(path: Path, consumer: Consumer) -> None:
     publisher = SqlitePublisher(path)
     with pytest.raises(PublishError, match=r"'selery'.*celery"):
         publisher.publish([Outgoing(envelope(), "selery")])
     publisher.close()
 
 
-def test_exchanges_route_as_their_type_says(path: Path) -> None:
+def test_exchanges_route_by_type(path: Path) -> None:
     specs = [
         QueueSpec("d1", exchange="direct", routing_key="red"),
         QueueSpec("d2", exchange="direct", routing_key="blue"),

@@ -1,4 +1,4 @@
-"""Results in SQLite: Celery's document, durability before the callback, SUCCESS is final, waiting, expiry, faults."""
+"""SQLite result store: Celery's document format, commit before callback, final SUCCESS, waiting, expiry, faults."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def stored(results: SqliteResults, *metas: ResultMeta) -> None:
     assert results.flush(10)
 
 
-def test_a_result_comes_back_as_it_was_stored(results: SqliteResults) -> None:
+def test_result_round_trips(results: SqliteResults) -> None:
     before = meta(result={"a": [1, "ü", None]}, children=[], parent_id="p", group_id="g")
     stored(results, before)
     assert results.get("1") == before
     assert results.get("2") is None
 
 
-def test_what_could_be_stored_can_be_read_however_deeply_it_is_nested(results: SqliteResults) -> None:
+def test_deeply_nested_result_can_be_read_back(results: SqliteResults) -> None:
     nested: list[Any] = []
     for _ in range(400):
         nested = [nested]
@@ -66,7 +66,7 @@ def test_what_could_be_stored_can_be_read_however_deeply_it_is_nested(results: S
     assert found is not None and found.result == nested
 
 
-def test_the_document_is_celerys(results: SqliteResults, path: Path) -> None:
+def test_celery_can_decode_stored_document(results: SqliteResults, path: Path) -> None:
     from celery import Celery
     from celery.backends.base import KeyValueStoreBackend
 
@@ -84,7 +84,7 @@ def test_the_document_is_celerys(results: SqliteResults, path: Path) -> None:
     assert bad["traceback"] == "Traceback: ..."
 
 
-def test_stored_is_called_when_another_process_could_read_it(results: SqliteResults, path: Path) -> None:
+def test_callback_runs_after_result_is_committed(results: SqliteResults, path: Path) -> None:
     seen: list[int] = []
     done = threading.Event()
 
@@ -106,7 +106,7 @@ def test_success_is_final(results: SqliteResults, later: str) -> None:
     assert results.get("1") == meta(result="first")
 
 
-def test_other_states_are_replaced_and_forget_makes_room(results: SqliteResults) -> None:
+def test_non_success_states_are_overwritten_and_forget_clears_success(results: SqliteResults) -> None:
     stored(results, meta(status=STARTED), meta(status=FAILURE, result=ValueError("x")), meta(result="good"))
     assert results.get("1") == meta(result="good")
     results.forget("1")
@@ -116,7 +116,7 @@ def test_other_states_are_replaced_and_forget_makes_room(results: SqliteResults)
     assert found is not None and found.status == REVOKED
 
 
-def test_what_cannot_be_encoded_is_the_callers_error_and_queues_nothing(results: SqliteResults) -> None:
+def test_unencodable_result_raises_in_caller_and_queues_nothing(results: SqliteResults) -> None:
     with pytest.raises(EncodeError):
         results.store(meta(result=object()))
     assert results.flush(0.0)
@@ -124,7 +124,7 @@ def test_what_cannot_be_encoded_is_the_callers_error_and_queues_nothing(results:
 
 
 @pytest.mark.timing
-def test_waiting_ends_with_a_final_state_alone(results: SqliteResults, path: Path) -> None:
+def test_wait_returns_only_for_final_state(results: SqliteResults, path: Path) -> None:
     reader = SqliteResults(path)
     reader.start()
     stored(results, meta(status=STARTED))
@@ -140,13 +140,13 @@ def test_waiting_ends_with_a_final_state_alone(results: SqliteResults, path: Pat
     reader.stop()
 
 
-def test_a_reader_never_makes_the_file(path: Path) -> None:
+def test_reader_never_creates_file(path: Path) -> None:
     with pytest.raises(StateFolderError, match=r"\[results\] url"):
         SqliteResults(path).start()
     assert not path.exists()
 
 
-def test_expired_results_are_neither_read_nor_kept(path: Path) -> None:
+def test_expired_results_are_hidden_and_deleted(path: Path) -> None:
     results = SqliteResults(path, ResultsOptions(create=True, expires=0.05))
     results.start()
     stored(results, meta(result="old"))
@@ -167,7 +167,7 @@ def test_expired_results_are_neither_read_nor_kept(path: Path) -> None:
     results.stop()
 
 
-def test_while_the_file_is_locked_results_wait_and_none_is_lost(
+def test_result_is_written_after_file_lock_is_released(
     results: SqliteResults, path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(results, "_database", short_lock(results, path))
@@ -193,9 +193,7 @@ def short_lock(results: SqliteResults, path: Path) -> Any:
     return Database(path, dataclasses.replace(results._database_options(), lock_timeout=0.05))
 
 
-def test_a_callback_that_fails_does_not_stop_the_writer(
-    results: SqliteResults, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_callback_exception_does_not_stop_writer(results: SqliteResults, caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> None:
         raise RuntimeError("the caller's fault")
 
@@ -205,7 +203,7 @@ def test_a_callback_that_fails_does_not_stop_the_writer(
     assert "the caller's fault" in caplog.text
 
 
-def test_a_full_queue_makes_callers_wait_and_loses_nothing(results: SqliteResults, path: Path) -> None:
+def test_full_buffer_blocks_callers_and_loses_nothing(results: SqliteResults, path: Path) -> None:
     holder = sqlite3.connect(path, isolation_level=None)
     holder.execute("BEGIN IMMEDIATE")
     finished = threading.Event()
@@ -224,7 +222,7 @@ def test_a_full_queue_makes_callers_wait_and_loses_nothing(results: SqliteResult
     assert results._opened().read("SELECT count(*) FROM results") == [(3_000,)]
 
 
-def test_stop_writes_what_is_queued_and_is_harmless_twice(path: Path) -> None:
+def test_stop_flushes_queued_results_and_is_idempotent(path: Path) -> None:
     results = SqliteResults(path, ResultsOptions(create=True))
     results.stop()
     results.start()
@@ -242,8 +240,8 @@ def test_stop_writes_what_is_queued_and_is_harmless_twice(path: Path) -> None:
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_the_writer_belongs_to_no_task(pool: str, path: Path) -> None:
-    """It begins in the task that stores first; its lines, and those of its callbacks, are not that task's."""
+def test_writer_does_not_inherit_task_context(pool: str, path: Path) -> None:
+    """The first task to store a result starts the writer, whose log lines must not be attributed to that task."""
     run_patched(
         pool,
         load_program("sqlite_results/writer_context"),
@@ -251,7 +249,7 @@ def test_the_writer_belongs_to_no_task(pool: str, path: Path) -> None:
     )
 
 
-def test_the_factory_serves_the_urls_that_settings_allow(path: Path) -> None:
+def test_results_store_is_chosen_by_url(path: Path) -> None:
     def made(url: str | None) -> ResultStore:
         settings = replace(Settings(), results=replace(Settings().results, url=url))
         return results_store(settings, lambda: pytest.fail("no publisher is needed"))
@@ -263,7 +261,7 @@ def test_the_factory_serves_the_urls_that_settings_allow(path: Path) -> None:
         made("mongodb://user:secret@host/")
 
 
-def test_no_results_says_so_instead_of_waiting() -> None:
+def test_null_results_raises_instead_of_waiting() -> None:
     results = NullResults()
     called = threading.Event()
     results.start()

@@ -19,7 +19,7 @@ from tests.support.queue_file import QUEUE, Consumer, count, envelope, outgoing,
 # --- deliveries and settlements -----------------------------------------------------------------------------------
 
 
-def test_a_delivery_has_all_that_the_message_says(path: Path, consumer: Consumer) -> None:
+def test_delivery_carries_whole_message_and_settles_once(path: Path, consumer: Consumer) -> None:
     sent = envelope(b"\x80body", headers={"task": "shop.add", "id": "1"}, correlation_id="1", reply_to="r", priority=3)
     publish(path, Outgoing(sent, "celery"))
     (got,) = consumer.take(1)
@@ -42,7 +42,7 @@ def test_acks_are_written_together_with_the_next_claim(path: Path, consumer: Con
     assert count(path) == 150
 
 
-def test_no_more_than_the_prefetch_is_out_and_settling_makes_room(path: Path) -> None:
+def test_prefetch_limits_unsettled_deliveries(path: Path) -> None:
     consumer = Consumer(path, prefetch=3)
     publish(path, *[outgoing(str(number)) for number in range(6)])
     consumer.settle_down()
@@ -54,7 +54,7 @@ def test_no_more_than_the_prefetch_is_out_and_settling_makes_room(path: Path) ->
     for delivery in consumer.got[:2]:
         delivery.ack()
     consumer.settle_down()
-    assert len(consumer.got) == 4  # two are still out, which is the limit now
+    assert len(consumer.got) == 4  # two are still unsettled, which is the new limit
     consumer.got[2].ack()
     consumer.settle_down()
     assert consumer.bodies()[4:] == ["4"]
@@ -78,7 +78,7 @@ def test_a_settlement_does_not_wait_for_the_next_delivery(path: Path) -> None:
     consumer.close()
 
 
-def test_a_requeued_message_comes_again_at_its_old_place_and_says_so(path: Path, consumer: Consumer) -> None:
+def test_requeued_message_is_redelivered_with_new_tag(path: Path, consumer: Consumer) -> None:
     publish(path, *[outgoing(str(number)) for number in range(3)])
     first, second, third = consumer.take(3)
     assert first.requeue()
@@ -105,7 +105,7 @@ def test_a_requeue_wakes_other_consumers(path: Path, consumer: Consumer) -> None
     other.close()
 
 
-def test_close_gives_every_unsettled_delivery_back_and_writes_the_outbox(path: Path) -> None:
+def test_close_flushes_acks_and_requeues_unsettled_deliveries(path: Path) -> None:
     consumer = Consumer(path, prefetch=1_000)
     publish(path, *[outgoing(str(number)) for number in range(350)])
     deliveries = consumer.take(350)
@@ -123,7 +123,7 @@ def test_close_gives_every_unsettled_delivery_back_and_writes_the_outbox(path: P
     assert count(path) == 300
 
 
-def test_after_stop_nothing_is_delivered_but_settlements_go_out(path: Path, consumer: Consumer) -> None:
+def test_stop_ends_deliveries_but_still_writes_settlements(path: Path, consumer: Consumer) -> None:
     publish(path, outgoing("1"))
     (delivery,) = consumer.take(1)
     consumer.source.stop()
@@ -135,7 +135,7 @@ def test_after_stop_nothing_is_delivered_but_settlements_go_out(path: Path, cons
     assert count(path) == 1
 
 
-def test_one_consumer_never_gets_what_another_has(path: Path, consumer: Consumer) -> None:
+def test_message_is_delivered_to_only_one_consumer(path: Path, consumer: Consumer) -> None:
     other = Consumer(path)
     publish(path, *[outgoing(str(number)) for number in range(60)])
     deadline = time.monotonic() + 10
@@ -161,7 +161,7 @@ def test_queues_can_be_added_and_cancelled(path: Path, consumer: Consumer) -> No
     assert consumer.got == []
 
 
-def test_a_large_body_comes_whole_and_does_not_bring_a_hundred_others_along(path: Path, consumer: Consumer) -> None:
+def test_large_bodies_arrive_intact_in_size_limited_batches(path: Path, consumer: Consumer) -> None:
     publish(path, *[outgoing(b"x" * 1_500_000)] * 3)
     consumer.source.pump(0.0)
     assert len(consumer.got) == 2  # 2 MiB a batch
@@ -176,9 +176,7 @@ def test_a_large_body_comes_whole_and_does_not_bring_a_hundred_others_along(path
         '{"properties": {}, "headers": {"x": {"__type__": "decimal", "__value__": "12,50"}}}',
     ],
 )
-def test_a_message_whose_head_cannot_be_read_comes_as_a_malformed_one(
-    path: Path, consumer: Consumer, head: str
-) -> None:
+def test_message_with_unreadable_head_is_delivered_as_malformed(path: Path, consumer: Consumer, head: str) -> None:
     store = QueueStore(path)
     with store.transaction() as tx:
         store.put(tx, [MessageRow(QUEUE.name, 0, head, "body")])
@@ -191,7 +189,7 @@ def test_a_message_whose_head_cannot_be_read_comes_as_a_malformed_one(
 # --- order --------------------------------------------------------------------------------------------------------
 
 
-def test_a_higher_priority_comes_first_and_equals_in_order(path: Path, consumer: Consumer) -> None:
+def test_messages_are_ordered_by_priority_then_fifo(path: Path, consumer: Consumer) -> None:
     publish(path, *[outgoing(f"{priority}{name}", priority=priority) for name in "ab" for priority in (0, 9, 5)])
     publish(path, outgoing("none"))
     consumer.settle_down()
@@ -199,7 +197,7 @@ def test_a_higher_priority_comes_first_and_equals_in_order(path: Path, consumer:
 
 
 @pytest.mark.parametrize("prefetch", [40, 1_000])
-def test_weights_share_out_the_first_thousand(path: Path, prefetch: int) -> None:
+def test_deliveries_are_proportional_to_queue_weights(path: Path, prefetch: int) -> None:
     big, small = QueueSpec("big", weight=3), QueueSpec("small", weight=1)
     consumer = Consumer(path, [big, small], prefetch=prefetch)
     publish(path, *[outgoing("b", big)] * 1_000, *[outgoing("s", small)] * 1_000)
@@ -214,7 +212,7 @@ def test_weights_share_out_the_first_thousand(path: Path, prefetch: int) -> None
     consumer.close()
 
 
-def test_equal_queues_take_turns_and_an_empty_one_holds_nothing_up(path: Path) -> None:
+def test_equal_queues_alternate_and_empty_queue_is_skipped(path: Path) -> None:
     one, two, none = QueueSpec("one"), QueueSpec("two"), QueueSpec("none")
     consumer = Consumer(path, [none, one, two], prefetch=10)
     publish(path, *[outgoing("1", one)] * 20, *[outgoing("2", two)] * 4)
@@ -224,13 +222,13 @@ def test_equal_queues_take_turns_and_an_empty_one_holds_nothing_up(path: Path) -
     consumer.close()
 
 
-def test_in_strict_order_the_first_queue_comes_first_and_never_waits_for_the_second(path: Path) -> None:
+def test_strict_order_serves_first_queue_regardless_of_second(path: Path) -> None:
     first, second = QueueSpec("first", weight=1), QueueSpec("second", weight=9)
     consumer = Consumer(path, [first, second], prefetch=20, options=SourceOptions(strict_order=True))
     publish(path, *[outgoing("2", second)] * 30, *[outgoing("1", first)] * 15)
     consumer.settle_down()
     assert consumer.bodies() == ["1"] * 15 + ["2"] * 20
-    publish(path, *[outgoing("1", first)] * 10)  # the second has all of its window: that does not concern the first
+    publish(path, *[outgoing("1", first)] * 10)  # the second queue's full window does not limit the first
     consumer.settle_down()
     assert consumer.bodies()[35:] == ["1"] * 5
     consumer.got[0].ack()
@@ -240,7 +238,7 @@ def test_in_strict_order_the_first_queue_comes_first_and_never_waits_for_the_sec
     consumer.close()
 
 
-def test_in_strict_order_nothing_is_taken_from_behind_a_queue_that_has_more(path: Path) -> None:
+def test_strict_order_skips_later_queues_while_first_has_backlog(path: Path) -> None:
     first, second = QueueSpec("first"), QueueSpec("second")
     consumer = Consumer(path, [first, second], prefetch=10, options=SourceOptions(strict_order=True))
     publish(path, *[outgoing("1", first)] * 30, *[outgoing("2", second)] * 5)
@@ -249,7 +247,7 @@ def test_in_strict_order_nothing_is_taken_from_behind_a_queue_that_has_more(path
         assert consumer.bodies() == ["1"] * 10
         consumer.got.pop(0).ack()
     consumer.settle_down()
-    assert consumer.bodies() == ["1"] * 10  # the last of them: the window is full all the same
+    assert consumer.bodies() == ["1"] * 10  # its last messages, but the window is still full
     consumer.got.pop(0).ack()
     consumer.settle_down()
     assert consumer.bodies() == ["1"] * 9 + ["2"] * 5
@@ -279,7 +277,7 @@ def test_no_query_on_the_message_path_scans_or_sorts(path: Path, query: str) -> 
     assert not [step for step in plan if "TEMP B-TREE" in step or step.startswith("SCAN m")], plan
 
 
-def test_sizes_and_purge_count_what_is_waiting(path: Path) -> None:
+def test_size_and_purge_cover_only_waiting_messages(path: Path) -> None:
     consumer = Consumer(path, prefetch=10)
     publish(path, *[outgoing()] * 260, *[outgoing(delay=60)] * 5)
     consumer.take(10)
@@ -287,13 +285,13 @@ def test_sizes_and_purge_count_what_is_waiting(path: Path) -> None:
     assert store.size("celery") == 250
     assert store.size("celery", limit=100) == 100
     assert store.purge("celery") == 255
-    assert count(path) == 10  # those that are out are not purged
+    assert count(path) == 10  # unsettled deliveries are not purged
     store.close()
     consumer.close()
 
 
-def test_deleting_an_empty_queue_costs_the_same_beside_many_messages(path: Path) -> None:
-    """``max_running`` leaves thousands of them. Counted are the hundreds of steps that SQLite takes."""
+def test_deleting_empty_queue_does_not_scan_other_messages(path: Path) -> None:
+    """``max_running`` leaves thousands of empty queues. Cost is measured in hundreds of SQLite VM steps."""
     store = QueueStore(path, create=True)
     steps = []
     with store.transaction() as tx:

@@ -37,12 +37,12 @@ def connection(path: Path) -> Iterator[kombu.Connection]:
         yield connection
 
 
-def test_telling_of_it_logs_nothing(connection: kombu.Connection, caplog: pytest.LogCaptureFixture) -> None:
+def test_connection_info_logs_nothing(connection: kombu.Connection, caplog: pytest.LogCaptureFixture) -> None:
     assert connection.info()["transport"] == "sqlite"
     assert caplog.text == ""
 
 
-def test_who_listens_is_told_from_who_has_died(connection: kombu.Connection, path: Path) -> None:
+def test_count_others_excludes_dead_listeners(connection: kombu.Connection, path: Path) -> None:
     with closing(SqliteListening(connection).kombu.channel()) as channel:
         for node in ("one@lab", "two@lab", "dead@lab"):
             make_mailbox().get_queue(node)(channel).declare()
@@ -52,7 +52,7 @@ def test_who_listens_is_told_from_who_has_died(connection: kombu.Connection, pat
 
 
 class Received:
-    """A kombu consumer and what it got."""
+    """A kombu consumer and the messages it received."""
 
     def __init__(self, connection: kombu.Connection, *queues: kombu.Queue, prefetch: int = 0, no_ack: bool = False):
         self.connection = connection
@@ -88,7 +88,7 @@ def send(connection: kombu.Connection, *bodies: Any, **options: Any) -> None:
         producer.publish(body, **{"exchange": "work", "routing_key": "work", "declare": [QUEUE], **options})
 
 
-def test_what_is_sent_arrives_as_it_was(connection: kombu.Connection) -> None:
+def test_message_is_delivered_unchanged(connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE)
     send(connection, {"n": 1}, headers={"h": "ü"}, correlation_id="c", priority=2)
     send(connection, {"n": 2}, compression="zlib")
@@ -102,13 +102,13 @@ def test_what_is_sent_arrives_as_it_was(connection: kombu.Connection) -> None:
     assert third.body == b"\x00\xff"
 
 
-def test_a_connection_makes_no_file_unless_told_to(path: Path) -> None:
+def test_connection_does_not_create_file_by_default(path: Path) -> None:
     with pytest.raises(StateFolderError, match="does not exist"):
         open_any([f"sqlite:///{path}"], ConnectionOptions())
     assert not path.exists()
 
 
-def test_prefetch_limits_what_is_out(connection: kombu.Connection) -> None:
+def test_prefetch_limits_unacked_messages(connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE, prefetch=2)
     send(connection, *range(4))
     received.drain(2)
@@ -119,7 +119,7 @@ def test_prefetch_limits_what_is_out(connection: kombu.Connection) -> None:
     assert received.bodies() == [0, 1, 2]
 
 
-def test_acked_is_gone_rejected_is_gone_requeued_comes_again(connection: kombu.Connection) -> None:
+def test_ack_and_reject_remove_message_and_requeue_redelivers_it(connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE)
     send(connection, "ack", "reject", "requeue")
     acked, rejected, requeued = received.drain(3)
@@ -134,7 +134,7 @@ def test_acked_is_gone_rejected_is_gone_requeued_comes_again(connection: kombu.C
     assert connection.default_channel.queue_declare("work", passive=True).message_count == 0
 
 
-def test_closing_gives_back_what_is_not_settled_claimed_ahead_or_not(path: Path) -> None:
+def test_close_requeues_unsettled_and_prefetched_messages(path: Path) -> None:
     with connect(path) as first:
         received = Received(first, QUEUE)
         send(first, *range(10))
@@ -145,7 +145,7 @@ def test_closing_gives_back_what_is_not_settled_claimed_ahead_or_not(path: Path)
         assert received.nothing_more()
 
 
-def test_a_cancelled_consumer_gives_back_what_it_had_not_delivered(path: Path, connection: kombu.Connection) -> None:
+def test_cancel_requeues_prefetched_messages(path: Path, connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE)
     send(connection, *range(10))
     received.drain(1)
@@ -154,7 +154,7 @@ def test_a_cancelled_consumer_gives_back_what_it_had_not_delivered(path: Path, c
         assert len(Received(other, QUEUE).drain(9)) == 9
 
 
-def test_no_ack_consumers_take_for_good(path: Path, connection: kombu.Connection) -> None:
+def test_no_ack_messages_are_not_redelivered(path: Path, connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE, no_ack=True)
     send(connection, *range(5))
     received.drain(5)
@@ -163,7 +163,7 @@ def test_no_ack_consumers_take_for_good(path: Path, connection: kombu.Connection
         assert Received(second, QUEUE).nothing_more()
 
 
-def test_basic_get_takes_one(connection: kombu.Connection) -> None:
+def test_basic_get_returns_one_message(connection: kombu.Connection) -> None:
     send(connection, "one", "two")
     channel = connection.channel()
     message = channel.basic_get("work")
@@ -173,7 +173,7 @@ def test_basic_get_takes_one(connection: kombu.Connection) -> None:
     assert channel.basic_get("work") is None
 
 
-def test_a_lost_connection_of_a_live_process_is_found_by_its_lease(path: Path) -> None:
+def test_idle_connection_loses_its_messages_when_lease_expires(path: Path) -> None:
     dead = connect(path, lease_timeout=0.2)
     received = Received(dead, QUEUE)
     send(dead, "work")
@@ -181,13 +181,13 @@ def test_a_lost_connection_of_a_live_process_is_found_by_its_lease(path: Path) -
     with connect(path) as other:
         (again,) = Received(other, QUEUE).drain(1)
         assert again.delivery_info["redelivered"] is True
-        received.messages[0].ack()  # stale: the row stays the other's, who gives it back
+        received.messages[0].ack()  # stale: the row stays with the other connection, which requeues it
     with connect(path) as third:
         assert len(Received(third, QUEUE).drain(1)) == 1
     dead.release()
 
 
-def test_priorities_follow_rabbitmq_a_higher_one_comes_first(connection: kombu.Connection) -> None:
+def test_higher_priority_comes_first_as_in_rabbitmq(connection: kombu.Connection) -> None:
     for priority in (0, 9, 3):
         send(connection, priority, priority=priority)
     received = Received(connection, QUEUE)
@@ -216,7 +216,7 @@ def test_exchanges_are_shared_between_connections(
     assert received.nothing_more()
 
 
-def test_an_unbound_queue_gets_no_more(connection: kombu.Connection) -> None:
+def test_unbound_queue_receives_no_messages(connection: kombu.Connection) -> None:
     exchange = kombu.Exchange("news", "fanout")
     stays, goes = kombu.Queue("stays", exchange), kombu.Queue("goes", exchange)
     received = Received(connection, stays, goes)
@@ -227,7 +227,7 @@ def test_an_unbound_queue_gets_no_more(connection: kombu.Connection) -> None:
     assert [(queue, name) for queue, name, _ in connection.default_channel.list_bindings()] == [("stays", "news")]
 
 
-def test_passive_declarations_ask_and_do_not_make(connection: kombu.Connection) -> None:
+def test_passive_declare_checks_without_creating(connection: kombu.Connection) -> None:
     channel = connection.default_channel
     for ask in (
         lambda: channel.queue_declare("missing", passive=True),
@@ -252,7 +252,7 @@ def test_purge_and_delete(connection: kombu.Connection) -> None:
     assert not [binding for binding in connection.default_channel.list_bindings() if binding[0] == "work"]
 
 
-def test_a_consumed_exclusive_queue_that_expired_comes_back_with_its_binding(path: Path) -> None:
+def test_expired_exclusive_queue_is_redeclared_with_its_binding(path: Path) -> None:
     exchange = kombu.Exchange("broadcast", "fanout")
     queue = kombu.Queue("node", exchange, exclusive=True, expires=0.3)
     with connect(path) as connection, connect(path) as other:
@@ -260,7 +260,7 @@ def test_a_consumed_exclusive_queue_that_expired_comes_back_with_its_binding(pat
         another = Received(other, kombu.Queue("another", exchange))
 
         def is_gone() -> bool:
-            assert another.nothing_more()  # upkeep is done while events are drained
+            assert another.nothing_more()  # maintenance runs while events are drained
             try:
                 other.default_channel.queue_declare("node", passive=True)
             except ChannelError:
@@ -273,7 +273,7 @@ def test_a_consumed_exclusive_queue_that_expired_comes_back_with_its_binding(pat
         assert received.drain(1)[0].payload == "hello"
 
 
-def test_both_paths_serve_one_queue(path: Path) -> None:
+def test_kombu_transport_and_native_driver_share_a_queue(path: Path) -> None:
     consumer = Consumer(path, [QueueSpec("work", exchange="work", routing_key="work")])
     with connect(path) as connection:
         send(connection, {"from": "kombu"}, headers={"task": "t"}, priority=4)
