@@ -1,4 +1,4 @@
-"""How answers of nodes are shown, in the forms that Celery's and greenworker's nodes have."""
+"""Formatting of remote-control replies, in the shapes that Celery and greenworker nodes send."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from greenworker.cli.remote import exit_code
 from greenworker.cli.replies import Output, format_elapsed, show_replies
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE
 
-UNKNOWN = {"error": "KeyError('slow')"}  # as Celery's nodes say it
+UNKNOWN = {"error": "KeyError('slow')"}  # a Celery node's reply to an unknown command
 ID = "8f7c4e2a-6f1d-4a57-9c3e-2f8f0d1f6f1e"
 
 
@@ -29,7 +29,7 @@ def a_task(**fields: Any) -> dict[str, Any]:
     return {"id": ID, "name": "shop.tasks.mail", "args": [1, "[b]x[/b]"], "kwargs": {"z": None}, **fields}
 
 
-def test_short_answers_are_one_table() -> None:
+def test_short_replies_are_shown_in_one_table() -> None:
     answers = {
         "b@host": {"ok": "pong"},
         "a@host": {"error": "KeyError('slow')"},
@@ -60,23 +60,23 @@ def test_short_answers_are_one_table() -> None:
         ({"a@h": {"ok": "pong"}}, ["a@h", "b@h"], EXIT_UNAVAILABLE),
     ],
 )
-def test_nodes_that_do_not_know_a_command_are_no_error_beside_one_that_does(
+def test_exit_code_reflects_unsupported_failed_and_missing_replies(
     answers: dict[str, Any], named: list[str] | None, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert exit_code("inspect", "slow", answers, named, 1.0, broker="redis://localhost") == code
     assert ("'slow' is not supported by celery@h" in capsys.readouterr().err) == ("celery@h" in answers)
 
 
-def test_what_a_terminal_would_obey_is_text() -> None:
-    """Whoever can write to the broker has written it."""
+def test_terminal_control_characters_are_escaped() -> None:
+    """Anyone who can publish to the broker can forge a reply."""
     answers = {"a@host\x1b[2J": [a_task(name="shop.\x1b]0;title\x07mail")], "b@host": {"error": "\x9b31m"}}
     text = shown("active", answers)
     assert not {"\x1b", "\x07", "\x9b"} & set(text)
     assert r"a@host\x1b[2J" in text and r"shop.\x1b]0;title\x07mail" in text and r"\x9b31m" in text
 
 
-def test_tasks_keep_their_ids() -> None:
-    """They are there to be copied. What looks like markup is text."""
+def test_task_ids_are_never_truncated() -> None:
+    """Users copy them. Text that looks like markup is printed literally."""
     eta = (datetime.now(UTC) + timedelta(hours=2, minutes=5, seconds=30)).isoformat()
     long = a_task(kwargs={"text": "x" * 200}, time_start=time.time() - 90.2)
     answers = {"a@host": [a_task(), long, {"eta": eta, "priority": 6, "request": a_task()}]}
@@ -91,7 +91,7 @@ def test_tasks_keep_their_ids() -> None:
     assert f"{ID}   reserved" in shown("query_task", {"a@host": {ID: ["reserved", a_task()]}})
 
 
-def test_queues_texts_lists_and_mappings() -> None:
+def test_queues_text_lists_and_mappings_are_formatted() -> None:
     queue = {"name": "mail", "exchange": {"name": "post", "type": "topic"}, "routing_key": "a.*", "durable": True}
     assert "  mail    post       topic   a.*" in shown("active_queues", {"a@host": [queue]})
     assert "  mail (paused)   post" in shown("active_queues", {"a@host": [{**queue, "paused": "2026-03-01"}]})
@@ -110,7 +110,7 @@ def test_queues_texts_lists_and_mappings() -> None:
     ]
 
 
-def test_records_are_a_table_and_stacks_stand_below_theirs() -> None:
+def test_records_are_tabulated_with_stack_below_each_row() -> None:
     records = [{"id": ID, "name": "shop.add", "age": 61.5}, {"id": "2", "name": "shop.mail", "age": 2.25}]
     assert shown("slow", {"a@host": records}).splitlines()[1:5] == [
         f"  {'Id':<36}   Name        Age",
@@ -126,6 +126,6 @@ def test_records_are_a_table_and_stacks_stand_below_theirs() -> None:
     assert [line.split()[:2] for line in lines[1:4]] == [["lag.p50", "0.1"], ["lag.max", "2.0"], ["blocks", "Id"]]
 
 
-def test_spans() -> None:
+def test_format_elapsed() -> None:
     spans = {-1: "0.0s", 3.24: "3.2s", 61: "1m 01s", 3_600: "1h 00m", 100_000: "1d 3h"}
     assert {seconds: format_elapsed(seconds) for seconds in spans} == spans

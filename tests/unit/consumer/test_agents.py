@@ -1,4 +1,4 @@
-"""Agents: an agent of any behaviour costs nobody else anything; the rule of throttle; the step's start and stop."""
+"""Agents: isolation of faulty ones, the throttle rule, and the step's start/stop contract."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TIMEOUT = 5.0
 
 
 class Noting(Actor):
-    """Notes what is called; raises while ``faults`` has something to raise."""
+    """Records its calls. ``act`` raises the exceptions in ``faults``, one per call."""
 
     interval = 0.001
 
@@ -71,7 +71,7 @@ def test_start_act_stop_in_order(noting: tuple[Noting, ActorThread]) -> None:
         actor.calls.clear()
 
 
-def test_one_that_fails_is_tried_again(
+def test_failing_agent_is_logged_and_retried(
     noting: tuple[Noting, ActorThread], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     actor, thread = noting
@@ -84,7 +84,7 @@ def test_one_that_fails_is_tried_again(
     assert "Agent noting failed; retrying in" in failures[0].getMessage()
 
 
-def test_a_broker_that_is_away_is_one_line(
+def test_broker_error_is_logged_as_warning_without_traceback(
     noting: tuple[Noting, ActorThread], caplog: pytest.LogCaptureFixture
 ) -> None:
     actor, thread = noting
@@ -97,7 +97,7 @@ def test_a_broker_that_is_away_is_one_line(
     assert warning.getMessage().endswith("connection refused")
 
 
-def test_one_that_hangs_is_left_behind_and_never_doubled(
+def test_hung_agent_is_abandoned_and_never_run_twice_concurrently(
     noting: tuple[Noting, ActorThread], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     actor, thread = noting
@@ -113,12 +113,12 @@ def test_one_that_hangs_is_left_behind_and_never_doubled(
     wait_until(lambda: actor.calls.count("act") >= 3, TIMEOUT, "it goes on")
 
 
-def test_shipped_agents_are_there() -> None:
+def test_builtin_agents_can_be_loaded() -> None:
     assert all(issubclass(find_agent(name), Actor) for name in BUILTIN_AGENTS)
 
 
 @pytest.mark.parametrize("name", ["no.such:Thing", "json:Nothing", "json:JSONDecoder", "json:loads", ".json:loads"])
-def test_a_name_that_is_no_agent(name: str) -> None:
+def test_invalid_agent_name_raises_settings_error(name: str) -> None:
     with pytest.raises(SettingsError, match=rf"\[agent\] class: {name}: expected module:Class"):
         find_agent(name)
 
@@ -137,30 +137,32 @@ ONE_BLOCKS = [0.0005] * 85 + [1.0] * 15
         (BUSY_AND_LATE, 0, 1_000, 1_000, 800),
         (BUSY_AND_LATE, 0, 1_000, 500, 400),
         (BUSY_AND_LATE, 0, 1_000, 0, 200),
-        (BUSY_AND_LATE, 0, 800, 1_000, 640),  # some still run that have no slot any more
+        (BUSY_AND_LATE, 0, 800, 1_000, 640),  # more tasks are still running than there are slots
         (BUSY_AND_LATE, 0, 1, 1, 1),
         (BUSY, 0, 500, 500, 500),
         (ONE_BLOCKS, 0, 500, 500, 500),  # fewer slots would not help
         (IDLE, 0, 100, 100, 126),
         (IDLE, 0, 100, 60, 100),
-        ([], 0, 100, 100, 126),  # a pool of threads: no lag is known
+        ([], 0, 100, 100, 126),  # the thread pool has no lag measurements
         (IDLE, 90, 1_000, 1_000, 800),
         (IDLE, 90, 110, 110, 100),
-        (IDLE, 90, 80, 80, 80),  # what leaks is not mended by fewer still
+        (IDLE, 90, 80, 80, 80),  # shrinking further would not fix a leak
         (IDLE, 70, 100, 100, 100),
     ],
 )
-def test_what_can_be_borne(late: list[float], memory: int, slots: int, used: int, expected: int) -> None:
+def test_throttle_sets_slots_from_lag_and_memory(
+    late: list[float], memory: int, slots: int, used: int, expected: int
+) -> None:
     rule = ThrottleRule(lag_limit=0.05, memory_limit=100)
     assert rule.target_slots(Load(late, late, memory, wanted=1_000, slots=slots, used=used)) == expected
 
 
-def test_slots_are_given_back_after_a_calm() -> None:
+def test_throttle_does_not_restore_slots_soon_after_lag() -> None:
     load = Load(IDLE, IDLE + BUSY_AND_LATE + IDLE, 0, wanted=1_000, slots=100, used=100)
     assert ThrottleRule(lag_limit=0.05).target_slots(load) == 100
 
 
-def test_resident_bytes_are_those_of_this_process() -> None:
+def test_resident_bytes_is_plausible() -> None:
     assert 10_000_000 < resident_bytes() < 10_000_000_000
 
 
@@ -169,7 +171,7 @@ def test_resident_bytes_are_those_of_this_process() -> None:
 
 @pytest.fixture
 def make_consumer(tmp_path: Path) -> Iterator[Callable[[], Consumer]]:
-    """Makes consumers that are connected to the embedded broker."""
+    """Return a factory for consumers connected to the embedded broker."""
     controllers: list[WorkController] = []
 
     def make() -> Consumer:
@@ -190,7 +192,7 @@ def make_consumer(tmp_path: Path) -> Iterator[Callable[[], Consumer]]:
         controller.blueprint.step("consumer").stop(controller)
 
 
-def test_step(make_consumer: Callable[[], Consumer]) -> None:
+def test_agent_step_keeps_start_stop_contract(make_consumer: Callable[[], Consumer]) -> None:
     def running(consumer: Consumer) -> bool:
         return sum(thread.name in ("agent backlog", "agent throttle") for thread in threading.enumerate()) == 2
 

@@ -1,4 +1,4 @@
-"""The steps that live with other nodes keep the start/stop contract, on the embedded broker."""
+"""The cluster steps keep the start/stop contract, on the embedded broker."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MakeConsumer = Callable[[], Consumer]
 
 @pytest.fixture
 def make_consumer(tmp_path: Path) -> Iterator[MakeConsumer]:
-    """Makes consumers that are about to end: until then these steps go on, whatever becomes of the connection."""
+    """Return a factory for closing consumers. Otherwise these steps would keep running, as across a reconnect."""
     controllers: list[WorkController] = []
 
     def make() -> Consumer:
@@ -42,9 +42,9 @@ def make_consumer(tmp_path: Path) -> Iterator[MakeConsumer]:
         controllers.append(controller)
         for name in ("timer", "pool"):
             controller.blueprint.step(name).start(controller)
-        controller.consumer.blueprint.step("connection").start(controller.consumer)  # it makes the embedded broker
+        controller.consumer.blueprint.step("connection").start(controller.consumer)  # creates the embedded broker
         controller.consumer.closing.set()
-        controller.consumer.listener._subscriptions.clear()  # the step under stress has its own, and is one alone
+        controller.consumer.listener._subscriptions.clear()  # leave only the subscription of the step under test
         return controller.consumer
 
     yield make
@@ -54,24 +54,24 @@ def make_consumer(tmp_path: Path) -> Iterator[MakeConsumer]:
             controller.blueprint.step(name).stop(controller)
 
 
-def test_control(make_consumer: MakeConsumer) -> None:
+def test_control_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> None:
     stress_step(ControlStep, make_consumer, lambda consumer: consumer.listener.listening)
 
 
-def test_events(make_consumer: MakeConsumer) -> None:
+def test_events_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> None:
     stress_step(EventsStep, make_consumer, lambda consumer: consumer.parts.events.running)
 
 
-def test_heart(make_consumer: MakeConsumer) -> None:
+def test_heart_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> None:
     stress_step(Heart, make_consumer, lambda consumer: len(consumer.parts.timer) > 0)  # type: ignore[arg-type]
 
 
-def test_gossip(make_consumer: MakeConsumer) -> None:
+def test_gossip_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> None:
     stress_step(Gossip, make_consumer, lambda consumer: consumer.listener.listening and consumer.cluster.running)
 
 
-def test_mingle(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a node that never answers: a stop in the middle ends the asking at once."""
+def test_mingle_step_keeps_start_stop_contract(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a node that never replies, a stop must cancel the pending sync immediately."""
     monkeypatch.setattr(mingle, "SYNC_TIMEOUT", 0.01)
     with closing(open_any(make_consumer().parts.settings.broker.url, ConnectionOptions())) as connection:
         make_mailbox().get_queue("silent@lab")(connection.default_channel).declare()
@@ -86,14 +86,16 @@ def test_mingle(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize(
     ("revoked", "learned"), [(["a", 5], ["a"]), ({"a": 12.5}, ["a"]), (5, []), (None, [])], ids=repr
 )
-def test_what_mingle_learns(revoked: object, learned: list[str], make_consumer: MakeConsumer) -> None:
-    """From nodes of today, and of older versions of Celery. What is malformed is ignored."""
+def test_mingle_merges_revoked_ids_from_reply(revoked: object, learned: list[str], make_consumer: MakeConsumer) -> None:
+    """Replies of current and older Celery versions are accepted. Malformed values are ignored."""
     consumer = make_consumer()
     _merge_reply(consumer, "other@host", {"revoked": revoked, "clock": 1})
     assert list(consumer.parts.revocations.listing()) == learned
 
 
-def test_a_node_alone_is_elected(make_consumer: MakeConsumer, caplog: pytest.LogCaptureFixture) -> None:
+def test_single_node_wins_election_and_survives_action_errors(
+    make_consumer: MakeConsumer, caplog: pytest.LogCaptureFixture
+) -> None:
     consumer = make_consumer()
     steps = [step for step in consumer.blueprint.steps if step.name in {"events", "gossip"}]
     consumer.listener.subscribe(Subscription(consumer.cluster.queue, consumer.cluster.on_message))

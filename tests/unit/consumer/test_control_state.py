@@ -1,4 +1,4 @@
-"""What all nodes were told counts for those that were away, unless they were told something since."""
+"""Persisted control commands apply to nodes that were offline, unless a newer command supersedes them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from greenworker.protocol.control_state import PersistedCommand, latest_commands
 EARLY, LATE = "2026-01-01T00:00:00.000+00:00", "2100-01-01T00:00:00.000+00:00"
 
 
-def test_an_order_is_obeyed_once_and_not_if_this_node_was_told_something_since() -> None:
+def test_command_is_applied_once_unless_superseded() -> None:
     obeyed: list[PersistedCommand] = []
     told = StateTable("told")
     orders = ControlState(told, obeyed.append)
@@ -28,7 +28,7 @@ def test_an_order_is_obeyed_once_and_not_if_this_node_was_told_something_since()
     assert obeyed == [pause, resume]
 
 
-def test_what_does_not_concern_a_node_is_kept_for_others_up_to_a_bound() -> None:
+def test_inapplicable_commands_are_kept_for_other_nodes_up_to_limit() -> None:
     def refuse(order: PersistedCommand) -> None:
         raise GreenworkerError("there is no such task here")
 
@@ -40,7 +40,7 @@ def test_what_does_not_concern_a_node_is_kept_for_others_up_to_a_bound() -> None
     assert orders.known[-1].subject == "rate of t1099"
 
 
-def test_of_several_orders_about_one_subject_the_last_counts_whatever_it_is_called() -> None:
+def test_latest_command_per_subject_wins() -> None:
     orders = [
         PersistedCommand("pause", {"queue": "a b"}, "2026-01-02"),
         PersistedCommand("resume", {"queue": "a b"}, "2026-01-01"),
@@ -53,11 +53,11 @@ def test_of_several_orders_about_one_subject_the_last_counts_whatever_it_is_call
 @pytest.mark.parametrize(
     "text", ["", "x", "2026 []", "2026 [1, 2]", '2026 ["pause", {}]', '2026 ["shutdown", {}]', "a {}"]
 )
-def test_a_text_that_is_no_order_is_told(text: str) -> None:
+def test_malformed_persisted_command_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match=r"expected|Expecting"):
         latest_commands([text])
 
 
-def test_other_commands_are_no_orders() -> None:
+def test_other_or_invalid_commands_are_not_persisted() -> None:
     assert to_persisted("ping", {}) is None
     assert to_persisted("pause", {"queue": 1}) is None

@@ -1,4 +1,4 @@
-"""Heart: when a node tells of itself, with a clock that is moved by hand."""
+"""The Heart step: when a node sends heartbeat events, on a fake clock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MINUTE = 60.0
 
 
 class Node:
-    """As much of a consumer as its heart looks at."""
+    """The parts of a consumer that the Heart step uses."""
 
     def __init__(self, **cluster: Any) -> None:
         self.clock = FakeClock()
@@ -46,7 +46,7 @@ class Node:
         return [kind for kind, _ in self.events.told]
 
 
-def test_an_idle_node_tells_of_itself_four_times_a_minute() -> None:
+def test_idle_node_sends_four_heartbeats_a_minute() -> None:
     node, heart = Node(), Heart()
     heart.start(node)  # type: ignore[arg-type]
     node.live(MINUTE)
@@ -55,7 +55,7 @@ def test_an_idle_node_tells_of_itself_four_times_a_minute() -> None:
     assert (fields["freq"], fields["active"], fields["processed"]) == (15.0, 2, 7)
 
 
-def test_in_a_large_cluster_it_skips_events_but_not_the_signal() -> None:
+def test_large_cluster_sends_fewer_events_but_every_signal() -> None:
     node, heart, signals = Node(), Heart(), []
     node.cluster.members.count = 300
 
@@ -70,7 +70,7 @@ def test_in_a_large_cluster_it_skips_events_but_not_the_signal() -> None:
     assert len(signals) == 9
 
 
-def test_a_node_that_may_not_see_the_load_of_its_machine_tells_of_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeat_is_sent_when_load_average_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     def hidden() -> None:
         raise OSError("Load averages are unobtainable")
 
@@ -80,7 +80,7 @@ def test_a_node_that_may_not_see_the_load_of_its_machine_tells_of_itself(monkeyp
     assert node.events.told[0][1]["loadavg"] == [0.0, 0.0, 0.0]
 
 
-def test_after_a_reconnect_there_is_one_heart_and_at_the_end_none() -> None:
+def test_reconnect_keeps_one_heartbeat_timer_and_shutdown_sends_offline() -> None:
     node, heart = Node(), Heart()
     heart.start(node)  # type: ignore[arg-type]
     heart.stop(node)  # type: ignore[arg-type]
@@ -95,7 +95,7 @@ def test_after_a_reconnect_there_is_one_heart_and_at_the_end_none() -> None:
     assert node.kinds[4:] == ["worker-offline"]
 
 
-def test_who_asks_gets_a_heartbeat_at_once_and_no_more_than_that() -> None:
+def test_disabled_heartbeats_are_sent_only_on_request() -> None:
     node, heart = Node(heartbeat_interval=0.0), Heart()
     heart.start(node)  # type: ignore[arg-type]
     heart.beat(node)  # type: ignore[arg-type]
@@ -104,7 +104,7 @@ def test_who_asks_gets_a_heartbeat_at_once_and_no_more_than_that() -> None:
     assert node.events.told[0][1]["freq"] == ON_DEMAND_INTERVAL
 
 
-def test_the_signal(request: pytest.FixtureRequest) -> None:
+def test_heartbeat_fires_heartbeat_sent_signal(request: pytest.FixtureRequest) -> None:
     senders: list[object] = []
 
     def told(sender: object, **kwargs: Any) -> None:

@@ -67,7 +67,7 @@ class Simulation:
 
 @each_ack
 @pytest.mark.parametrize("slots", [200, 1_000, 10_000])
-def test_tasks_that_only_wait_fill_the_pool_at_once_and_few_more_are_taken(late: bool, slots: int) -> None:
+def test_waiting_tasks_fill_pool_quickly_with_little_extra_prefetch(late: bool, slots: int) -> None:
     worker = Simulation(late, lambda: math.inf, slots)
     worker.run(0.25)
     assert worker.running == slots
@@ -92,14 +92,14 @@ def test_a_full_pool_holds_about_two_seconds_of_work(late: bool, seed: int, mean
 
 
 @each_ack
-def test_a_burst_of_fast_tasks_soon_has_the_whole_prefetch(late: bool) -> None:
+def test_burst_of_fast_tasks_quickly_reaches_full_prefetch(late: bool) -> None:
     worker = Simulation(late, lambda: 0.0)
     worker.run(0.2)
     assert worker.pacer.count == 2_000
 
 
 @each_ack
-def test_the_count_follows_a_worker_that_slows_down_and_then_idles(late: bool) -> None:
+def test_prefetch_shrinks_when_worker_slows_down_and_idles(late: bool) -> None:
     worker = Simulation(late, lambda: 0.0)
     worker.run(0.5)
     worker.starts_per_step = 1  # its CPU allows 100 tasks a second
@@ -110,7 +110,7 @@ def test_the_count_follows_a_worker_that_slows_down_and_then_idles(late: bool) -
     assert worker.pacer.count < 2 * MIN_AHEAD
 
 
-def test_tasks_that_start_without_waking_the_loop_make_room_for_more() -> None:
+def test_pool_fills_when_task_starts_do_not_wake_the_loop() -> None:
     worker = Simulation(True, lambda: math.inf)
     worker.starts_per_step = 10
     worker.run(1.1)
@@ -118,7 +118,7 @@ def test_tasks_that_start_without_waking_the_loop_make_room_for_more() -> None:
 
 
 @each_ack
-def test_other_tasks_get_past_held_ones_but_a_short_hold_takes_few(late: bool) -> None:
+def test_prefetch_grows_past_held_tasks_only_after_long_hold(late: bool) -> None:
     worker = Simulation(late, lambda: math.inf)
     worker.name_limit = 2
     worker.run(0.4)
@@ -127,7 +127,7 @@ def test_other_tasks_get_past_held_ones_but_a_short_hold_takes_few(late: bool) -
     assert worker.pacer.count == 2_000
 
 
-def test_without_looking_ahead_there_is_one_message_more_than_is_running() -> None:
+def test_without_look_ahead_prefetch_covers_only_the_slots() -> None:
     pacer = Pacer(4, looks_ahead=False)
     for second in range(20):
         pacer.update(second, Load(4, running=4, waiting=1, finished=1_000 * second), 4)

@@ -1,4 +1,4 @@
-"""Prefetch: slots times a multiplier, with room for deferred tasks that changes in few steps."""
+"""Prefetch is slots times a multiplier, plus headroom for deferred tasks that changes in coarse steps."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def make(size: int = 10, multiplier: float = 2.0, limit: int = 1000) -> tuple[Pr
     return Prefetch(slots, multiplier, limit), slots, recorder  # type: ignore[arg-type]
 
 
-def test_follows_the_pool() -> None:
+def test_prefetch_follows_pool_size() -> None:
     prefetch, slots, source = make()
     assert prefetch.begin() == 20
     prefetch.apply(source, 0)  # type: ignore[arg-type]
@@ -55,11 +55,11 @@ def test_a_paced_count_leaves_room_for_batches_and_deferred_tasks() -> None:
     assert source.prefetches == [564, 564 + MIN_HEADROOM, 10]
 
 
-def test_never_zero_which_would_be_unlimited() -> None:
+def test_prefetch_is_never_zero_which_means_unlimited() -> None:
     assert make(size=1, multiplier=0.1)[0].begin() == 1
 
 
-def test_deferred_tasks_leave_the_slots_their_prefetch() -> None:
+def test_deferred_tasks_do_not_use_up_slot_prefetch() -> None:
     prefetch, _, source = make()
     base = prefetch.begin()
     for deferred in range(501):
@@ -68,7 +68,7 @@ def test_deferred_tasks_leave_the_slots_their_prefetch() -> None:
     assert len(source.prefetches) <= 5
 
 
-def test_what_moves_to_other_queues_leaves_the_slots_their_prefetch() -> None:
+def test_messages_being_moved_do_not_use_up_slot_prefetch() -> None:
     prefetch, _, source = make()
     base = prefetch.begin()
     for moving in range(0, 3_000, 10):
@@ -79,7 +79,7 @@ def test_what_moves_to_other_queues_leaves_the_slots_their_prefetch() -> None:
     assert prefetch.target() == base
 
 
-def test_fewer_bytes_at_first_and_after_deaths() -> None:
+def test_byte_limit_is_lower_at_startup_and_after_crashes() -> None:
     prefetch, source = Prefetch(Slots(10), 2.0, 1_000, 64_000_000), Recorder()  # type: ignore[arg-type]
     assert prefetch.begin_bytes() == 8_000_000
     for deaths in (0, 0, 1, 2, 2, 0, 100):
@@ -88,12 +88,12 @@ def test_fewer_bytes_at_first_and_after_deaths() -> None:
     assert prefetch.begin_bytes() == 64_000_000, "this process has had a task, and has not died of it"
 
 
-def test_where_there_is_ample_memory_the_first_messages_are_fetched_as_all_others() -> None:
+def test_byte_limit_is_not_lowered_at_startup_with_ample_memory() -> None:
     prefetch = Prefetch(Slots(10), 2.0, 1_000, AMPLE_BYTES)  # type: ignore[arg-type]
     assert prefetch.begin_bytes() == AMPLE_BYTES
 
 
-def test_returns_to_its_baseline() -> None:
+def test_prefetch_returns_to_baseline_without_deferred_tasks() -> None:
     prefetch, _, source = make()
     base = prefetch.begin()
     for deferred in [*range(0, 1000, 7), *range(1000, -1, -7), 0]:
@@ -102,7 +102,7 @@ def test_returns_to_its_baseline() -> None:
 
 
 @given(st.lists(st.integers(0, 5_000), min_size=1), st.integers(0, 2_000))
-def test_room_is_bounded_and_enough(counts: list[int], limit: int) -> None:
+def test_headroom_is_bounded_and_sufficient(counts: list[int], limit: int) -> None:
     room = 0
     for deferred in counts:
         room = headroom_for(deferred, room, limit)
@@ -111,6 +111,6 @@ def test_room_is_bounded_and_enough(counts: list[int], limit: int) -> None:
 
 
 @pytest.mark.parametrize("deferred", [5, 15, 16, 100])
-def test_small_changes_keep_the_room(deferred: int) -> None:
+def test_small_change_keeps_headroom(deferred: int) -> None:
     room = headroom_for(deferred, 0, 1000)
     assert headroom_for(deferred - 1, room, 1000) == room

@@ -1,4 +1,4 @@
-"""The consumed queues: what the source is asked when results have no room, and when operators change them."""
+"""Consumed queues: the calls made to the source when the result buffer is full or an operator changes the queues."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from greenworker.execution.state_table import StateTable
 
 
 class Source:
-    """Notes what is asked of it. While it ``refuses``, only queues that may be tried again later can be added."""
+    """Records its calls. While ``refuses`` is set, ``add_queue`` fails unless ``retry`` is true."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -41,11 +41,11 @@ class QueuesBench:
         self.begin()
 
     def begin(self) -> list[str]:
-        """A new connection; returns what is consumed over it from the start."""
+        """Simulate a new connection and return the queues it initially consumes."""
         return [queue.name for queue in self.queues.begin()]
 
     def turn(self, *, full: bool = False) -> list[str]:
-        """One turn of the loop; returns what was asked of the source since the last one."""
+        """Run one loop iteration and return the calls made to the source since the previous one."""
         self.full = full
         self.queues.apply(self.source)
         asked: list[str] = self.source.asked
@@ -58,7 +58,7 @@ def bench() -> QueuesBench:
     return QueuesBench()
 
 
-def test_no_room_for_results_stops_all_once_and_lets_them_go_on_once(bench: QueuesBench) -> None:
+def test_full_result_buffer_cancels_and_resumes_each_queue_once(bench: QueuesBench) -> None:
     assert bench.turn() == []
     assert bench.turn(full=True) == ["-a", "-b", "-c"]
     assert bench.turn(full=True) == []
@@ -66,7 +66,7 @@ def test_no_room_for_results_stops_all_once_and_lets_them_go_on_once(bench: Queu
     assert bench.turn() == []
 
 
-def test_a_new_connection_begins_with_what_is_wanted_then(bench: QueuesBench) -> None:
+def test_new_connection_consumes_currently_wanted_queues(bench: QueuesBench) -> None:
     bench.turn(full=True)
     assert bench.begin() == []
     assert bench.turn() == ["+a", "+b", "+c"]
@@ -75,14 +75,14 @@ def test_a_new_connection_begins_with_what_is_wanted_then(bench: QueuesBench) ->
 
 
 def test_nothing_is_consumed_over_a_lost_connection(bench: QueuesBench) -> None:
-    """So that places of ``max_running`` go to other workers at once, and not after a reconnect."""
+    """This hands ``max_running`` permits to other workers immediately, instead of after a reconnect."""
     consumer: Any = SimpleNamespace(source=bench.source, closing=threading.Event(), queues=bench.queues)
     assert Consumer.consumes(consumer, "a")
     bench.source.closed = True
     assert not Consumer.consumes(consumer, "a")
 
 
-def test_a_paused_queue_is_let_go_of_until_it_is_resumed(bench: QueuesBench) -> None:
+def test_paused_queue_is_not_consumed_until_resumed(bench: QueuesBench) -> None:
     bench.queues.pause("b")
     bench.queues.pause("b")
     assert bench.turn() == ["-b"]
@@ -95,14 +95,14 @@ def test_a_paused_queue_is_let_go_of_until_it_is_resumed(bench: QueuesBench) -> 
     assert bench.queues.paused == {}
 
 
-def test_a_pause_of_the_last_run_holds(bench: QueuesBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_persisted_pause_survives_restart(bench: QueuesBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.kept.restore({"c": "2026-01-01T00:00:00+00:00", "gone": "2026-01-01T00:00:00+00:00"})
     assert bench.begin() == ["a", "b"]
     assert list(bench.queues.paused) == ["c"], "a queue of an older configuration is none of this worker's"
     assert "Queue c is not consumed: it was paused at 2026-01-01T00:00:00+00:00" in caplog.text
 
 
-def test_in_strict_order_a_resumed_queue_gets_its_place_back() -> None:
+def test_resumed_queue_regains_its_position_in_strict_order() -> None:
     bench = QueuesBench(strict_order=True)
     bench.queues.pause("b")
     assert bench.turn() == ["-b"]
@@ -110,7 +110,7 @@ def test_in_strict_order_a_resumed_queue_gets_its_place_back() -> None:
     assert bench.turn() == ["-c", "+b", "+c"]
 
 
-def test_added_and_cancelled_queues_hold_over_connections(bench: QueuesBench) -> None:
+def test_added_and_cancelled_queues_survive_reconnect(bench: QueuesBench) -> None:
     bench.queues.add(bench.source, QueueSpec("d", type="quorum"))
     bench.queues.add(bench.source, QueueSpec("d"))
     assert bench.turn() == ["+d"]
@@ -122,7 +122,7 @@ def test_added_and_cancelled_queues_hold_over_connections(bench: QueuesBench) ->
     assert "a" in bench.known, "its messages may still be in hand, and a dead letter needs to know the queue"
 
 
-def test_what_is_cancelled_while_paused_is_consumed_when_it_is_added_again(bench: QueuesBench) -> None:
+def test_cancelling_a_queue_clears_its_pause(bench: QueuesBench) -> None:
     bench.queues.pause("a")
     bench.queues.cancel("a")
     assert bench.turn() == ["-a"]
@@ -131,26 +131,26 @@ def test_what_is_cancelled_while_paused_is_consumed_when_it_is_added_again(bench
     assert bench.queues.paused == {}
 
 
-def test_what_the_broker_refuses_changes_nothing(bench: QueuesBench) -> None:
+def test_queue_refused_by_broker_is_not_added(bench: QueuesBench) -> None:
     bench.source.refuses = True
     with pytest.raises(BrokerError):
         bench.queues.add(bench.source, QueueSpec("d"))
     assert bench.begin() == ["a", "b", "c"]
 
 
-def test_a_known_queue_that_cannot_be_consumed_at_the_moment_does_not_end_the_connection(bench: QueuesBench) -> None:
+def test_known_queues_are_resumed_with_retry_when_broker_refuses(bench: QueuesBench) -> None:
     bench.turn(full=True)
     bench.source.refuses = True
     assert bench.turn() == ["+a", "+b", "+c"]
 
 
 @pytest.mark.parametrize("ask", ["pause", "resume"])
-def test_a_queue_that_is_not_consumed_is_told_with_those_that_are(bench: QueuesBench, ask: str) -> None:
+def test_pause_or_resume_of_unknown_queue_lists_consumed_queues(bench: QueuesBench, ask: str) -> None:
     with pytest.raises(NotConsumedError, match=r"queue 'mail' is not consumed here; consumed queues: a, b, c"):
         getattr(bench.queues, ask)("mail")
 
 
-def test_quiet_consumes_nothing_over_connections_until_it_is_over(bench: QueuesBench) -> None:
+def test_quiet_mode_consumes_nothing_across_reconnects(bench: QueuesBench) -> None:
     bench.queues.quiet = True
     assert bench.turn() == ["-a", "-b", "-c"]
     assert bench.begin() == []
@@ -159,7 +159,7 @@ def test_quiet_consumes_nothing_over_connections_until_it_is_over(bench: QueuesB
     assert bench.kept.entries == {}, "it is no pause: the next process knows nothing of it"
 
 
-def test_a_pause_is_not_lifted_by_what_all_nodes_were_told_before_it(bench: QueuesBench) -> None:
+def test_older_resume_does_not_lift_newer_pause(bench: QueuesBench) -> None:
     bench.queues.pause("a", "2026-01-01T00:00:05+00:00")
     bench.queues.resume("a", "2026-01-01T00:00:04.900+00:00")
     assert "a" in bench.queues.paused

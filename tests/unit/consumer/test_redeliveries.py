@@ -1,4 +1,4 @@
-"""How long the consumer has its ledger expect redeliveries, with a clock that is moved by hand."""
+"""How long the consumer's ledger expects redeliveries, on a fake clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import RecordingSource, make_request
 
 
-def test_while_a_queue_is_paused_finished_tasks_are_remembered(tmp_path: Path) -> None:
+def test_finished_tasks_are_remembered_while_a_queue_is_paused(tmp_path: Path) -> None:
     clock, ledger = FakeClock(), Ledger()
     parts = MagicMock(
         hostname="node",

@@ -1,4 +1,4 @@
-"""What becomes of one message of a task."""
+"""The default strategy's handling of a task message."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from greenworker.execution.middleware import MiddlewareStack
 from tests.support.execution import make_request
 
 
-def test_a_message_that_could_not_be_taken_in_is_not_waited_for() -> None:
-    """It is buried by whoever called, and a shutdown would wait for its request in vain."""
+def test_request_is_removed_from_ledger_if_admission_fails() -> None:
+    """The caller dead-letters the message. A leftover request would block shutdown."""
 
     def fail(request: object) -> None:
         raise ValueError("a fault")

@@ -1,6 +1,6 @@
-"""Who is alive; what a node sends when it is elected, when it does not stand, and who waits for receivers of signals.
+"""Cluster membership, the task that an elected node sends, and delivery of node signals.
 
-The task that it sends has an id that comes from the election, and a mark where it may be the second one.
+The task's id is derived from the election, and a header marks it if it may be a duplicate.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from tests.support.execution import RecordingEvents, RecordingPublisher, make_ap
 
 
 class Events(RecordingEvents):
-    """Makes the report, as the event dispatcher does."""
+    """Builds the event message, as the event dispatcher does."""
 
     def message(self, kind: str, fields: Mapping[str, Any]) -> Outgoing:
         return Outgoing(Envelope(kind, None, None, {}, {}), "events")
 
 
 class Publisher(RecordingPublisher):
-    """``published`` is set when something was."""
+    """Sets ``published`` after each publish."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class Publisher(RecordingPublisher):
 
 
 class ClusterBench:
-    """One node, whose time is moved by hand."""
+    """One node with a fake clock."""
 
     def __init__(self) -> None:
         self.app, self.events, self.clock = make_app(), Events(), FakeClock()
@@ -73,8 +73,8 @@ def elected(act: PerformAction) -> Mapping[str, Any]:
 
 
 @pytest.mark.parametrize("options", [{}, {"task_id": "of-the-caller"}])
-def test_a_task_that_may_be_there_already_says_so(options: dict[str, str]) -> None:
-    """But not with an id that the caller chose: a result of it may be one of other work."""
+def test_possible_duplicate_task_is_marked_as_sent_again(options: dict[str, str]) -> None:
+    """Unless the caller chose the task id: a stored result under that id may belong to other work."""
     signature = {"task": "tests.add", "args": [1, 2], "options": options}
     first, second = (elected(PerformAction("monday", "task", signature, {}, again)) for again in (False, True))
     assert first["id"] == second["id"] == options.get("task_id", first["id"])
@@ -82,7 +82,7 @@ def test_a_task_that_may_be_there_already_says_so(options: dict[str, str]) -> No
     assert (SENT_AGAIN in second) is not bool(options)
 
 
-def test_a_node_that_does_not_hear_the_others_does_not_stand(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_without_gossip_skips_election(caplog: pytest.LogCaptureFixture) -> None:
     bench = ClusterBench()
     caplog.set_level("INFO")
     bench.cluster.elect("monday", "task", {"task": "tests.add"})
@@ -90,7 +90,7 @@ def test_a_node_that_does_not_hear_the_others_does_not_stand(caplog: pytest.LogC
     assert "Election monday: not taking part" in caplog.text
 
 
-def test_the_timer_does_not_wait_for_receivers_that_hear_of_a_lost_node(request: pytest.FixtureRequest) -> None:
+def test_node_lost_receivers_do_not_block_timer(request: pytest.FixtureRequest) -> None:
     bench, timer_went_on, told = ClusterBench(), threading.Event(), threading.Event()
     waited: list[bool] = []
 
@@ -119,16 +119,16 @@ def changes(members: Members, *events: NodeEvent, now: float = 0.0) -> list[Chan
     return [None if each is None else each[1] for each in found]
 
 
-def test_who_joins_and_leaves() -> None:
+def test_online_and_offline_events_update_members() -> None:
     members = Members("a@host")
-    assert changes(members, event(hostname="a@host")) == [None]  # our own
+    assert changes(members, event(hostname="a@host")) == [None]  # this node's own event
     assert changes(members, event("worker-online"), event()) == [Change.JOINED, None]
     assert (members.names, members.count) == (["a@host", "b@host"], 2)
     assert changes(members, event("worker-offline"), event("worker-offline")) == [Change.LEFT, None]
     assert (members.names, members.count) == (["a@host"], 1)
 
 
-def test_a_node_that_is_started_again_joins_again_and_its_old_process_cannot_take_it_away() -> None:
+def test_restarted_node_rejoins_and_old_offline_event_is_ignored() -> None:
     members = Members("a@host")
     assert changes(members, event(), event(pid=8), event("worker-offline", pid=7)) == [
         Change.JOINED,
@@ -138,16 +138,16 @@ def test_a_node_that_is_started_again_joins_again_and_its_old_process_cannot_tak
     assert members.count == 2
 
 
-def test_a_silent_node_is_lost_after_two_of_its_own_intervals() -> None:
+def test_silent_node_is_lost_after_two_heartbeat_intervals() -> None:
     members = Members("a@host")
     members.on_event(event(), 100.0)
-    members.on_event(event("worker-elect", freq=None), 101.0)  # any event is a sign of life, and changes no interval
+    members.on_event(event("worker-elect", freq=None), 101.0)  # any event resets the deadline, but not the interval
     assert members.expire(104.9) == []
     assert [(member.hostname, change) for member, change in members.expire(105.0)] == [("b@host", Change.LOST)]
     assert members.expire(105.0) == []
 
 
-def test_nobody_is_lost_for_what_we_did_not_hear() -> None:
+def test_reset_deadlines_postpones_expiry() -> None:
     members = Members("a@host")
     members.on_event(event(), 0.0)
     members.reset_deadlines(50.0)
@@ -155,7 +155,7 @@ def test_nobody_is_lost_for_what_we_did_not_hear() -> None:
     assert len(members.expire(54.0)) == 1
 
 
-def test_a_node_that_answered_counts_before_its_first_event() -> None:
+def test_node_that_replied_is_a_member_before_its_first_event() -> None:
     members = Members("a@host")
     members.mark_alive("b@host", 0.0)
     members.mark_alive("a@host", 0.0)
@@ -163,15 +163,15 @@ def test_a_node_that_answered_counts_before_its_first_event() -> None:
     assert changes(members, event()) == [Change.JOINED]
 
 
-def test_a_node_that_only_answered_is_forgotten_but_not_lost() -> None:
-    """It may send no heartbeats."""
+def test_node_that_only_replied_expires_without_lost_event() -> None:
+    """It may have heartbeats disabled."""
     members = Members("a@host")
     members.mark_alive("b@host", 0.0)
     assert members.expire(MAX_MISSED_HEARTBEATS * DEFAULT_INTERVAL) == []
     assert members.count == 1
 
 
-def test_the_table_is_bounded() -> None:
+def test_member_table_is_bounded() -> None:
     members = Members("a@host")
     for number in range(MAX_NODES + 10):
         members.on_event(event(hostname=f"n{number}"), 0.0)
@@ -190,6 +190,6 @@ def test_the_table_is_bounded() -> None:
         ({"type": "worker-heartbeat", "hostname": "b", "freq": float("nan")}, "freq: expected a number of seconds"),
     ],
 )
-def test_garbage_is_refused(payload: object, expected: str) -> None:
+def test_malformed_node_event_is_rejected(payload: object, expected: str) -> None:
     with pytest.raises(MalformedMessage, match=expected):
         decode_node_event(payload)

@@ -1,4 +1,4 @@
-"""Remote-control commands: what clients know of them, and arguments that are checked against signatures."""
+"""Remote-control commands: their names, custom commands, and argument validation against signatures."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from greenworker.execution.request import Move
 from tests.support.execution import RecordingSource, make_app, make_request
 
 
-def test_clients_know_the_names_of_all_commands() -> None:
-    """An App may not give one of its own such a name."""
+def test_reserved_names_match_command_table() -> None:
+    """An App's custom commands may not use these names."""
     assert command_table.CURRENT.keys() == NAMES
 
 
@@ -26,7 +26,7 @@ def answer(function: Any, **arguments: Any) -> Any:
     return NodeCommand("try", "inspect", function).run("node", arguments)
 
 
-def test_arguments_are_checked() -> None:
+def test_arguments_are_validated_against_signature() -> None:
     def typed(node: Any, ids: str | list[str], n: int = 1, part: float = 0.5, yes: bool = False) -> Any:
         return node, ids, n, part, yes
 
@@ -53,7 +53,7 @@ def test_arguments_are_checked() -> None:
         assert str(caught.value) == usage + told
 
 
-def test_an_app_keeps_a_command_whose_name_a_later_release_has_taken() -> None:
+def test_custom_command_may_share_name_with_newer_builtin() -> None:
     app = App("own", set_as_current=False)
 
     @app.inspect_command
@@ -62,7 +62,7 @@ def test_an_app_keeps_a_command_whose_name_a_later_release_has_taken() -> None:
     assert [command.function for command in app.node_commands] == [task_history]
 
 
-def test_an_app_has_commands_of_its_own_beside_every_nodes() -> None:
+def test_custom_commands_are_registered_and_validated() -> None:
     app = App("own", set_as_current=False)
 
     @app.control_command
@@ -82,7 +82,7 @@ def test_an_app_has_commands_of_its_own_beside_every_nodes() -> None:
         def nothing() -> None: ...
 
 
-def test_an_answer_lists_so_many_tasks_that_the_loop_goes_on() -> None:
+def test_task_listing_is_limited_to_the_oldest_tasks() -> None:
     app, source = make_app(), RecordingSource()
     requests = [make_request(app=app, source=source, task_id=str(number)) for number in range(MAX_LISTED_TASKS + 1)]
     for request in requests:

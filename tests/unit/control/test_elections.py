@@ -1,4 +1,4 @@
-"""What an election does when a node of Celery's leads: it claims nothing and reports nothing."""
+"""Elections won by a Celery node, which sends neither a claim nor a completion report."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def event(kind: str, hostname: str, clock: int, **fields: object) -> NodeEvent:
 
 
 @pytest.mark.parametrize("survives", [True, False])
-def test_it_is_left_to_celerys_node_unless_that_is_gone(survives: bool) -> None:
+def test_celery_leader_is_replaced_only_if_it_is_gone(survives: bool) -> None:
     live = {OURS, CELERYS}
     elections = Elections(f"{OURS}.1", lambda: live)
     [elect] = elections.enter("e", "task", {}, now=0.0)

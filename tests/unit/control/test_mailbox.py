@@ -1,4 +1,4 @@
-"""Commands take turns: in order, past one that hangs, and not without a bound. No pattern keeps a node busy."""
+"""Remote commands are ordered and bounded, and a hung one blocks no other. Patterns match in bounded time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.polling import wait_until
 
 
 @pytest.mark.timing
-def test_they_run_in_their_order_past_one_that_hangs() -> None:
+def test_commands_run_in_order_past_a_hung_one() -> None:
     turns, done, gate = CommandRunner(), list[int](), threading.Event()
     assert turns.submit("hang", lambda: gate.wait(10) and None)
     began = time.monotonic()
@@ -24,14 +24,14 @@ def test_they_run_in_their_order_past_one_that_hangs() -> None:
         assert turns.submit("count", lambda number=number: done.append(number))  # type: ignore[misc]
     wait_until(lambda: len(done) == 30, state=lambda: done)
     assert done == list(range(30))
-    assert time.monotonic() - began < 2 + ORDERING_TIMEOUT  # one patience, not thirty
+    assert time.monotonic() - began < 2 + ORDERING_TIMEOUT  # one ordering timeout, not thirty
     assert turns.names == ["hang"]
     gate.set()
     assert turns.wait(10) == []
 
 
 @pytest.mark.timing
-def test_there_is_a_bound_and_room_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_commands_beyond_limit_are_refused_until_there_is_room(caplog: pytest.LogCaptureFixture) -> None:
     turns, gate = CommandRunner(), threading.Event()
     for _ in range(MAX_COMMANDS):
         assert turns.submit("hang", lambda: gate.wait(30) and None)
@@ -48,7 +48,7 @@ def test_there_is_a_bound_and_room_again(caplog: pytest.LogCaptureFixture) -> No
 
 
 NODE = "web-17@host.example.org"
-# Of a name like this one an unbounded pattern tries so many parts that it would not end in this test's lifetime.
+# On this name, unbounded backtracking would take far longer than the test can run.
 LONG_NODE = "a" * 60
 
 
@@ -69,7 +69,7 @@ def command(pattern: str | None = None, matcher: str | None = None, destination:
         (command(r"[^(*+]+-17", "pcre"), True),
     ],
 )
-def test_who_is_meant(asked: Command, meant: bool) -> None:
+def test_destination_and_pattern_select_node(asked: Command, meant: bool) -> None:
     assert is_for(NODE, asked) is meant
 
 
@@ -86,7 +86,7 @@ def test_who_is_meant(asked: Command, meant: bool) -> None:
         ("x", "sed", "No matcher installed for sed"),
     ],
 )
-def test_patterns_that_are_refused(pattern: str, matcher: str, told: str) -> None:
+def test_unsafe_or_invalid_pattern_is_rejected(pattern: str, matcher: str, told: str) -> None:
     with pytest.raises(MalformedMessage, match=told):
         is_for(LONG_NODE, command(pattern, matcher))
 
@@ -96,10 +96,10 @@ PIECES = ["a", "a*", "a+?", "a?", "a{0,9}", ".*", "[a]*", "a*+", "(", "(?:", "(?
 
 @pytest.mark.filterwarnings("ignore:Possible nested set:FutureWarning")
 @given(st.lists(st.sampled_from(PIECES), max_size=30), st.sampled_from(["pcre", "glob"]))
-def test_no_pattern_takes_long(pieces: list[str], matcher: str) -> None:
+def test_pattern_matching_time_is_bounded(pieces: list[str], matcher: str) -> None:
     began = time.process_time()
     try:
         is_for(LONG_NODE, command("".join(pieces) + "b", matcher))
     except MalformedMessage as exc:
         assert exc.reason
-    assert time.process_time() - began < 5  # without a bound: years
+    assert time.process_time() - began < 5  # unbounded, it could take years

@@ -1,4 +1,4 @@
-"""What a task spawns carries the task's contextvars; what the hub runs for others does not."""
+"""Green threads spawned by a task inherit its contextvars. Unrelated hub callbacks do not."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ SCENE = load_program("green_context/scene")
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_every_way_to_spawn_hands_the_context_on(pool: str) -> None:
+def test_every_spawn_method_propagates_context(pool: str) -> None:
     assert run_patched(pool, SCENE) == "passed\n"

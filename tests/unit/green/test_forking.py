@@ -1,4 +1,4 @@
-"""Subprocesses and forks in a patched process, and what a forked process can do with the sockets that it inherits."""
+"""Subprocesses and forks in a patched process, and the use of inherited sockets after a fork."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ def test_processes_and_pipes_behave_as_unpatched(pool: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["dup2", "fdopen"])
-def test_a_socket_that_is_used_as_a_file_loses_nothing(how: str) -> None:
+def test_socket_used_as_file_loses_no_data(how: str) -> None:
     command = [sys.executable, PROGRAMS / "child_processes/socket_as_file.py", how]
     assert subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout == "5000000\n"

@@ -1,4 +1,4 @@
-"""Patching and its audit, each in a process of its own."""
+"""Monkey-patching and its audit. Each test that patches runs in a separate process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
 
 
 @green_pools
-def test_a_clean_start_patches_everything_without_a_finding_or_a_word(pool: str) -> None:
+def test_clean_start_patches_everything_without_findings_or_warnings(pool: str) -> None:
     run_python(
         load_program("green_patching/clean_start"),
         pool,
@@ -25,12 +25,12 @@ def test_a_clean_start_patches_everything_without_a_finding_or_a_word(pool: str)
 
 
 @green_pools
-def test_standard_modules_imported_early_are_told_but_are_no_finding(pool: str) -> None:
+def test_early_stdlib_imports_are_not_findings(pool: str) -> None:
     run_python(load_program("green_patching/early_stdlib"), pool)
 
 
 @green_pools
-def test_early_modules_that_keep_unpatched_things_are_named(pool: str, tmp_path: Path) -> None:
+def test_early_module_holding_unpatched_objects_is_reported(pool: str, tmp_path: Path) -> None:
     (tmp_path / "early.py").write_text(
         "import threading\nfrom socket import socket, create_connection\nfrom time import sleep as nap\n"
         "LOCK = threading.Lock()\nimport time\n"
@@ -43,7 +43,7 @@ def test_early_modules_that_keep_unpatched_things_are_named(pool: str, tmp_path:
 
 
 @green_pools
-def test_a_thread_started_before_patching_is_named(pool: str) -> None:
+def test_thread_started_before_patching_is_reported(pool: str) -> None:
     out = run_python(load_program("green_patching/early_thread"), pool)
     assert "thread 'sampler' was started before patching" in out
 
@@ -54,7 +54,7 @@ def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
 
 
 @green_pools
-def test_loaded_drivers_that_block_in_c_are_named_with_what_mends_them(pool: str, tmp_path: Path) -> None:
+def test_blocking_c_drivers_are_reported_with_alternative(pool: str, tmp_path: Path) -> None:
     for name in ("pycurl", "zmq", "confluent_kafka"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("")
@@ -73,12 +73,12 @@ def test_pools_without_green_threads_patch_nothing(pool: str) -> None:
     assert "eventlet" not in sys.modules
 
 
-def test_an_unknown_pool_is_refused_with_the_known_ones() -> None:
+def test_unknown_pool_error_lists_known_pools() -> None:
     with pytest.raises(ValueError, match="unknown pool 'gevnt'; expected one of: gevent, eventlet, threads, solo"):
         patch("gevnt")
 
 
-def test_strict_makes_findings_an_error_that_names_each() -> None:
+def test_strict_mode_raises_error_listing_findings() -> None:
     findings = (PatchFinding("a", "blocks", "mend it"), PatchFinding("b", "keeps a lock", "import it later"))
     check(findings, strict=False)
     check((), strict=True)
@@ -87,8 +87,8 @@ def test_strict_makes_findings_an_error_that_names_each() -> None:
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_a_join_returns_when_its_time_is_over(pool: str) -> None:
-    """Where eventlet has to do it otherwise, from Python 3.13 on, it raises a Timeout."""
+def test_thread_join_returns_on_timeout(pool: str) -> None:
+    """From Python 3.13 on, eventlet's own ``join`` raises Timeout instead."""
     scene = load_program("green_patching/join_timeout")
     assert run_patched(pool, scene) == "passed\n"
 

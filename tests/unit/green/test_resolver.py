@@ -1,4 +1,4 @@
-"""A slow or hanging name server delays only those who wait for its answer."""
+"""A slow or hanging name server delays only the lookups that depend on it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FILES = {"resolv.conf": "nameserver 127.0.0.1\noptions timeout:30\n", "nsswitch.
 
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
-def test_lookups_run_at_once_and_a_hanging_host_stalls_no_other(pool: str, tmp_path: Path) -> None:
+def test_lookups_run_concurrently_and_hanging_host_blocks_no_other(pool: str, tmp_path: Path) -> None:
     if subprocess.run([*UNSHARE, "true"], timeout=30, check=False).returncode:
         pytest.skip("this user cannot create namespaces")
     for name, text in FILES.items():

@@ -1,4 +1,4 @@
-"""Turns: slots are woken in order, and the loop polls between those that take long."""
+"""The run queue wakes slots in order and polls for I/O between slow ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.programs import load_program
 
 
 class Hub:
-    """Runs what it is given when the test says so, and notes when it polls."""
+    """A fake hub that runs its callbacks on demand and records each poll."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -37,7 +37,7 @@ class Hub:
             self.soon.pop(0)()
 
 
-def test_quick_ones_share_a_turn() -> None:
+def test_fast_callbacks_run_in_one_iteration() -> None:
     hub = Hub()
     for name in "abc":
         hub.wake(name)
@@ -49,7 +49,7 @@ def test_quick_ones_share_a_turn() -> None:
     assert hub.done[-1] == "d"
 
 
-def test_one_that_is_added_meanwhile_waits_for_the_next_turn() -> None:
+def test_callback_added_during_iteration_runs_in_the_next() -> None:
     hub = Hub()
     hub.turns.add(lambda: hub.wake("late"))
     hub.wake("a")
@@ -59,7 +59,7 @@ def test_one_that_is_added_meanwhile_waits_for_the_next_turn() -> None:
     assert hub.done == ["a", "late"]
 
 
-def test_the_loop_polls_after_a_long_one() -> None:
+def test_loop_polls_after_slow_callback() -> None:
     hub = Hub()
     for name in "abc":
         hub.wake(name, 2 * TIME_SLICE)
@@ -67,7 +67,7 @@ def test_the_loop_polls_after_a_long_one() -> None:
     assert hub.done == ["a", "poll", "b", "poll", "c"]
 
 
-def test_one_that_raises_does_not_keep_the_others_asleep() -> None:
+def test_raising_callback_does_not_block_the_rest() -> None:
     hub = Hub()
 
     def broken() -> None:
@@ -82,7 +82,7 @@ def test_one_that_raises_does_not_keep_the_others_asleep() -> None:
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_whoever_is_due_waits_for_one_computing_job_at_most(pool: str) -> None:
-    """A crowd of jobs that compute for 20 ms each; without turns the hub runs them all before it looks at the time."""
+def test_due_timer_waits_for_at_most_one_cpu_bound_job(pool: str) -> None:
+    """Many jobs use 20 ms of CPU each. Without the run queue, the hub would run them all before checking timers."""
     most = run_patched(pool, load_program("green_turns/cpu_bound_jobs"))
     assert int(most) <= 1

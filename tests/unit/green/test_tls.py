@@ -20,7 +20,7 @@ def files(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, str]:
 
 
 @green_pools
-def test_get_server_certificate_names_the_host_and_takes_a_timeout(pool: str, files: tuple[str, str]) -> None:
+def test_get_server_certificate_sends_hostname_and_accepts_timeout(pool: str, files: tuple[str, str]) -> None:
     run_patched(pool, load_program("green_patching/tls"), "certificate", *files)
 
 

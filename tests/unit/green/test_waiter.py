@@ -1,4 +1,4 @@
-"""LoopWaiter under gevent, eventlet, plain threads and kombu's Hub: what ends a wait, and what it says."""
+"""LoopWaiter under gevent, eventlet, plain threads and kombu's Hub: what ends a wait, and its return value."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ def waiter_scene(pool: str, scene: str) -> None:
     assert run_patched("threads" if pool == "hub" else pool, scene + "\nprint('passed')", pool).endswith("passed\n")
 
 
-def test_a_readable_socket_ends_the_wait_and_a_timeout_says_false(pool: str) -> None:
+def test_wait_returns_true_when_readable_and_false_on_timeout(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/readable_or_timeout"))
 
 
-def test_a_ring_ends_the_wait_whoever_rings_and_whenever(pool: str) -> None:
+def test_wakeup_ends_wait_from_any_thread_at_any_time(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/wakeup"))
 
 
-def test_waits_that_were_ended_early_do_not_shorten_the_next_one(pool: str) -> None:
+def test_early_wakeups_do_not_shorten_next_wait(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/early_wakeups"))
 
 
-def test_a_loop_that_is_rung_all_the_time_still_learns_of_its_socket_and_lets_others_run(pool: str) -> None:
+def test_constant_wakeups_starve_neither_socket_nor_other_threads(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/constant_wakeups"))
 
 
-def test_giving_way_lets_others_run_and_takes_their_rings(pool: str) -> None:
+def test_yielding_runs_other_green_threads_and_consumes_wakeups(pool: str) -> None:
     if pool in {"threads", "hub"}:
         pytest.skip("threads take turns by themselves")
     waiter_scene(pool, load_program("green_waiter/yielding"))
 
 
-def test_no_ring_is_lost_between_native_threads_and_the_loop(pool: str) -> None:
+def test_wakeups_from_native_threads_are_not_lost(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/native_wakeups"))
 
 
-def test_another_socket_with_the_same_number_is_heard_after_one_timeout_at_most(pool: str) -> None:
+def test_reused_descriptor_is_noticed_within_one_timeout(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/reused_descriptor"))
 
 
-def test_close_is_harmless_twice_and_rings_after_it_too(pool: str) -> None:
+def test_close_is_idempotent_and_later_wakeups_are_harmless(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/close"))
 
 
@@ -54,16 +54,16 @@ def test_an_exception_thrown_into_the_wait_leaves_the_waiter_usable(pool: str) -
     waiter_scene(pool, load_program("green_waiter/interrupted_wait"))
 
 
-def test_each_wait_has_its_whole_time_whatever_ended_the_ones_before(pool: str) -> None:
+def test_each_wait_gets_its_full_timeout(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/full_timeout"))
 
 
-def test_the_hub_serves_others_while_the_loop_waits_and_when_it_never_does(pool: str) -> None:
+def test_hub_serves_other_callbacks_whether_loop_waits_or_not(pool: str) -> None:
     if pool != "hub":
         pytest.skip("there is no hub")
     waiter_scene(pool, load_program("green_waiter/hub_fairness"))
 
 
-def test_timers_have_their_turn_while_each_turn_of_the_loop_is_long(pool: str) -> None:
-    """gevent looks at its timers only after a hundred rounds of callbacks."""
+def test_timers_fire_despite_long_loop_iterations(pool: str) -> None:
+    """gevent checks its timers only after a hundred rounds of callbacks."""
     waiter_scene(pool, load_program("green_waiter/timer_fairness"))

@@ -53,21 +53,21 @@ def local_error():
         ExceptionGroup("several", [LockedError("busy")]),
     ],
 )
-def test_name_and_text_survive(error):
+def test_exception_name_and_text_survive_pickling(error):
     retry = pickle.loads(dumps_with_errors(Retry(exc=error, signature={"queue": "later"})))
     assert (type(retry.exc).__name__, str(retry.exc)) == (type(error).__name__, str(error))
     assert getattr(retry.exc, "status", None) == getattr(error, "status", None)
     assert retry.signature == {"queue": "later"}
 
 
-def test_an_exception_may_be_among_its_own_arguments():
+def test_self_referencing_exception_survives_pickling():
     error = LockedError("busy")
     error.args = (error, 7)  # as in Celery's Retry
     copy = pickle.loads(dumps_with_errors(error))
     assert (type(copy), copy.args, copy.status) == (LockedError, (copy, 7), 503)
 
 
-def test_messages_are_read_whole_however_they_arrive():
+def test_fragmented_messages_are_reassembled():
     stream = io.BytesIO(b"".join(frame(pickle.dumps(each)) for each in ("one", "two")))
     receiver = Receiver(lambda size: stream.read(5))
     assert [receiver.receive(), receiver.receive()] == ["one", "two"]

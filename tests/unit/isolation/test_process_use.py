@@ -1,4 +1,4 @@
-"""Which tasks visibly start processes."""
+"""Static detection of tasks that start processes."""
 
 import pytest
 from celery import Celery
@@ -36,11 +36,11 @@ def use_in(source: str) -> str:
         ("def job():\n import joblib\n joblib.load('model')", ""),
     ],
 )
-def test_only_names_that_start_processes_count(source: str, expected: str) -> None:
+def test_only_names_that_start_processes_are_detected(source: str, expected: str) -> None:
     assert use_in(source) == expected
 
 
-def test_decorators_and_methods_are_looked_through() -> None:
+def test_detection_follows_decorators_and_methods() -> None:
     celery = Celery(set_as_current=False)
 
     class Base(celery.Task):

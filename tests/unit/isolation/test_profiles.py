@@ -1,4 +1,4 @@
-"""When a task name moves to child processes and back, and what is remembered of it."""
+"""When a task name moves to child processes and back, and how its profile is persisted."""
 
 from pathlib import Path
 
@@ -20,19 +20,19 @@ def runs_until_it_moves(blocked: float, first: int = 1) -> int:
     return next(n for n in range(1, 1000) if run_in_worker(profile, first + n - 1, blocked) or profile.moved)
 
 
-def test_a_long_block_moves_a_name_at_once_and_short_ones_after_a_few_runs() -> None:
+def test_long_block_moves_task_immediately_and_short_blocks_after_few_runs() -> None:
     assert runs_until_it_moves(0.2) == 1
     assert runs_until_it_moves(0.04) == 3
 
 
-def test_a_name_that_is_rarely_heavy_stays() -> None:
+def test_rarely_blocking_task_stays_green() -> None:
     profile = Profile("send", "auto")
     for number in range(100, 2000):
         run_in_worker(profile, number, 0.2 if number % 100 == 0 else 0.0)
         assert not profile.moved
 
 
-def test_even_a_very_long_block_is_forgotten() -> None:
+def test_task_moves_back_even_after_very_long_block() -> None:
     profile = Profile("send", "auto")
     run_in_worker(profile, 1, 3600.0)
     assert profile.moved
@@ -41,7 +41,7 @@ def test_even_a_very_long_block_is_forgotten() -> None:
     assert not profile.moved
 
 
-def test_a_name_that_waited_in_c_stays_although_children_cannot_see_that() -> None:
+def test_task_that_blocked_in_c_library_stays_in_children() -> None:
     profile = Profile("query", "auto")
     profile.add_block(0.4, 1, waits=True)
     profile.add_run(0.5, 0.1)
@@ -50,7 +50,7 @@ def test_a_name_that_waited_in_c_stays_although_children_cannot_see_that() -> No
     assert (profile.needs_child(8), profile.reason()) == (True, "it has waited inside a C library")
 
 
-def test_a_name_that_has_run_well_for_long_stays_only_if_it_waits_again() -> None:
+def test_established_green_task_is_pinned_only_by_second_blocking_wait() -> None:
     profile = Profile("send", "auto")
     for number in 1000, 1200:
         profile.add_block(5.0, number, waits=True)
@@ -60,7 +60,7 @@ def test_a_name_that_has_run_well_for_long_stays_only_if_it_waits_again() -> Non
         assert profile.moved == (number == 1200)
 
 
-def test_a_name_that_mostly_computed_moves_back() -> None:
+def test_mostly_cpu_bound_task_moves_back_when_it_stops_blocking() -> None:
     profile = Profile("render", "auto")
     profile.add_block(0.04, 1, waits=True)
     profile.add_block(0.4, 1)
@@ -69,7 +69,7 @@ def test_a_name_that_mostly_computed_moves_back() -> None:
     assert not profile.moved
 
 
-def test_a_pin_is_saved_and_another_worker_does_not_erase_it(tmp_path: Path) -> None:
+def test_pin_is_saved_and_not_overwritten_by_other_worker(tmp_path: Path) -> None:
     file, forks = ProfileFile(tmp_path / "isolation.json"), Profile("a", "auto")
     forks.pin("fork")
     file.save({"a": forks})
@@ -80,14 +80,14 @@ def test_a_pin_is_saved_and_another_worker_does_not_erase_it(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("more", ["", ', "pinned": "unknown"', ', "pinned": []'])
-def test_the_file_of_another_version_loads(tmp_path: Path, more: str) -> None:
+def test_profile_file_of_other_version_loads(tmp_path: Path, more: str) -> None:
     row = '"moved": true, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1'
     (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}{more}}}}}')
     assert "200 ms" in ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].reason()
 
 
 @pytest.mark.parametrize(("blocked", "waited", "needs_child"), [(0.2, 0.1, True), (0.04, 1.0, False)])
-def test_a_name_waits_for_children_only_if_they_are_at_least_as_fast(
+def test_task_waits_for_child_only_if_children_are_at_least_as_fast(
     blocked: float, waited: float, needs_child: bool
 ) -> None:
     profile = Profile("render", "auto")
@@ -107,7 +107,7 @@ def test_a_section_overrides_the_option_which_overrides_the_default(tmp_path: Pa
         app.task(name="typo", isolation="fork")(lambda: None)
 
 
-def test_workers_that_share_the_file_keep_each_others_names_and_settings_win(tmp_path: Path) -> None:
+def test_shared_file_merges_profiles_and_settings_override_them(tmp_path: Path) -> None:
     path = tmp_path / "state" / "isolation.json"
     for name in "abc":
         ProfileFile(path).save({name: Profile(name, "auto", moved=True, runs=1, blocked=0.2)})
@@ -116,12 +116,12 @@ def test_workers_that_share_the_file_keep_each_others_names_and_settings_win(tmp
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"a": 1}', '{"a": {"moved": "yes"}}', "\xff"])
-def test_a_damaged_file_is_learned_again(tmp_path: Path, text: str) -> None:
+def test_corrupt_profile_file_is_ignored(tmp_path: Path, text: str) -> None:
     (tmp_path / "isolation.json").write_bytes(text.encode("latin-1"))
     assert not ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].known
 
 
-def test_a_name_that_was_pinned_by_accidents_returns_after_many_runs_without_a_wait() -> None:
+def test_task_is_unpinned_after_many_runs_without_blocking() -> None:
     profile = Profile("a", "auto")
     for _ in range(3):
         profile.add_block(0.4, 1, waits=True)

@@ -23,7 +23,7 @@ class Task:
 
 
 class Worker:
-    """Has one child. It stands in for the dispatcher."""
+    """A fake dispatcher with one child."""
 
     def __init__(self, clock: FakeClock, folder: Path, order: QueueOrder, room: int) -> None:
         self.started: list[Task] = []
@@ -56,7 +56,7 @@ class Worker:
         self.parked.append(delay) if delay else self.started.append(task)
 
     def finish(self, count: int) -> list[Task]:
-        """Finish that many tasks, and return those that start in their places."""
+        """Finish ``count`` tasks and return those that start next."""
         for _ in range(count):
             self.scheduler.on_release(self.started[-1])
         return self.started[-count:]
@@ -91,7 +91,7 @@ def test_urgent_tasks_are_next_and_not_parked(make_worker, order: dict, bulk: in
     assert worker.finish(3) == [*tasks, backlog[1]]
 
 
-def test_queues_take_turns(make_worker) -> None:
+def test_queues_are_served_round_robin(make_worker) -> None:
     worker = make_worker()
     worker.receive(60, priority=9)
     worker.receive(2, queue="other")

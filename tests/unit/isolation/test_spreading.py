@@ -1,4 +1,4 @@
-"""When a name is spread over child processes, and when it comes back. Time and CPUs are simulated."""
+"""When a task name is spread over child processes, and when it moves back. Time and CPUs are simulated."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Machine:
         self.spreader = Spreader({"report": self.report, "other": self.other}, 0.0, lambda: (self.busy, self.idle))
 
     def green(self, seconds=2 * INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0, running=2) -> bool:
-        """Run ``report`` in the loop, of whose time it has ``share``. Return whether it is spread then."""
+        """Run ``report`` green for ``share`` of the loop's busy time. Return whether it is spread afterwards."""
         for _ in range(int(seconds / INTERVAL)):
             self.spreader.add_sample("report", INTERVAL * busy * share, running)
             self.spreader.add_sample("other", INTERVAL * busy * (1 - share), 2)
@@ -39,7 +39,7 @@ class Machine:
         self.spreader.review(self.now, has_backlog=has_backlog)
 
 
-def test_a_name_is_spread_for_the_length_of_each_backlog() -> None:
+def test_task_is_spread_for_duration_of_each_backlog() -> None:
     machine = Machine()
     for _ in range(2):
         assert machine.green()
@@ -59,14 +59,14 @@ def test_a_name_is_spread_for_the_length_of_each_backlog() -> None:
         "it grows",
     ],
 )
-def test_a_name_stays_green(load: dict[str, float]) -> None:
+def test_task_stays_green_when_spreading_would_not_help(load: dict[str, float]) -> None:
     assert not Machine().green(10, **load)
 
 
 @pytest.mark.parametrize(
     "runs", [{"rate": 90}, {"rate": 0}, {"rate": 160, "cpu": 0.001}], ids=["slower", "they hang", "they begin to wait"]
 )
-def test_a_name_that_gains_nothing_comes_back_and_is_tried_again_later(runs: dict[str, float]) -> None:
+def test_task_that_gains_nothing_moves_back_and_is_retried_later(runs: dict[str, float]) -> None:
     machine = Machine()
     assert machine.green()
     assert machine.in_children(160)
@@ -91,7 +91,7 @@ def test_children_are_not_judged_while_they_start_or_lack_work() -> None:
     assert not machine.in_children(50)
 
 
-def test_processes_are_advised_once_if_children_cannot_help(caplog: pytest.LogCaptureFixture) -> None:
+def test_processes_flag_is_suggested_once_if_children_cannot_help(caplog: pytest.LogCaptureFixture) -> None:
     machine = Machine()
     caplog.set_level(logging.WARNING)
     machine.green(ADVICE_DELAY - 1, wall=0.2)

@@ -1,4 +1,4 @@
-"""Rate limits of tasks: evenly spaced starts; and their notation."""
+"""Task rate limits: evenly spaced starts, and rate parsing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def clock() -> FakeClock:
 
 
 def delays(rates: RateLimits, starts: int = 3) -> list[float]:
-    """Of tasks that come at once."""
+    """Return the delays of tasks that arrive at the same time."""
     limit = rates.by_task.get("tests.add")
     return [limit.reserve() if isinstance(limit, TokenBucket) else 0.0 for _ in range(starts)]
 
@@ -36,7 +36,7 @@ def test_idle_time_earns_no_burst(clock: FakeClock) -> None:
     assert [bucket.reserve() for _ in range(3)] == pytest.approx([0.0, 0.1, 0.2])
 
 
-def test_parked_starts_come_one_after_another_and_leave_theirs_to_the_next(clock: FakeClock) -> None:
+def test_parked_tasks_are_spaced_out_and_release_their_reservation(clock: FakeClock) -> None:
     bucket = TokenBucket(1.0, clock)
     bucket.reserve()
     parked = []
@@ -51,8 +51,8 @@ def test_parked_starts_come_one_after_another_and_leave_theirs_to_the_next(clock
     assert bucket.park() == pytest.approx(1.0)
 
 
-def test_what_was_purged_on_the_broker_keeps_no_start(clock: FakeClock) -> None:
-    """Else the next one to be parked would wait for hours, behind tasks that are no more."""
+def test_forget_parked_releases_start_times_of_purged_tasks(clock: FakeClock) -> None:
+    """Otherwise the next parked task would wait behind tasks that no longer exist."""
     limits = RateLimits(clock)
     limits.limit("shop.add", "1/m")
     bucket = limits.by_task["shop.add"]
@@ -69,17 +69,17 @@ def test_what_was_purged_on_the_broker_keeps_no_start(clock: FakeClock) -> None:
     ("text", "per_second"),
     [("100/s", 100.0), ("60/m", 1.0), ("3600/h", 1.0), ("5", 5.0), (2.5, 2.5), (None, None), (0, None), ("0/s", None)],
 )
-def test_rates(text: str | float | None, per_second: float | None) -> None:
+def test_parse_rate(text: str | float | None, per_second: float | None) -> None:
     assert parse_rate(text) == per_second
 
 
 @pytest.mark.parametrize("text", ["fast", "10/d", "/s", "-1/s", "1/s/s"])
-def test_bad_rates_say_what_was_expected(text: str) -> None:
+def test_invalid_rate_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="expected a rate"):
         parse_rate(text)
 
 
-def test_without_a_store_a_rate_of_the_cluster_is_shared_out_among_the_live_nodes(clock: FakeClock) -> None:
+def test_cluster_rate_without_store_is_divided_among_live_nodes(clock: FakeClock) -> None:
     nodes = 1
     rates = RateLimits(clock, live_nodes=lambda: nodes)
     rates.share("tests.add")

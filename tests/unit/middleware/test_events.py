@@ -1,4 +1,4 @@
-"""The events of a task's way: a table of outcomes; after the result is stored, before the ack; nothing for nobody."""
+"""Task events: which each outcome sends, their order relative to the result and the ack, and when none are sent."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_every_outcome_is_in_the_table() -> None:
 
 
 @pytest.mark.parametrize("name", TOLD)
-def test_what_is_told_of_an_outcome(name: str) -> None:
+def test_outcome_sends_expected_events(name: str) -> None:
     outcome, expected = TOLD[name]
     bench = SettlerBench()
     bench.settle(outcome)
@@ -75,7 +75,7 @@ def test_events_follow_the_result_and_come_before_the_ack() -> None:
     assert request.delivery.settled is not None
 
 
-def test_unknown_tasks_fail() -> None:
+def test_unknown_task_sends_task_failed_event() -> None:
     bench = SettlerBench()
     request = make_request(source=bench.source)
     message = decode_task(request.delivery.envelope, ["json"])
@@ -86,7 +86,7 @@ def test_unknown_tasks_fail() -> None:
 
 
 @pytest.mark.parametrize("who", ["nobody asked", "the task does not want it"])
-def test_silence(who: str) -> None:
+def test_no_events_when_disabled_for_worker_or_task(who: str) -> None:
     bench = SettlerBench()
     if who == "nobody asked":
         bench.events.task_events = False

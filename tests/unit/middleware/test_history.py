@@ -1,4 +1,4 @@
-"""The history of recent tasks is bounded, and keeps nothing of a task alive."""
+"""The history of recent tasks is bounded and holds no references to task objects."""
 
 from __future__ import annotations
 

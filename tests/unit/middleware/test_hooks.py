@@ -1,4 +1,4 @@
-"""Hooks around the body of a task, in its slot: their order, their context, and that they change nothing else."""
+"""Task hooks around the body: their order, their context, and that their errors do not change the outcome."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.programs import load_program
 
 
 class Hooked(Task):
-    """Keeps what its hooks are told; ``then`` is called in each with its name, and may do what hooks do wrong."""
+    """Records each hook call, then calls ``then`` with the hook's name so that a test can inject faults."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []
@@ -55,7 +55,7 @@ class Hooked(Task):
 
 
 class HooksBench(Bench):
-    """A real executor, a timer that the test moves, one task."""
+    """A real executor with a fake timer and one task."""
 
     def __init__(self, coroutines: CoroutineRunner) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ def bench(coroutines: CoroutineRunner) -> HooksBench:
     return HooksBench(coroutines)
 
 
-def test_a_success(bench: HooksBench) -> None:
+def test_success_calls_on_success_and_after_return(bench: HooksBench) -> None:
     task = bench.task(lambda x, y: x + y)
     assert bench.execute(args=[1], kwargs={"y": 2}) == Succeeded(3)
     run = ("id-1", [1], {"y": 2})
@@ -91,7 +91,7 @@ def test_a_success(bench: HooksBench) -> None:
     ]
 
 
-def test_a_failure(bench: HooksBench) -> None:
+def test_failure_calls_on_failure_and_after_return(bench: HooksBench) -> None:
     error = ValueError("no")
     task = bench.task(raising(error))
     outcome = bench.execute()
@@ -103,7 +103,7 @@ def test_a_failure(bench: HooksBench) -> None:
     assert task.told[2] == ("after_return", "id-1", "FAILURE", error, "id-1", (), {}, einfo)
 
 
-def test_a_retry_is_no_return(bench: HooksBench) -> None:
+def test_retry_calls_on_retry_but_not_after_return(bench: HooksBench) -> None:
     error = ValueError("no")
     task = bench.task(raising(error), autoretry_for=(ValueError,))
     assert isinstance(bench.execute(), Retried)
@@ -113,13 +113,13 @@ def test_a_retry_is_no_return(bench: HooksBench) -> None:
 
 
 @pytest.mark.parametrize(("raised", "outcome"), [(Ignore(), Ignored()), (Reject("no"), Rejected("no", False))])
-def test_what_leaves_no_result_has_no_hooks_after_it(bench: HooksBench, raised: Exception, outcome: Outcome) -> None:
+def test_ignore_and_reject_call_no_hooks_after_body(bench: HooksBench, raised: Exception, outcome: Outcome) -> None:
     task = bench.task(raising(raised))
     assert bench.execute() == outcome
     assert task.names == ["before_start"]
 
 
-def test_a_time_limit_is_a_failure_and_does_not_count_in_hooks(bench: HooksBench) -> None:
+def test_time_limit_excludes_hooks_and_calls_on_failure(bench: HooksBench) -> None:
     task = bench.task(lambda: bench.wait(2), time_limit=3)
     task.then = lambda name: bench.wait(2)
     assert bench.execute() == Succeeded(None)
@@ -132,7 +132,7 @@ def test_a_time_limit_is_a_failure_and_does_not_count_in_hooks(bench: HooksBench
 
 
 @pytest.mark.parametrize("error", [ValueError("of the hook"), SystemExit(3), Ignore(), Reject("no")])
-def test_what_a_hook_raises_is_logged_with_the_id_and_changes_nothing(
+def test_hook_exception_is_logged_without_changing_outcome(
     bench: HooksBench, error: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
     task = bench.task(lambda: "value")
@@ -149,9 +149,7 @@ def test_what_a_hook_raises_is_logged_with_the_id_and_changes_nothing(
     assert all(record.levelno == logging.ERROR and record.exc_info for record in caplog.records)
 
 
-def test_a_hook_that_hangs_is_ended_and_the_next_still_runs(
-    bench: HooksBench, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_hanging_hook_is_interrupted_and_next_hook_runs(bench: HooksBench, caplog: pytest.LogCaptureFixture) -> None:
     task = bench.task(lambda: "value")
     task.then = lambda name: bench.wait(HOOK_TIMEOUT + 1) if name == "on_success" else None
     assert bench.execute() == Succeeded("value")
@@ -171,7 +169,7 @@ def test_a_before_start_that_times_out_fails_the_task(bench: HooksBench) -> None
     assert "in before_start" in outcome.traceback
 
 
-def test_a_shutdown_before_the_body_puts_the_task_back(bench: HooksBench) -> None:
+def test_shutdown_before_body_requeues_task(bench: HooksBench) -> None:
     ran: list[int] = []
     task = bench.task(lambda: ran.append(1))
 
@@ -184,7 +182,7 @@ def test_a_shutdown_before_the_body_puts_the_task_back(bench: HooksBench) -> Non
     assert (ran, task.names) == ([], ["before_start"])
 
 
-def test_a_shutdown_after_the_body_leaves_its_outcome(bench: HooksBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_shutdown_after_body_keeps_outcome(bench: HooksBench, caplog: pytest.LogCaptureFixture) -> None:
     task = bench.task(lambda: "value")
 
     def stop(name: str) -> None:
@@ -211,7 +209,7 @@ def test_a_hook_may_be_a_coroutine(bench: HooksBench) -> None:
     assert ended == ["before_start", "on_success", "after_return"]
 
 
-def test_a_call_of_the_class_is_what_runs(bench: HooksBench) -> None:
+def test_overridden_call_method_is_used(bench: HooksBench) -> None:
     class Wrapped(Hooked):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             return ["wrapped", super().__call__(*args, **kwargs)]
@@ -224,6 +222,6 @@ def test_a_call_of_the_class_is_what_runs(bench: HooksBench) -> None:
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_on_green_threads_it_is_ended_where_it_waits_and_hits_nobody_else(pool: str) -> None:
+def test_hook_interrupt_does_not_affect_other_green_threads(pool: str) -> None:
     scene = load_program("execution_hooks/interrupted_hook")
     assert run_patched(pool, scene).splitlines()[-1] == "passed"

@@ -1,4 +1,4 @@
-"""Places whose side queue has no message for them, and how side queues are found."""
+"""The ``max_running`` limiter: side queue sweeps, permit store failures, and matching messages to full keys."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def calls(tmp_path: Path) -> Iterator[LimitClient]:
 
 
 class Consumer:
-    """Answers ``found`` when it is told to fetch."""
+    """A fake consumer whose ``fetch`` returns ``found``."""
 
     def __init__(self, found: int | None) -> None:
         self.found = found
@@ -77,7 +77,7 @@ def make_places(
     clock: FakeClock | None = None,
     call_soon: Callable[[Callable[[], None]], None] = lambda call: call(),
 ) -> MaxRunningLimiter:
-    """For a consumer of all queues; no message is moved."""
+    """Return a limiter for a consumer of all queues. It moves no messages."""
     clock = clock or FakeClock()
     nobody: Any = None
     return MaxRunningLimiter(
@@ -94,7 +94,7 @@ def make_places(
 
 
 def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
-    """Look through the side queues of SIDE's task."""
+    """Sweep the side queues of SIDE's task."""
     places = make_places(calls, consumer)
     places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
     places._forget_after = 0.0
@@ -109,7 +109,7 @@ def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
 def test_a_side_queue_is_forgotten_only_if_it_is_known_to_be_empty(
     calls: LimitClient, found: int | None, listed: list[SideQueue], discarded: list[str]
 ) -> None:
-    """None: the broker could not be asked."""
+    """``found`` is None when the broker could not be reached."""
     consumer = Consumer(found)
     calls.store.mark_side_queue(SIDE)
     sweep(calls, consumer)
@@ -119,7 +119,7 @@ def test_a_side_queue_is_forgotten_only_if_it_is_known_to_be_empty(
 
 @pytest.mark.parametrize("acked", [False, True])
 def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: LimitClient, acked: bool) -> None:
-    """RabbitMQ calls the queue empty then, and if it were deleted, the message could not go back to it."""
+    """RabbitMQ reports the queue as empty, but if it were deleted the message could not be requeued."""
     places = make_places(calls, Consumer(0))
     places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
     calls.store.mark_side_queue(SIDE)
@@ -137,8 +137,8 @@ def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: Lim
     assert calls.store.forget(SIDE, answer.mark) is acked
 
 
-def test_side_queues_are_found_behind_any_number_that_nobody_here_looks_into(calls: LimitClient) -> None:
-    """Those of another app, or of a task that is no more."""
+def test_sweep_pages_past_unrelated_side_queues(calls: LimitClient) -> None:
+    """Such queues belong to another app or to a task that was removed."""
     for number in range(SIDE_QUEUE_PAGE_SIZE):
         calls.store.mark_side_queue(SideQueue("celery", "shop.old", str(number)))
     calls.store.mark_side_queue(SIDE)
@@ -147,7 +147,7 @@ def test_side_queues_are_found_behind_any_number_that_nobody_here_looks_into(cal
     assert consumer.fetched == [SIDE.name]
 
 
-def test_a_sweep_leaves_the_loop_to_others(calls: LimitClient) -> None:
+def test_sweep_yields_to_loop_within_time_budget(calls: LimitClient) -> None:
     """There may be thousands of side queues, and RabbitMQ takes some time for each."""
     clock, turns, consumer = FakeClock(), deque[Callable[[], None]](), Consumer(0)
     for number in range(50):
@@ -164,8 +164,8 @@ def test_a_sweep_leaves_the_loop_to_others(calls: LimitClient) -> None:
     assert (sum(counts), max(counts)) == (50, 5)
 
 
-def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: LimitClient) -> None:
-    """Such as a set, which YAML and pickle can carry. Its message would come back for ever."""
+def test_task_fails_if_limit_key_cannot_be_computed(calls: LimitClient) -> None:
+    """The argument may be a set, which YAML and pickle can carry. Requeueing the message would loop forever."""
     places = make_places(calls, Consumer(0))
     places.limit("tests.add", gate_of("tests.add", "1 per argument tags", lambda tags: None))
     request = make_request()
@@ -175,10 +175,10 @@ def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: L
     assert "the values that identify a call must be JSON-serializable" in str(request.stopping.error)
 
 
-def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(
+def test_task_waits_without_slot_while_limit_store_is_unavailable(
     calls: LimitClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its message does not go back to the queue, where it would be dropped if it came back too often."""
+    """The message is not requeued, because the broker may drop it after too many redeliveries."""
     resumed: list[Request] = []
     clock = FakeClock()
     timer = FakeTimer(clock)
@@ -196,7 +196,7 @@ def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(
     assert places.may_start(request)
 
 
-# --- which messages are put aside by their headers alone
+# --- messages moved to a side queue by their headers alone
 
 TASK = "shop.export"
 KEY = parse_max_running("here", "2 per header tenant", lambda report: report).key
@@ -216,7 +216,7 @@ def keys() -> FullKeys:
     return keys
 
 
-def test_a_message_of_a_full_key_is_known_by_its_headers(keys: FullKeys) -> None:
+def test_message_for_full_key_is_matched_by_headers(keys: FullKeys) -> None:
     found = keys.find(delivery({}))
     assert found is not None
     assert found.side == TENANT
@@ -234,19 +234,19 @@ def test_a_message_of_a_full_key_is_known_by_its_headers(keys: FullKeys) -> None
         {"eta": "2030-01-01T00:00:00+00:00"},
     ],
 )
-def test_others_are_looked_into(keys: FullKeys, headers: Mapping[str, Any]) -> None:
+def test_message_with_other_headers_is_not_matched(keys: FullKeys, headers: Mapping[str, Any]) -> None:
     assert keys.find(delivery(headers)) is None
 
 
-def test_each_queue_has_full_keys_of_its_own(keys: FullKeys) -> None:
+def test_full_keys_are_tracked_per_queue(keys: FullKeys) -> None:
     assert keys.find(delivery({}, queue="mail")) is None
 
 
-def test_what_was_fetched_from_the_side_queue_is_not_put_back(keys: FullKeys) -> None:
+def test_message_from_side_queue_is_not_moved_back(keys: FullKeys) -> None:
     assert keys.find(delivery({}, routing_key=TENANT.name)) is None
 
 
-def test_a_key_is_full_until_somebody_says_so_or_nobody_has_seen_it_for_long(keys: FullKeys) -> None:
+def test_key_is_full_until_discarded_or_expired(keys: FullKeys) -> None:
     keys.forget(10.0)
     assert keys.get(TENANT) is not None
     keys.forget(10.1)

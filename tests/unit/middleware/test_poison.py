@@ -1,4 +1,4 @@
-"""Which of a thousand tasks kills the process: found within a few deaths, and no other is buried with it."""
+"""Poison-message detection finds the task that kills the process within a few crashes, and dead-letters no other."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ APP = make_app()
 
 
 class Log:
-    """A StartLog in memory, that outlives the processes of a test."""
+    """An in-memory StartLog that outlives the simulated processes."""
 
     def __init__(self) -> None:
         self.starts: dict[str, StartRecord] = {}
@@ -50,7 +50,7 @@ class Log:
         pass
 
     def die(self) -> None:
-        """The process that wrote into it is dead."""
+        """Simulate the death of the process that wrote the records."""
         self._deaths += 1
         for key, start in self.starts.items():
             if start.process == this_process():
@@ -58,7 +58,7 @@ class Log:
 
 
 class Process:
-    """A worker's process: what runs in it, and what waits for its turn."""
+    """A simulated worker process with its running and resumed requests."""
 
     def __init__(self, log: Log) -> None:
         self.clock = FakeClock()
@@ -97,9 +97,9 @@ class Process:
 
 
 def bury_the_causes(tasks: int, *causes: str) -> tuple[int, set[str]]:
-    """All tasks run when the process dies for the first time, and ``causes`` kill each that runs one of them.
+    """Simulate crashes until all tasks are settled. Return the number of crashes and the dead-lettered task ids.
 
-    Returns how many died until all is done, and who was buried.
+    All tasks are running at the first crash. A process dies whenever it runs one of ``causes``.
     """
     log, left, buried, deaths = Log(), [f"id-{number}" for number in range(tasks)], set[str](), 1
     while left:
@@ -123,25 +123,25 @@ def bury_the_causes(tasks: int, *causes: str) -> tuple[int, set[str]]:
 
 
 @pytest.mark.parametrize(("tasks", "most_deaths"), [(1, 3), (2, 3), (MAX_SERIAL_SUSPECTS, 3), (1_000, 4)])
-def test_the_cause_alone_is_buried(tasks: int, most_deaths: int) -> None:
+def test_only_the_poison_task_is_dead_lettered(tasks: int, most_deaths: int) -> None:
     for cause in {"id-0", f"id-{tasks // 2}", f"id-{tasks - 1}"}:
         deaths, buried = bury_the_causes(tasks, cause)
         assert buried == {cause}
         assert 3 <= deaths <= most_deaths
 
 
-def test_each_of_several_causes_is_buried() -> None:
+def test_each_of_several_poison_tasks_is_dead_lettered() -> None:
     assert bury_the_causes(4, "id-0", "id-1", "id-2") == (5, {"id-0", "id-1", "id-2"})
 
 
-def test_nobody_is_buried_for_a_second_cause_that_comes_later() -> None:
+def test_suspect_is_not_blamed_for_later_poison_task() -> None:
     log = Log()
     log.starts = {"harmless:0": StartRecord(1, False, GONE)}
     first = Process(log)
     first.take("harmless")
     first.submit_resumed()
     assert log.starts["harmless:0"] == StartRecord(2, True, this_process())
-    log.die()  # by "deadly", which was delivered there for the first time, and so is not recorded
+    log.die()  # killed by "deadly", which is on its first delivery and so has no record
 
     second = Process(log)
     harmless, deadly = second.take("harmless"), second.take("deadly")
@@ -168,7 +168,7 @@ def test_nobody_is_buried_for_a_second_cause_that_comes_later() -> None:
     assert list(log.starts) == ["endless:0"]
 
 
-def test_a_suspect_that_takes_long_does_not_keep_the_others_waiting_nor_is_it_blamed_for_them() -> None:
+def test_slow_suspect_neither_blocks_others_nor_takes_their_blame() -> None:
     log = Log()
     log.starts = {f"id-{number}:0": StartRecord(1, False, GONE) for number in range(3)}
     process = Process(log)
@@ -192,16 +192,16 @@ def test_a_suspect_that_takes_long_does_not_keep_the_others_waiting_nor_is_it_bl
     assert again.runs("id-2")
 
 
-def test_what_lives_on_was_no_death() -> None:
+def test_record_of_live_process_is_not_counted_as_crash() -> None:
     log = Log()
-    log.starts = {"id-1:0": StartRecord(2, True, this_process())}  # its connection was cut, and it runs on
+    log.starts = {"id-1:0": StartRecord(2, True, this_process())}  # it lost its connection but is still running
     process = Process(log)
     request = process.take("id-1")
     process.submit_resumed()
     assert request.stopping is None and log.starts["id-1:0"].deaths == 2
 
 
-def test_the_deaths_of_those_that_are_here_are_told_for_the_prefetch() -> None:
+def test_crash_count_of_held_tasks_is_reported_for_prefetch() -> None:
     log, told = Log(), list[int]()
     first = Process(log)
     first.take("1")
@@ -216,7 +216,7 @@ def test_the_deaths_of_those_that_are_here_are_told_for_the_prefetch() -> None:
     assert (told, again.crashes.deaths) == ([1, 2, 0], 0)
 
 
-def test_one_that_goes_back_before_its_turn_keeps_its_record() -> None:
+def test_suspect_released_before_running_keeps_its_record() -> None:
     log = Log()
     log.starts = {f"id-{number}:0": StartRecord(1, False, GONE) for number in range(2)}
     process = Process(log)
@@ -230,7 +230,7 @@ def test_one_that_goes_back_before_its_turn_keeps_its_record() -> None:
     assert list(log.starts) == ["id-1:0"]
 
 
-def test_what_is_not_to_run_is_not_asked_about() -> None:
+def test_revoked_request_is_not_checked() -> None:
     log = Log()
     request = make_request()
     request.stopping = Revoked("expired")
@@ -239,7 +239,7 @@ def test_what_is_not_to_run_is_not_asked_about() -> None:
 
 
 @pytest.mark.parametrize("fault", [BrokerError("away"), TypeError("away")], ids=["away", "written by another version"])
-def test_a_log_that_cannot_be_used_stops_no_task(caplog: pytest.LogCaptureFixture, fault: Exception) -> None:
+def test_unavailable_start_log_does_not_block_tasks(caplog: pytest.LogCaptureFixture, fault: Exception) -> None:
     log = Log()
     log.fault = fault
     process = Process(log)
@@ -249,7 +249,7 @@ def test_a_log_that_cannot_be_used_stops_no_task(caplog: pytest.LogCaptureFixtur
     assert [record.message for record in caplog.records] == ["Poison-message detection is unavailable for now: away"]
 
 
-def test_a_process_is_told_from_all_others() -> None:
+def test_is_alive_detects_pid_reuse_and_reboot() -> None:
     host, boot, pid, started_at = this_process().split(" ")
     assert is_alive(this_process())
     assert not is_alive(f"{host} {boot} {pid} {int(started_at) + 1}"), "its pid was used again"

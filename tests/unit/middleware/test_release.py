@@ -1,4 +1,4 @@
-"""What ``[worker] release`` may name, and what a name stands for."""
+"""``[worker] release``: the values it accepts and the functions they resolve to."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def module() -> Iterator[types.ModuleType]:
     del sys.modules[MODULE]
 
 
-def test_a_function_of_ones_own(module: types.ModuleType) -> None:
+def test_custom_function_is_resolved(module: types.ModuleType) -> None:
     module.give_back = lambda: "given"  # type: ignore[attr-defined]
     [(name, release)] = find_releases([f"{MODULE}:give_back"])
     assert (name, release()) == (f"{MODULE}:give_back", "given")
 
 
-def test_a_scoped_session_is_removed_from_wherever_it_hangs(module: types.ModuleType) -> None:
+def test_scoped_session_is_found_by_dotted_path_and_removed(module: types.ModuleType) -> None:
     module.db = types.SimpleNamespace()  # type: ignore[attr-defined]
     module.db.session = session = orm.scoped_session(orm.sessionmaker(sqlalchemy.create_engine("sqlite://")))
     [(_, release)] = find_releases([f"sqlalchemy:{MODULE}:db.session"])
@@ -40,7 +40,7 @@ def test_a_scoped_session_is_removed_from_wherever_it_hangs(module: types.Module
     release()
 
 
-def test_all_that_cannot_be_had_is_told_at_once(module: types.ModuleType) -> None:
+def test_all_unresolvable_names_are_reported_together(module: types.ModuleType) -> None:
     module.number = 5  # type: ignore[attr-defined]
     names = ["nowhere_at_all:x", f"{MODULE}:missing", f"{MODULE}:number", f"sqlalchemy:{MODULE}:number", "django"]
     with pytest.raises(SettingsError) as caught:
@@ -55,12 +55,12 @@ def test_all_that_cannot_be_had_is_told_at_once(module: types.ModuleType) -> Non
 
 
 @pytest.mark.parametrize("value", ["django", "sqlalchemy:shop.db:Session", "shop.db:x, django", "shop.db:a.b"])
-def test_names_that_the_setting_takes(value: str) -> None:
+def test_valid_release_names_are_accepted(value: str) -> None:
     settings = load_settings(overrides={("worker", "release"): value}, environ={})
     assert ", ".join(settings.worker.release) == value
 
 
 @pytest.mark.parametrize("value", ["sqlalchemy", "flask", "shop.db"])
-def test_names_that_it_does_not_take(value: str) -> None:
+def test_invalid_release_names_are_rejected(value: str) -> None:
     with pytest.raises(SettingsError, match=r"sqlalchemy:package\.module:Session"):
         load_settings(overrides={("worker", "release"): value}, environ={})

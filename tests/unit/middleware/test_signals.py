@@ -1,4 +1,4 @@
-"""Which moments of a run the signals cost anything."""
+"""The signals middleware adds no hooks for signals without receivers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.clocks import FakeClock
 
 
 def receive(**told: Any) -> None:
-    """Is never called."""
+    """A receiver that is never called."""
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def middleware() -> Iterator[MiddlewareStack]:
         signal.disconnect(receive)
 
 
-def test_a_run_is_told_of_only_where_a_signal_of_that_moment_has_receivers(middleware: MiddlewareStack) -> None:
+def test_hook_is_installed_only_if_its_signal_has_receivers(middleware: MiddlewareStack) -> None:
     signals.task_unknown.connect(receive)
     moments = middleware.new
     assert [len(each) for each in (moments.on_refused, moments.on_received, moments.before_run, moments.after_run)] == [

@@ -1,4 +1,4 @@
-"""The two lines of a task: each carries the task's id and name as fields, though it is written outside of the task."""
+"""A task's two log lines carry its id and name as fields, although they are written outside the task's context."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def root_as_it_was() -> Iterator[None]:
 
 
 def logged(log_format: str, outcome: Outcome) -> list[str]:
-    """The lines of one task, as a worker writes them."""
+    """Return the lines that a worker logs for one task."""
     assert worker_context() is None
     stream = io.StringIO()
     set_up(LogSettings(format=log_format), get_backend("threads"), stream)
@@ -39,7 +39,7 @@ def logged(log_format: str, outcome: Outcome) -> list[str]:
 
 
 @pytest.mark.parametrize("outcome", [Succeeded(4), Failed(ValueError("wrong"), "Traceback ..."), Requeued()])
-def test_json_lines_carry_the_task(outcome: Outcome) -> None:
+def test_json_lines_include_task_id_and_name(outcome: Outcome) -> None:
     lines = [json.loads(line) for line in logged("json", outcome)]
     assert [(line["task_id"], line["task_name"]) for line in lines] == [("id-1", "tests.add")] * 2
     assert lines[0]["message"] == "Task tests.add[id-1] received"

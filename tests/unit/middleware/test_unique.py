@@ -1,4 +1,4 @@
-"""How long a unique task keeps others out."""
+"""How long a unique task holds its lock."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def calls(tmp_path: Path) -> Iterator[LimitClient]:
 @pytest.mark.parametrize(
     ("outcome", "keeps"), [(Retried(Retry(when=3600), ""), True), (Retried(Retry(), ""), False), (Succeeded(1), False)]
 )
-def test_a_task_keeps_others_out_until_its_retry_is_due(calls: LimitClient, outcome: Outcome, keeps: bool) -> None:
-    """However short its period is: that counts from then on."""
+def test_lock_is_held_until_retry_is_due(calls: LimitClient, outcome: Outcome, keeps: bool) -> None:
+    """The lock period, however short, starts when the retry is due."""
     request = make_request(args=[], kwargs={}, headers={LOCK_HEADER: ["unique:key", PERIOD]})
     locks = UniqueLocks(calls, FakeClock())
     locks.before_run(request)
@@ -47,7 +47,7 @@ def test_a_task_keeps_others_out_until_its_retry_is_due(calls: LimitClient, outc
     assert holder(calls, "unique:key") == (request.id if keeps else "other")
 
 
-def test_a_retry_with_other_arguments_keeps_others_out_that_equal_it(calls: LimitClient) -> None:
+def test_retry_with_other_arguments_moves_lock_to_new_key(calls: LimitClient) -> None:
     app = App("shop", settings=Settings(), set_as_current=False)
     sync = app.task(name="shop.sync", unique="by args for 1h")(lambda number: None)
     names: list[str] = []
@@ -62,13 +62,13 @@ def test_a_retry_with_other_arguments_keeps_others_out_that_equal_it(calls: Limi
     assert [holder(calls, name) for name in names] == ["other", request.id]
 
 
-def test_a_task_can_pass_its_headers_on() -> None:
-    """Another one that was sent with the name of its lock would be taken for an equal call."""
+def test_lock_header_is_hidden_from_task_context() -> None:
+    """If a task forwarded the header, the new task would be treated as a duplicate."""
     request = make_request(headers={LOCK_HEADER: ["unique:key", PERIOD], "tenant": "acme"})
     assert TaskContext.of(request.message).headers == {"tenant": "acme"}
 
 
 def holder(calls: LimitClient, name: str) -> str:
-    """Who has the place, now that another one claims it."""
+    """Claim the lock as "other" and return its holder."""
     [answer] = calls.store.acquire([PermitClaim(name, "other", 60.0)])
     return answer.holder

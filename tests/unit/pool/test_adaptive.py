@@ -62,7 +62,7 @@ def partner(capacity: int) -> Service:
     return lambda dice, running, now: (0.2, False) if running < capacity else (0.003, True)
 
 
-def test_tasks_that_merely_wait_reach_the_maximum_in_seconds() -> None:
+def test_waiting_tasks_reach_maximum_within_seconds() -> None:
     backlog = Backlog(lambda *_: (3_600.0, False))
     assert backlog.auto.limit == 2
     assert backlog.run(3).auto.limit == MAXIMUM
@@ -71,7 +71,7 @@ def test_tasks_that_merely_wait_reach_the_maximum_in_seconds() -> None:
 
 @seeds
 @pytest.mark.parametrize("capacity", [5, 20, 80])
-def test_it_stays_below_the_capacity_of_a_server(seed: int, capacity: int) -> None:
+def test_limit_stays_below_server_capacity(seed: int, capacity: int) -> None:
     backlog = Backlog(partner(capacity), seed).run(90)
     assert backlog.failed_share() < 0.01
     assert backlog.rate() > 0.6 * capacity / 0.2
@@ -80,13 +80,13 @@ def test_it_stays_below_the_capacity_of_a_server(seed: int, capacity: int) -> No
 
 
 @seeds
-def test_timeouts_far_above_the_capacity_lower_it_in_steps(seed: int) -> None:
+def test_timeouts_far_above_capacity_lower_limit_in_steps(seed: int) -> None:
     backlog = Backlog(lambda dice, running, now: (2.0, False) if running < 30 else (5.0, True), seed).run(240)
     assert backlog.failed_share(since=60) < 0.1
 
 
-def test_collisions_that_grow_with_the_concurrency_lower_it() -> None:
-    """Unlimited, nine in ten would fail."""
+def test_collisions_that_grow_with_concurrency_lower_limit() -> None:
+    """Without a limit, nine in ten would fail."""
 
     def collide(dice: random.Random, running: int, now: float) -> tuple[float, bool]:
         return 0.1, dice.random() < (1 - 1 / (running + 1)) ** 10
@@ -95,19 +95,19 @@ def test_collisions_that_grow_with_the_concurrency_lower_it() -> None:
 
 
 @pytest.mark.parametrize("share", [0.01, 0.05, 0.3, 0.7, 1.0])
-def test_dead_links_do_not_slow_a_crawler(share: float) -> None:
-    """A few trials end wrongly by chance, so this is about the mean."""
+def test_failures_unrelated_to_load_do_not_reduce_throughput(share: float) -> None:
+    """Like a crawler's dead links. A few trials go wrong by chance, so the test checks the mean."""
     backlogs = [Backlog(lambda dice, running, now: (0.2, dice.random() < share), seed) for seed in range(10)]
     assert mean(each.run(30).rate() for each in backlogs) > 0.8 / START_COST
 
 
 @seeds
-def test_it_recovers_from_an_outage(seed: int) -> None:
+def test_limit_recovers_after_outage(seed: int) -> None:
     backlog = Backlog(lambda dice, running, now: (0.2, 5 < now < 15), seed).run(30)
     assert backlog.rate(since=20) > 0.9 / START_COST
 
 
-def test_it_finds_capacity_that_was_added() -> None:
+def test_limit_rises_when_capacity_is_added() -> None:
     backlog = Backlog(partner(20)).run(10)
     backlog.service = partner(60)
     assert backlog.run(FIRST_PROBE_DELAY / 2).auto.limit <= 20
@@ -142,7 +142,7 @@ def test_slow_queries_and_a_distant_server_get_all_connections(seed: int, second
 
 
 @seeds
-def test_tasks_that_wait_for_one_lock_stay_few(seed: int) -> None:
+def test_lock_contention_keeps_database_limit_low(seed: int) -> None:
     limits = database_limits(lambda tasks: 0.05 * tasks, seed=seed)
     assert max(limits) == 2 * MIN_IN_DATABASE
     assert limits.count(MIN_IN_DATABASE) > 0.9 * len(limits)
@@ -152,11 +152,11 @@ def test_a_saturated_event_loop_gets_no_more_tasks() -> None:
     assert set(database_limits(lambda tasks: 0.005, busy_share=0.95)) == {MIN_IN_DATABASE}
 
 
-def test_tasks_may_wait_for_each_other_within_their_slack() -> None:
+def test_contention_within_slack_is_tolerated() -> None:
     assert max(database_limits(lambda tasks: 0.002 * tasks, busy_share=0.95, slack=0.025)) == 8
 
 
-def test_slow_first_uses_do_not_hide_a_lock() -> None:
+def test_slow_first_queries_do_not_hide_lock_contention() -> None:
     startup = iter([0.3, 0.3])
     limits = database_limits(lambda tasks: 0.05 * tasks + next(startup, 0.0))
     assert limits.count(MIN_IN_DATABASE) > 0.9 * len(limits)

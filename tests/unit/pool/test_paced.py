@@ -9,7 +9,7 @@ from tests.support.programs import load_program
 
 
 @green_pools
-def test_pacing(pool: str) -> None:
+def test_paced_pool_passes_program_checks(pool: str) -> None:
     """Each public function of the program is a check."""
     program = load_program("pacing/pool")
     run_patched(pool, program, *re.findall(r"^def ([a-z]\w+)", program, re.MULTILINE))

@@ -1,4 +1,4 @@
-"""PoolSize: what is wanted, what can be borne, and the range; refusals say what was expected."""
+"""PoolSize: the wanted size, the ceiling and the autoscale range, and errors for invalid resizes."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ Bench = tuple[PoolSize, list[int]]
 
 
 def make(slots: int = 10, span: SlotRange | None = None, pool: str = "threads") -> Bench:
-    """A pool's size, and the sizes that were told of."""
+    """Return a PoolSize and the list of sizes that its callback reports."""
     told: list[int] = []
     made = make_pool(pool, get_backend(pool), slots, wake=lambda: None)
     return PoolSize(made, span, lambda: told.append(made.size)), told
 
 
-def test_the_smaller_of_wanted_and_bearable_counts() -> None:
+def test_size_is_minimum_of_wanted_and_ceiling() -> None:
     size, told = make()
     size.set_wanted(20)
     size.set_ceiling(15)
@@ -38,7 +38,7 @@ def test_grow_and_shrink() -> None:
 
 
 @pytest.mark.parametrize("slots", [0, -1, 10, 1.5, True, "2", None])
-def test_a_shrink_that_makes_no_sense_is_refused(slots: object) -> None:
+def test_invalid_shrink_is_rejected(slots: object) -> None:
     size, told = make()
     with pytest.raises(ResizeError, match="the pool has 10"):
         size.shrink(slots)  # type: ignore[arg-type]
@@ -61,7 +61,7 @@ def test_update_brings_the_pool_into_the_range() -> None:
 
 
 @pytest.mark.parametrize(("maximum", "minimum"), [(5, None), (None, 21), (0, 0), (2_000_000, 1)])
-def test_an_update_upside_down_is_refused(maximum: int | None, minimum: int | None) -> None:
+def test_invalid_range_is_rejected(maximum: int | None, minimum: int | None) -> None:
     size, _ = make(10, SlotRange(20, 10))
     with pytest.raises(ResizeError, match="expected 1 <= min <= max"):
         size.update(maximum, minimum)
@@ -74,7 +74,7 @@ def test_update_without_autoscaling_is_refused() -> None:
         size.update(20, 10)
 
 
-def test_a_pool_of_one_slot_stays_one() -> None:
+def test_solo_pool_cannot_grow() -> None:
     size, _ = make(1, pool="solo")
     assert not CAPABILITIES["solo"].resize
     with pytest.raises(ResizeError, match="one slot"):

@@ -1,4 +1,4 @@
-"""Pools of slots under gevent, eventlet and threads: slots are never lost, and each job has a clean one."""
+"""Slot pools under gevent, eventlet and threads: slots never leak, and each job starts with clean state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_at_most_size_jobs_run_at_once_and_all_run_in_order_of_arrival(pool: str
 
 
 @each_pool
-def test_no_exception_of_a_job_costs_a_slot(pool: str) -> None:
+def test_job_exception_does_not_leak_slot(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/job_exceptions"))
 
 
@@ -29,33 +29,33 @@ def test_each_job_has_a_context_of_its_own(pool: str, reuse: bool) -> None:
 
 
 @each_pool
-def test_an_idle_slot_keeps_nothing_of_its_last_job(pool: str) -> None:
-    """A thousand slots would keep a thousand messages."""
+def test_idle_slot_holds_no_reference_to_last_job(pool: str) -> None:
+    """Otherwise a thousand idle slots would retain a thousand messages."""
     pool_scene(pool, load_program("pool_slots/idle_slot"))
 
 
 @each_pool
-def test_grow_starts_those_that_wait_and_shrink_cuts_nobody(pool: str) -> None:
+def test_grow_starts_waiting_jobs_and_shrink_interrupts_none(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/grow_and_shrink"))
 
 
 @each_pool
-def test_a_cancelled_run_is_never_called_and_one_that_began_cannot_be(pool: str) -> None:
+def test_cancelled_run_never_starts_and_started_run_cannot_be_cancelled(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/cancel"))
 
 
 @green_pools
-def test_a_run_can_be_cancelled_between_hand_over_and_begin(pool: str) -> None:
+def test_run_can_be_cancelled_between_handover_and_start(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/cancel_after_handover"))
 
 
 @each_pool
-def test_close_refuses_new_jobs_and_stop_cancels_those_that_wait(pool: str) -> None:
+def test_close_refuses_new_jobs_and_stop_cancels_waiting_ones(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/close_and_stop"))
 
 
 @each_pool
-def test_those_that_wait_at_close_still_run(pool: str) -> None:
+def test_jobs_queued_before_close_still_run(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/queued_at_close"))
 
 
@@ -69,15 +69,15 @@ def test_without_reuse_each_job_has_a_greenlet_of_its_own(pool: str) -> None:
 
 
 @green_pools
-def test_greenlets_that_ended_leave_nothing_behind(pool: str) -> None:
+def test_finished_greenlets_are_not_leaked(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/no_leaks"))
 
 
 @green_pools
-def test_a_line_of_short_jobs_leaves_the_loop_its_turns(pool: str) -> None:
+def test_many_short_jobs_do_not_starve_loop(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/short_jobs"))
 
 
 @each_pool
-def test_a_slot_that_is_given_up_is_replaced_and_ends_with_its_job(pool: str) -> None:
+def test_abandoned_slot_is_replaced_and_exits_with_its_job(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/abandoned_slot"))

@@ -1,4 +1,4 @@
-"""The solo pool: jobs run in the loop's own thread, one at a time, when the loop asks."""
+"""The solo pool: jobs run one at a time in the loop's own thread, when the loop calls ``run_waiting``."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def pool(rings: list[str], signs_of_life: threading.Semaphore) -> Iterator[Pool]
     made.stop()
 
 
-def test_the_broker_hears_of_us_while_a_job_runs(pool: Pool, signs_of_life: threading.Semaphore) -> None:
+def test_heartbeats_are_sent_while_job_runs(pool: Pool, signs_of_life: threading.Semaphore) -> None:
     heard: list[bool] = []
     pool.submit(lambda run: heard.extend(signs_of_life.acquire(timeout=20.0) for _ in range(2)))
     assert pool.run_waiting()
     assert heard == [True, True]
 
 
-def test_submit_rings_the_loop_and_run_waiting_runs_one(pool: Pool, rings: list[str]) -> None:
+def test_submit_wakes_loop_and_run_waiting_runs_one_job(pool: Pool, rings: list[str]) -> None:
     done: list[int] = []
     for number in range(2):
         pool.submit(lambda run, number=number: done.append(number))  # type: ignore[misc]
@@ -53,7 +53,7 @@ def test_submit_rings_the_loop_and_run_waiting_runs_one(pool: Pool, rings: list[
     assert done == [0, 1]
 
 
-def test_a_job_cannot_start_another_one_inside_itself(pool: Pool) -> None:
+def test_run_waiting_is_not_reentrant(pool: Pool) -> None:
     order: list[str] = []
 
     def outer(run: Run) -> None:
@@ -68,7 +68,7 @@ def test_a_job_cannot_start_another_one_inside_itself(pool: Pool) -> None:
     assert order == ["outer", "inner"]
 
 
-def test_jobs_have_contexts_of_their_own_and_whatever_they_raise_is_survived(pool: Pool) -> None:
+def test_jobs_have_separate_contexts_and_exceptions_are_contained(pool: Pool) -> None:
     variable = contextvars.ContextVar("variable", default="clean")
     seen: list[str] = []
 
@@ -84,7 +84,7 @@ def test_jobs_have_contexts_of_their_own_and_whatever_they_raise_is_survived(poo
     assert [run.state for run in runs] == [RunState.ENDED] * 2
 
 
-def test_nothing_can_be_thrown_but_what_waits_can_be_cancelled(pool: Pool) -> None:
+def test_throw_is_unsupported_but_waiting_job_can_be_cancelled(pool: Pool) -> None:
     done: list[int] = []
     run = pool.submit(lambda run: done.append(1))
     assert run.throw(StopTask()) is False
@@ -94,7 +94,7 @@ def test_nothing_can_be_thrown_but_what_waits_can_be_cancelled(pool: Pool) -> No
     assert not done
 
 
-def test_stop_cancels_what_waits_and_closed_pools_refuse(pool: Pool) -> None:
+def test_stop_cancels_waiting_jobs_and_refuses_new_ones(pool: Pool) -> None:
     run = pool.submit(lambda run: None)
     pool.stop()
     pool.stop()

@@ -1,4 +1,4 @@
-"""What is special about threads: any of them may submit, and the system may refuse another one."""
+"""The thread pool: submitting from many threads, and failure to start a new thread."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.pool_scenes import Gate, started_pool
 
 
 class ShortOfThreads(NativeRunner):
-    """Starts real threads, as many as are left."""
+    """Starts up to ``left`` real threads, then fails."""
 
     def __init__(self, left: int) -> None:
         self.left = left
@@ -68,7 +68,7 @@ def test_many_threads_may_submit_at_once() -> None:
     pool.stop()
 
 
-def test_nothing_can_be_thrown_into_a_thread() -> None:
+def test_throw_into_thread_is_unsupported() -> None:
     pool, gate = started_pool("threads", 1), Gate()
     run = pool.submit(gate)
     wait_until(lambda: gate.inside == 1)

@@ -1,4 +1,4 @@
-"""Exceptions thrown into the green threads of a pool, by us or by a task's own code: each reaches one run or none."""
+"""An exception thrown into a pool's green thread, by the worker or by task code, reaches its own run or none."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ def test_a_throw_reaches_a_job_wherever_it_waits(pool: str) -> None:
 
 
 @green_pools
-def test_a_throw_that_comes_when_the_job_is_not_interruptible_is_dropped(pool: str) -> None:
+def test_throw_into_uninterruptible_job_is_dropped(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/not_interruptible"))
 
 
 @green_pools
-def test_two_hundred_late_throws_hit_nobody_else(pool: str) -> None:
+def test_late_throws_do_not_reach_other_jobs(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/late_throws"))
 
 
 @green_pools
-def test_terminate_throws_into_those_that_run_and_cancels_the_rest(pool: str) -> None:
+def test_terminate_throws_into_running_jobs_and_cancels_the_rest(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/terminate"))
 
 
 @green_pools
-def test_a_late_kill_by_a_tasks_own_code_does_not_cost_the_slot_or_hit_the_next(pool: str) -> None:
+def test_late_kill_by_task_code_affects_neither_slot_nor_next_job(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/late_kill"))
 
 
 @green_pools
-def test_a_timeout_that_a_job_left_running_does_not_hit_the_next(pool: str) -> None:
+def test_leftover_timeout_does_not_reach_next_job(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/leftover_timeout"))

@@ -1,4 +1,4 @@
-"""scripts/audit: which packages it asks about, and that a missing answer is never taken for a good one."""
+"""scripts/audit: the packages it checks, and that a package it could not audit never counts as clean."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FAULTY_ONE = {"name": "redis", "version": "4.0", "vulns": [{"id": "PYSEC-1", "fi
 UNKNOWN_ONE = {"name": "amqp", "skip_reason": "Dependency not found on PyPI and could not be audited: amqp (5.4.2)"}
 
 
-def test_all_that_a_worker_can_run_with_is_asked_about() -> None:
+def test_audit_covers_runtime_dependencies_only() -> None:
     packages = needed()
     assert {"kombu", "vine", "gevent", "redis", "watchfiles", "msgpack", "zstandard", "celery"} <= packages.keys()
     assert not {"pytest", "django", "hypothesis", "greenworker"} & packages.keys()
@@ -28,15 +28,15 @@ def test_all_that_a_worker_can_run_with_is_asked_about() -> None:
         ([FAULTY_ONE, UNKNOWN_ONE], VULNERABLE, "redis 4.0: PYSEC-1, mended in 4.5.4, 5.0"),
     ],
 )
-def test_what_is_said_of_an_answer(answers: list[dict[str, object]], code: int, told: str) -> None:
+def test_report_gives_exit_code_and_summary(answers: list[dict[str, object]], code: int, told: str) -> None:
     found, text = report({"dependencies": answers, "fixes": []})
     assert found == code and told in text
 
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-def test_no_vulnerability_is_known() -> None:
-    """Where the advisory service can be reached. Where not, that is no fault of ours."""
+def test_dependencies_have_no_known_vulnerabilities() -> None:
+    """Skipped when the advisory service is unreachable or does not know a package."""
     done = subprocess.run(["scripts/audit"], cwd=REPOSITORY, capture_output=True, text=True, timeout=800, check=False)
     if done.returncode == UNKNOWN:
         pytest.skip(done.stdout)

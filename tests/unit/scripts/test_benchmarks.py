@@ -1,4 +1,4 @@
-"""Parts of scripts/bench that a wrong figure could come from: counting, processes, medians, the page and its plots."""
+"""The parts of scripts/bench that could produce a wrong figure: counters, processes, medians, the page and plots."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ signal.pause()
 SPIN = "sh -c 'while :; do :; done' & wait"  # a child of a child
 
 
-def test_what_a_process_counts_is_read_in_another(tmp_path: Path) -> None:
+def test_tally_is_readable_from_another_process(tmp_path: Path) -> None:
     tally = Tally.create(tmp_path / "tally")
     environ = {"PYTHONPATH": str(REPOSITORY), VARIABLE: str(tmp_path / "tally")}
     subprocess.run([sys.executable, "-c", COUNT], env=environ, check=True, timeout=30)
@@ -67,7 +67,7 @@ def test_memory_that_processes_share_counts_once(tmp_path: Path) -> None:
         assert 50e6 < session.pss_bytes() < 150e6
 
 
-def test_a_session_measures_and_ends_all_its_processes(tmp_path: Path) -> None:
+def test_session_measures_and_terminates_all_its_processes(tmp_path: Path) -> None:
     with Session(["bash", "-c", SPIN], {"PATH": "/usr/bin:/bin"}, tmp_path / "output") as session:
         session.expect("the child to run", lambda: len(session.pids()) == 2)
         pids = session.pids()
@@ -81,7 +81,7 @@ def test_a_session_includes_grandchildren_in_another_session(tmp_path: Path) -> 
         session.expect("all three to count", lambda: len(session.pids()) == 3)
 
 
-def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path) -> None:
+def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> None:
     path = tmp_path / "performance.json"
     celery = {"celery": [900, 1_100, 1_000], "celery (shared backend)": [2_000] * 3}
     record.write(
@@ -107,7 +107,7 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
 
 
 @pytest.mark.parametrize("rounds", [2, 3])
-def test_a_row_names_openssl_and_the_memory_of_each_pool_and_needs_three_rounds(rounds: int) -> None:
+def test_row_shows_openssl_and_memory_and_needs_three_rounds(rounds: int) -> None:
     ours, prefork, threads, gevent = CELLS["django-https"].contenders
     contenders = {
         who: Rounds("1.0", who, [{TASKS: rate, mixed.PSS: megabytes}] * count, openssl="3.0.19")
@@ -179,7 +179,7 @@ def test_an_older_commit_has_an_environment_and_files_of_its_own(
         ("sleep --check", "--check measures what it needs"),
     ],
 )
-def test_a_wrong_command_line_is_refused_before_anything_is_measured(
+def test_invalid_arguments_are_rejected_before_measuring(
     arguments: str, message: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["scripts/bench", *arguments.split()])
@@ -189,7 +189,7 @@ def test_a_wrong_command_line_is_refused_before_anything_is_measured(
 
 
 def measured(rates: dict[str, list[float]], failing: str) -> Measured:
-    """Tasks a second in each round; each takes all of a core."""
+    """Return a measurement with the given tasks per second for each round, each using one full core."""
     contenders = {
         name: Rounds("1.0", name, [{TASKS: rate, CPU: 1e6 / rate} for rate in each]) for name, each in rates.items()
     }

@@ -1,4 +1,4 @@
-"""scripts/circles finds groups of modules that import each other, and shows the shortest way round."""
+"""scripts/circles finds groups of modules that import each other and shows the shortest import cycle."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ def graph_of(*imports: tuple[str, str]) -> grimp.ImportGraph:
     return graph
 
 
-def test_finds_nothing_where_all_imports_run_one_way() -> None:
+def test_acyclic_graph_has_no_groups() -> None:
     assert groups(graph_of(("p.a", "p.b"), ("p.b", "p.c"), ("p.a", "p.c"))) == []
 
 
-def test_separates_groups_that_only_one_side_imports() -> None:
+def test_cycles_joined_by_one_way_import_are_separate_groups() -> None:
     graph = graph_of(("p.a", "p.b"), ("p.b", "p.a"), ("p.b", "p.c"), ("p.c", "p.d"), ("p.d", "p.c"))
     assert groups(graph) == [["p.a", "p.b"], ["p.c", "p.d"]]
 
 
-def test_shows_the_imports_of_the_shortest_circle() -> None:
+def test_shortest_cycle_is_shown_with_its_imports() -> None:
     graph = graph_of(("p.a", "p.b"), ("p.b", "p.c"), ("p.c", "p.a"), ("p.c", "p.b"))
     [group] = groups(graph)
     circle = shortest_circle(graph, group)

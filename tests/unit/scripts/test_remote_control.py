@@ -1,4 +1,4 @@
-"""A remote-control command is written once, as a function on the node: all else is made of it."""
+"""A remote-control command's CLI usage and client method are generated from its function on the node."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ SING = '''
 '''
 
 
-def test_a_function_makes_the_command_line_and_its_help() -> None:
+def test_usage_and_help_are_derived_from_function() -> None:
     command = command_of(sing)
     assert (command.name, command.group, command.help) == ("sing", "control", "Sing a song.")
     assert command.usage == "sing NAME [times=N]"
 
 
-def test_a_function_makes_the_method_of_the_client() -> None:
-    """With ``destination`` where ``*`` stands, as in Celery, and without what only Celery's clients send."""
+def test_client_method_is_generated_from_function() -> None:
+    """``destination`` takes the position of ``*``, as in Celery. Arguments only Celery clients send are omitted."""
     assert method(command_of(sing)) == SING
 
 
-def test_one_argument_of_many_names_takes_each_of_them() -> None:
+def test_gathering_argument_becomes_varargs() -> None:
     def find(node: Any, ids: Any) -> Any:
         """Find tasks."""
 
@@ -61,7 +61,7 @@ def test_one_argument_of_many_names_takes_each_of_them() -> None:
     assert "return self.ask('find', ids=_flat(ids))" in text
 
 
-def test_what_cannot_be_read_is_told() -> None:
+def test_unreadable_annotation_or_missing_docstring_raises() -> None:
     def written(node: Any, song: Annotated[str, "annotations of this file are text"]) -> None:
         """Sing."""
 

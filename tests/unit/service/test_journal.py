@@ -1,4 +1,4 @@
-"""Log lines in systemd's journal (service/logs.py), for which a socket of the test's stands."""
+"""Logging to the systemd journal (service/logs.py), with a test socket in place of the journal."""
 
 import io
 import logging
@@ -39,7 +39,7 @@ def handler_for(journal, stream=None) -> LogHandler:
     return handler
 
 
-def test_lines_have_fields_to_search_for(journal):
+def test_journal_entry_has_structured_fields(journal):
     handler_for(journal).handle(record("two\nlines", task_id="id-1", task_name="shop.add"))
     found = fields(journal.recv(65_536))
     assert found.pop("MESSAGE").endswith("ERROR   shop [shop.add[id-1]]: two\nlines")
@@ -54,7 +54,7 @@ def test_lines_have_fields_to_search_for(journal):
     }
 
 
-def test_a_journal_that_does_not_read_keeps_nobody_waiting(journal):
+def test_stalled_journal_drops_lines_instead_of_blocking(journal):
     handler = handler_for(journal)
     for number in range(2_000):
         handler.handle(record(f"line {number}"))
@@ -73,7 +73,7 @@ def test_a_journal_that_does_not_read_keeps_nobody_waiting(journal):
     assert fields(journal.recv(65_536))["MESSAGE"].endswith("later")
 
 
-def test_lines_that_the_journal_cannot_take_go_to_the_stream(journal):
+def test_lines_fall_back_to_stream_when_journal_refuses(journal):
     stream = io.StringIO()
     handler = handler_for(journal, stream)
     handler.handle(record("z" * 10_000_000))
@@ -83,7 +83,7 @@ def test_lines_that_the_journal_cannot_take_go_to_the_stream(journal):
     assert stream.getvalue().endswith("nobody there\n")
 
 
-def test_only_a_stream_that_leads_there_counts(tmp_path):
+def test_journal_stream_is_detected_by_device_and_inode(tmp_path):
     with (tmp_path / "log").open("w") as stream:
         stat = (tmp_path / "log").stat()
         assert is_journal_stream(stream, {"JOURNAL_STREAM": f"{stat.st_dev}:{stat.st_ino}"})

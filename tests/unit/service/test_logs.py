@@ -1,4 +1,4 @@
-"""Logs of a worker: text and JSON, with the task on every line from inside one."""
+"""Worker logging in text and JSON. Every line logged inside a task identifies the task."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def logged(settings: LogSettings, *, in_task: bool = False, fail: bool = False) 
     return stream.getvalue()
 
 
-def test_text_outside_a_task() -> None:
+def test_text_line_outside_task_has_no_task_label() -> None:
     line = logged(LogSettings(format="text"))
     assert line.endswith("INFO    shop: hello there\n")
     assert "\033" not in line
 
 
-def test_text_inside_a_task() -> None:
+def test_text_line_inside_task_has_task_label() -> None:
     assert "shop [shop.add[id-1]]: hello there" in logged(LogSettings(format="text"), in_task=True)
 
 
@@ -69,7 +69,7 @@ def test_text_names_a_task_once() -> None:
 
 
 @pytest.mark.parametrize("in_task", [False, True])
-def test_a_record_that_names_a_task_keeps_it(in_task: bool) -> None:
+def test_explicit_task_fields_override_current_task(in_task: bool) -> None:
     stream = io.StringIO()
     set_up(LogSettings(format="json"), get_backend("threads"), stream)
     token = CURRENT.set(TaskContext(id="id-2", task="shop.other") if in_task else None)
@@ -87,7 +87,7 @@ def test_every_coloured_line_is_reset_at_its_end() -> None:
     assert all(line.startswith("\033[31m") and line.endswith("\033[0m") and line.count("\033") == 2 for line in lines)
 
 
-def test_json_is_what_machines_get_by_default() -> None:
+def test_auto_format_is_json_without_terminal() -> None:
     line = json.loads(logged(LogSettings(format="auto"), in_task=True))
     assert (line["message"], line["level"], line["logger"]) == ("hello there", "INFO", "shop")
     assert (line["task_id"], line["task_name"]) == ("id-1", "shop.add")
@@ -100,7 +100,7 @@ def test_json_has_the_exception_in_one_line() -> None:
     assert "task_id" not in json.loads(text)
 
 
-def test_level_is_that_of_the_settings() -> None:
+def test_level_setting_filters_lines() -> None:
     assert logged(LogSettings(format="text", level="WARNING")) == ""
 
 
@@ -111,7 +111,7 @@ def test_chatty_libraries_are_kept_quiet_even_at_debug(name: str) -> None:
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_a_routine_line_reads_like_any_other(form: str) -> None:
+def test_routine_line_matches_normal_logging_output(form: str) -> None:
     stream, logger = io.StringIO(), logging.getLogger("shop.routine")
     set_up(LogSettings(format=form), get_backend("threads"), stream)
     text = 'Task "é" 100%s\\\tdone'
@@ -133,7 +133,7 @@ def test_a_routine_line_reads_like_any_other(form: str) -> None:
         (logging, "_logRecordFactory", lambda *args: logging.LogRecord(*args)),  # noqa: PLW0108
     ],
 )
-def test_routine_lines_take_the_usual_path_if_anything_else_would_see_them(
+def test_routine_line_fast_path_is_skipped_when_logging_is_customized(
     target: object, name: str, value: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream = io.StringIO()

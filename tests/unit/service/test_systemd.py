@@ -1,4 +1,4 @@
-"""What systemd is told (service/systemd.py)."""
+"""Notifications sent to systemd (service/systemd.py)."""
 
 import contextlib
 import socket
@@ -10,7 +10,7 @@ from greenworker.service.ipc import Report
 from greenworker.service.systemd import SystemdNotifier
 
 
-def test_systemd_is_told_of_each_change(tmp_path):
+def test_each_state_change_is_notified(tmp_path):
     address = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(address)
@@ -29,7 +29,7 @@ def test_systemd_is_told_of_each_change(tmp_path):
         assert "READY" not in told(ready=True)
         assert told(alive=False, ready=True, late=90.0) == {"STATUS": "0 running, 0/s, lag 90 s"}
         before = told(ready=True, reloading=True)
-        again = told(ready=True, reloading=True)  # systemd may have asked once more meanwhile
+        again = told(ready=True, reloading=True)  # systemd may have requested another reload meanwhile
         assert before["RELOADING"] == again["RELOADING"] == "1"
         assert int(before["MONOTONIC_USEC"]) < int(again["MONOTONIC_USEC"])
         assert told(ready=True)["READY"] == "1"
@@ -37,7 +37,7 @@ def test_systemd_is_told_of_each_change(tmp_path):
         assert ending["STOPPING"] == "1" and int(ending["EXTEND_TIMEOUT_USEC"]) > 1_000_000
 
 
-def test_without_systemd_nothing_is_said():
+def test_notify_without_socket_does_not_raise():
     SystemdNotifier.from_environ({}).notify(Report(ready=True))
 
 

@@ -1,4 +1,4 @@
-"""``[broker] password``: in the setting itself, or in a credential of systemd's."""
+"""``[broker] password``, given directly or as a systemd credential."""
 
 import pytest
 
@@ -11,7 +11,7 @@ def urls(*given, password, **environ):
     return load_settings(overrides=overrides, environ={"HOME": "/home/someone", **environ}).broker.url
 
 
-def test_urls_without_a_password_get_it():
+def test_password_is_added_to_urls_without_one():
     given = ("amqp://me@one/v", "amqp://me:own@two//", "redis://three:1/0")
     assert urls(*given, password="p@/ss") == (
         "amqp://me:p%40%2Fss@one/v",
@@ -20,7 +20,7 @@ def test_urls_without_a_password_get_it():
     )
 
 
-def test_a_credential_is_read_from_systemds_folder(tmp_path):
+def test_credential_is_read_from_credentials_directory(tmp_path):
     (tmp_path / "broker-password").write_text("s3cret\n")
     given = {"password": "credential:broker-password", "CREDENTIALS_DIRECTORY": str(tmp_path)}
     assert urls("amqp://me@one/v", **given) == ("amqp://me:s3cret@one/v",)
@@ -29,6 +29,6 @@ def test_a_credential_is_read_from_systemds_folder(tmp_path):
 @pytest.mark.parametrize(
     ("folder", "told"), [("", "LoadCredential=pw:FILE"), ("/nowhere", "a credential pw in /nowhere")]
 )
-def test_a_missing_credential_is_told(folder, told):
+def test_missing_credential_raises_settings_error(folder, told):
     with pytest.raises(SettingsError, match=told):
         urls("amqp://me@one/v", password="credential:pw", CREDENTIALS_DIRECTORY=folder)

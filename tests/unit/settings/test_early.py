@@ -1,4 +1,4 @@
-"""The pool's name before patching: without importing what patching is for, and as the full loader sees it."""
+"""Finding the pool name before patching: it imports nothing that gets patched, and agrees with the full loader."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from greenworker.settings.early import find_pool
 from tests.support.programs import load_program
 
 
-def test_importing_it_brings_in_nothing_that_patching_is_for() -> None:
+def test_import_loads_no_module_that_needs_patching() -> None:
     code = load_program("early/light_imports")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout.strip() == "[]"
@@ -31,11 +31,11 @@ def test_importing_it_brings_in_nothing_that_patching_is_for() -> None:
         ["shop.add", "2", "--kwargs", '{"P": 1}', "--pool=eventlet", "--", "-P", "solo"],
     ],
 )
-def test_flags(arguments: list[str]) -> None:
+def test_pool_flag_is_found_in_every_spelling(arguments: list[str]) -> None:
     assert find_pool(["worker", *arguments], {"GREENWORKER_WORKER_POOL": "threads"}) == "eventlet"
 
 
-def test_environment_then_files_then_default(tmp_path: Path) -> None:
+def test_precedence_is_environment_then_files_then_default(tmp_path: Path) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text("nonsense\n[worker]\nPool = solo ; no comment\npool = eventlet\n")
     assert find_pool([], {}) == "gevent"
@@ -47,5 +47,5 @@ def test_environment_then_files_then_default(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["-P"], ["-P", "nonsense"], ["-C"], ["-C", "/no/such/file"], ["-C", "a\0b"]])
-def test_mistakes_are_left_to_the_loader(arguments: list[str]) -> None:
+def test_invalid_input_falls_back_to_default_pool(arguments: list[str]) -> None:
     assert find_pool(arguments, {}) == "gevent"

@@ -1,4 +1,4 @@
-"""A sender that falls back to the embedded broker says so, if another broker is named nearby."""
+"""A client that falls back to the embedded broker warns if a nearby file or variable names another broker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def load(**options: str) -> None:
     _ = App("shop", set_as_current=False, **options).settings
 
 
-def test_a_forgotten_file_is_named_without_its_password(caplog: pytest.LogCaptureFixture) -> None:
+def test_warning_names_unused_ini_file_without_password(caplog: pytest.LogCaptureFixture) -> None:
     Path("shop.ini").write_text("[broker]\nurl = amqp://shop:secret@127.0.0.1/shop\n")
     load(config="shop.ini")
     load(broker="redis://127.0.0.1")
@@ -36,7 +36,9 @@ def test_a_forgotten_file_is_named_without_its_password(caplog: pytest.LogCaptur
     assert "secret" not in warning
 
 
-def test_celerys_variable_is_named(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warning_names_celery_broker_url_variable(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     load()
     assert not caplog.messages
     monkeypatch.setenv("CELERY_BROKER_URL", "redis://127.0.0.1/3")

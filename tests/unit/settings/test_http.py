@@ -1,4 +1,4 @@
-"""``[http]``: where a worker may answer without a token, and what a token must be."""
+"""``[http]``: the addresses that need a token, and token validation."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ HOME = {"HOME": "/home/someone"}
 
 
 def load(**http: str) -> str:
-    """The address, as it is written back."""
+    """Load the settings and return the listen address as a string."""
     listen = load_settings(overrides={("http", key): text for key, text in http.items()}, environ=HOME).http.listen
     return str(listen)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:9270", "127.8.0.1:0", "[::1]:9270", "localhost:80", "unix:/run/a b"])
-def test_this_machine_needs_no_token(address: str) -> None:
+def test_local_address_needs_no_token(address: str) -> None:
     assert load(listen=address) == address
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:9270", ":9270", "[::]:9270", "10.0.0.1:1", "worker.example:9270"])
-def test_what_others_reach_needs_one(address: str) -> None:
+def test_public_address_requires_token(address: str) -> None:
     with pytest.raises(SettingsError, match=r"reachable from other machines.*set \[http\] token"):
         load(listen=address)
     assert load(listen=address, token="0123456789abcdef") == address
 
 
 @pytest.mark.parametrize("address", ["9270", "localhost", "a:b", "a:65536", "::1:9270", "unix:relative", "http://a:1"])
-def test_no_address(address: str) -> None:
+def test_invalid_address_is_rejected(address: str) -> None:
     with pytest.raises(SettingsError, match="expected HOST:PORT"):
         load(listen=address)
 
 
 @pytest.mark.parametrize("token", ["short", "0123456789 abcdef", "credential:", "credential:../../etc/passwd"])
-def test_no_token_is_never_shown(token: str) -> None:
+def test_invalid_token_is_rejected_without_being_shown(token: str) -> None:
     with pytest.raises(SettingsError, match="at least 16 characters") as raised:
         load(token=token)
     assert token not in str(raised.value).replace("credential:NAME", "")
 
 
-def test_it_makes_a_supervisor_of_the_process() -> None:
+def test_http_listen_enables_supervisor() -> None:
     assert wants_supervisor(["--http-listen", "127.0.0.1:9270"], {})
     assert wants_supervisor([], {"GREENWORKER_HTTP_LISTEN": "unix:/run/web"})
     assert not wants_supervisor(["--http-token", "0123456789abcdef"], {})

@@ -1,4 +1,4 @@
-"""The INI format: what is read, with its line, and what is refused."""
+"""The INI parser: values, line numbers and syntax errors."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def values(text: str) -> dict[tuple[str, str], str]:
 @pytest.mark.parametrize(
     "value", ["100%", "amqp://u:p%40@[::1]:5672//", "a;b", "a#b", "a = b", "[::1]", '"quoted"', "${x}"]
 )
-def test_characters_with_a_meaning_elsewhere_stand_for_themselves(value: str) -> None:
+def test_special_characters_in_values_are_literal(value: str) -> None:
     document = read_ini(f"[broker]\nurl = {value}\n")
     assert document.problems == []
     assert document.entries[0].value == value
 
 
-def test_comments_start_a_line_and_may_stand_inside_a_value() -> None:
+def test_comment_lines_are_skipped_even_inside_multiline_value() -> None:
     text = "# one\n; two\n[worker]\nqueues = a\n  # not b\n  b\n\n  c\n"
     assert values(text) == {("worker", "queues"): "a\nb\nc"}
 
@@ -35,7 +35,7 @@ def test_keys_are_normalised_and_lines_counted() -> None:
     assert document.problems == []
 
 
-def test_inner_spaces_of_a_section_count_once() -> None:
+def test_section_name_whitespace_is_collapsed() -> None:
     assert values("[ queue   mail ]\nweight=2") == {("queue mail", "weight"): "2"}
 
 
@@ -56,13 +56,13 @@ def test_inner_spaces_of_a_section_count_once() -> None:
         ("[worker]\nx=1\x00", 2, "expected text, got a control character"),
     ],
 )
-def test_faulty_lines_are_named(text: str, line: int, problem: str) -> None:
+def test_syntax_error_is_reported_with_line_number(text: str, line: int, problem: str) -> None:
     problems = read_ini(text).problems
     assert [number for number, _ in problems] == [line]
     assert problems[0][1].startswith(problem)
 
 
-def test_a_faulty_line_takes_its_continuation_with_it() -> None:
+def test_continuation_of_invalid_line_is_skipped() -> None:
     document = read_ini("[worker]\nurl amqp://u:secret@\n   more-secret\nname = x\n")
     assert len(document.problems) == 1
     assert "secret" not in str(document.problems)
@@ -70,14 +70,14 @@ def test_a_faulty_line_takes_its_continuation_with_it() -> None:
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_any_line_ends_are_read(tmp_path: Path, end: str) -> None:
-    """Those of old Macs, too: taken for one line, a file that begins with a comment would say nothing."""
+def test_all_line_endings_are_accepted(tmp_path: Path, end: str) -> None:
+    """Including a bare CR: read as one line, a file that starts with a comment would be silently ignored."""
     path = tmp_path / "shop.ini"
     path.write_bytes(end.join(["# the shop", "[worker]", "concurrency = 7", ""]).encode())
     assert load_settings(config_files=(path,), environ={}).worker.concurrency == 7
 
 
-def test_a_colon_and_a_blank_separate_key_and_value() -> None:
+def test_colon_and_space_separate_key_and_value() -> None:
     assert values("[broker]\nurl: amqp://h\nheartbeat : 5s\nname = a: b\naccept:\n json") == {
         ("broker", "url"): "amqp://h",
         ("broker", "heartbeat"): "5s",

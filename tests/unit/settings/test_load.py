@@ -1,4 +1,4 @@
-"""Who counts over whom, and that each row of the table means the same on every way in."""
+"""Precedence of settings, and that each setting has the same meaning in files, the environment and flags."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def from_flags(arguments: list[str], environ: dict[str, str] | None = None) -> S
 
 
 @pytest.mark.parametrize("row", table.ROWS, ids=lambda row: row.name)
-def test_every_row_means_the_same_on_every_way_in(row: table.SettingRow, tmp_path: Path) -> None:
+def test_every_setting_is_equal_from_file_environment_and_flag(row: table.SettingRow, tmp_path: Path) -> None:
     text, others = text_for(row, tmp_path), prerequisites(row, tmp_path)
     beside = [f"--{section}-{key}={other}".replace("_", "-", 2) for (section, key), other in others.items()]
     environ = {table.ROW_BY_NAME[name].variable: other for name, other in others.items()}
@@ -46,14 +46,14 @@ def test_every_row_means_the_same_on_every_way_in(row: table.SettingRow, tmp_pat
 
 
 @pytest.mark.parametrize("row", table.ROWS, ids=lambda row: row.name)
-def test_every_row_without_a_value_has_its_default(row: table.SettingRow) -> None:
+def test_every_unset_setting_has_its_default(row: table.SettingRow) -> None:
     settings = load_settings(environ=HOME)
     if row.key != "url":
         assert value(settings, row) == row.default
     assert settings.origin(row.section, row.key).is_default
 
 
-def test_remote_control_shows_every_row(tmp_path: Path) -> None:
+def test_remote_control_shows_every_setting(tmp_path: Path) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text("[agent]\nclass = backlog\n[queue mail]\nweight = 2\n")
     settings = load_settings(config_files=[ini], environ=HOME)
@@ -63,7 +63,7 @@ def test_remote_control_shows_every_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("row", [row for row in table.ROWS if row.default is None], ids=lambda row: row.name)
-def test_an_empty_value_switches_an_optional_setting_off_again(row: table.SettingRow, tmp_path: Path) -> None:
+def test_empty_value_unsets_optional_setting(row: table.SettingRow, tmp_path: Path) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text(f"[{row.section}]\n{row.key} = {text_for(row, tmp_path)}\n")
     settings = load_settings(
@@ -74,7 +74,7 @@ def test_an_empty_value_switches_an_optional_setting_off_again(row: table.Settin
     assert value(settings, row) is None
 
 
-def test_names_are_unique() -> None:
+def test_flags_and_variable_names_are_unique() -> None:
     flags = [flag for row in table.ROWS for flag in row.flags]
     assert len(set(flags)) == len(flags)
     assert len(table.ROW_BY_VARIABLE) == len(table.ROWS)
@@ -121,7 +121,7 @@ def test_drop_ins_are_sorted_and_hidden_ones_left_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first_line", ["concurrency = 5", "  5"])
-def test_a_section_ends_with_its_file(tmp_path: Path, first_line: str) -> None:
+def test_section_does_not_carry_over_between_files(tmp_path: Path, first_line: str) -> None:
     ini, drop_in = tmp_path / "shop.ini", tmp_path / "conf.d" / "more.ini"
     drop_in.parent.mkdir()
     ini.write_text(f"{first_line}\n[log]\nlevel = DEBUG\n")
@@ -131,7 +131,7 @@ def test_a_section_ends_with_its_file(tmp_path: Path, first_line: str) -> None:
     assert [problem.partition(": ")[0] for problem in refused.value.problems] == [f"{ini}:1"]
 
 
-def test_drop_ins_of_one_folder_follow_its_last_named_file(tmp_path: Path) -> None:
+def test_drop_ins_override_all_named_files_in_their_folder(tmp_path: Path) -> None:
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d" / "a.ini").write_text("[worker]\nname = drop-in\n")
     for name in ("one", "two"):
@@ -141,7 +141,7 @@ def test_drop_ins_of_one_folder_follow_its_last_named_file(tmp_path: Path) -> No
     )
 
 
-def test_the_variable_names_a_file_only_where_no_flag_does(tmp_path: Path) -> None:
+def test_config_flag_overrides_config_variable(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / f"{name}.ini").write_text(f"[worker]\nname = {name}\n")
     environ = {**HOME, "GREENWORKER_CONFIG": str(tmp_path / "one.ini")}
@@ -172,13 +172,13 @@ def test_queues_are_read_and_merged_key_by_key(tmp_path: Path) -> None:
         "amqp://h//v;host",
     ],
 )
-def test_urls_with_characters_that_ini_files_often_choke_on(tmp_path: Path, text: str) -> None:
+def test_url_with_ini_special_characters_is_preserved(tmp_path: Path, text: str) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text(f"[broker]\nurl = {text}\n")
     assert load_settings(config_files=[ini], environ=HOME).broker.url == (text,)
 
 
-def test_a_hash_in_a_url_means_itself(tmp_path: Path) -> None:
+def test_hash_in_url_is_percent_encoded(tmp_path: Path) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text("[broker]\nurl = amqp://u:a#b@h//v#1\n")
     assert load_settings(config_files=[ini], environ=HOME).broker.url == ("amqp://u:a%23b@h//v%231",)
@@ -188,13 +188,13 @@ def test_a_hash_in_a_url_means_itself(tmp_path: Path) -> None:
     "text",
     ["amqp://a/ amqp://b/", "amqp://a/;amqp://b/", "amqp://a/ ; amqp://b/", "\n  amqp://a/\n  # spare\n  amqp://b/"],
 )
-def test_a_failover_list(tmp_path: Path, text: str) -> None:
+def test_failover_list_accepts_each_separator(tmp_path: Path, text: str) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text(f"[broker]\nurl = {text}\n")
     assert load_settings(config_files=[ini], environ=HOME).broker.url == ("amqp://a/", "amqp://b/")
 
 
-def test_loading_takes_nothing_from_the_process_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_environ_replaces_process_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GREENWORKER_WORKER_NAME", "wrong")
     assert load_settings(environ=HOME).worker.name == "greenworker@%h"
     assert load_settings().worker.name == "wrong"

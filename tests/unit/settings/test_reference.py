@@ -1,4 +1,4 @@
-"""The generated files: complete, harmless as they stand, and up to date in the repository."""
+"""The generated files are complete, change no defaults, and are up to date in the repository."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REPOSITORY = Path(__file__).resolve().parents[3]
 ENVIRON = {"STATE_DIRECTORY": "/s"}
 
 
-def test_reading_the_ini_as_it_stands_changes_nothing(tmp_path: Path) -> None:
+def test_reference_ini_changes_no_defaults(tmp_path: Path) -> None:
     (tmp_path / "greenworker.ini").write_text(ini_text())
     settings = load_settings(config_files=[tmp_path / "greenworker.ini"], environ=ENVIRON)
     assert settings == load_settings(environ=ENVIRON)
@@ -33,7 +33,7 @@ def test_every_key_can_be_uncommented_and_is_its_default(tmp_path: Path) -> None
     }
 
 
-def test_the_page_has_every_setting_and_its_short_flags() -> None:
+def test_reference_page_lists_every_setting_and_short_flag() -> None:
     page = page_text()
     for row in (*table.ROWS, *table.NAMED_ROWS):
         assert f"| `{row.key}`" in page

@@ -1,4 +1,4 @@
-"""``[route PATTERN]`` in files: read, merged, told and printed as every other section is."""
+"""``[route PATTERN]`` sections are read, merged, reported and printed like any other section."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from greenworker.settings.named import RouteSettings
 from greenworker.settings.printing import settings_text
 
 
-def test_routes_are_read_in_order_and_know_their_origin(tmp_path: Path) -> None:
+def test_routes_are_read_in_order_with_origin(tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.write_text("[route shop.mail.*]\nqueue = mail\n[route  * ]\npriority = 3\n")
     settings = load_settings(config_files=[file], environ={})
@@ -20,7 +20,7 @@ def test_routes_are_read_in_order_and_know_their_origin(tmp_path: Path) -> None:
     assert settings.queues == {}
 
 
-def test_a_later_file_counts_over_an_earlier_one(tmp_path: Path) -> None:
+def test_later_file_overrides_earlier_route(tmp_path: Path) -> None:
     first, second = tmp_path / "first.ini", tmp_path / "second.ini"
     first.write_text("[route shop.*]\nqueue = slow\npriority = 1\n")
     second.write_text("[route shop.*]\nqueue = fast\n")

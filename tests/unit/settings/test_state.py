@@ -1,4 +1,4 @@
-"""The state folder, and the URLs that follow from it."""
+"""The state directory, and the default URLs derived from it."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from greenworker.settings.urls import database_path
         ({"HOME": "/h"}, "/h/.local/share/greenworker"),
     ],
 )
-def test_where_the_state_folder_is(environ: dict[str, str], folder: str) -> None:
+def test_state_directory_precedence(environ: dict[str, str], folder: str) -> None:
     assert state_directory(Settings(), environ) == Path(folder)
     own = replace(Settings(), worker=WorkerSettings(state_directory="/srv/own"))
     assert state_directory(own, environ) == Path("/srv/own")
 
 
-def test_without_home_the_user_database_knows() -> None:
+def test_state_directory_without_home_uses_passwd_entry() -> None:
     assert state_directory(Settings(), {}).is_absolute()
 
 
@@ -48,19 +48,21 @@ def test_without_home_the_user_database_knows() -> None:
         ({("worker", "state_directory"): "/own"}, "sqlite:////own/broker.db", "sqlite:////own/results.db"),
     ],
 )
-def test_urls_are_filled_in(given: dict[tuple[str, str], str], broker: str, results: str | None) -> None:
+def test_default_urls_are_derived_from_state_directory(
+    given: dict[tuple[str, str], str], broker: str, results: str | None
+) -> None:
     settings = load_settings(overrides=given, environ={"STATE_DIRECTORY": "/s"})
     assert settings.broker.url == (broker,)
     assert settings.results.url == results
 
 
-def test_a_folder_with_characters_that_mean_something_in_urls() -> None:
+def test_special_characters_in_directory_are_url_quoted() -> None:
     url = load_settings(environ={"STATE_DIRECTORY": "/a b?c#d%41"}).broker.url[0]
     assert not set(url) & set(" ?#")
     assert database_path(url) == Path("/a b?c#d%41/broker.db")
 
 
-def test_a_user_without_a_home_needs_none_for_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_is_required_only_for_embedded_broker(monkeypatch: pytest.MonkeyPatch) -> None:
     def nobody(uid: int) -> None:
         raise KeyError(uid)
 

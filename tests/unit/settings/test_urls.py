@@ -38,7 +38,7 @@ def test_mask_url(url: str, masked: str) -> None:
     assert mask_url(url) == masked
 
 
-def test_mask_takes_what_secret_settings_hold() -> None:
+def test_mask_handles_none_tuples_and_other_values() -> None:
     assert mask(None) == ""
     assert mask(("amqp://u:p@a", "amqp://b")) == "amqp://u:***@a amqp://b"
     assert mask(5) == "***"
@@ -113,7 +113,7 @@ def test_broker_url_is_refused_without_being_shown(url: str) -> None:
     ],
 )
 def test_a_masked_url_is_refused(url: str) -> None:
-    """What print-config and logs show cannot be a setting; told here, it is no riddle at the login."""
+    """Masked output from print-config or logs is rejected on load, instead of failing obscurely at login."""
     with pytest.raises(ValueError, match="got a masked value"):
         BROKER_URLS.parse(" ".join(mask_url(part) for part in url.split(" ; ")))
     BROKER_URLS.parse(url)
@@ -150,7 +150,7 @@ def test_a_backend_that_only_celery_has_is_refused_with_advice() -> None:
     assert "hunter2" not in str(caught.value)
 
 
-def test_parameters_without_effect_are_told() -> None:
+def test_ignored_url_parameters_cause_warning() -> None:
     url = "amqp://u:a%3Fb@host/v?heartbeat=5&connection_attempts=3 redis://host?ssl_cert_reqs=none&foo=1"
     settings = load_settings(overrides={("broker", "url"): url}, environ={})
     [text] = [text for text in settings_warnings(settings) if "effect" in text]

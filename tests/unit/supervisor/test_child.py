@@ -1,4 +1,4 @@
-"""What a supervisor and a worker tell each other, also when one of them does not listen, or is cut off."""
+"""The IPC channel between supervisor and worker, including a worker that stops reading or exits."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def start() -> Iterator[Callable[[str], Child]]:
         child.close()
 
 
-def test_questions_are_answered_whatever_comes_in_between(start: Callable[[str], Child]) -> None:
+def test_replies_arrive_despite_interleaved_and_torn_messages(start: Callable[[str], Child]) -> None:
     child = start(ECHO)
     answers = [child.ask("stack", id=str(number)) for number in range(3)]
     wait_until(lambda: child.read() or all(answer.done() for answer in answers))
@@ -60,7 +60,7 @@ def test_questions_are_answered_whatever_comes_in_between(start: Callable[[str],
     assert child.blocked == {"id": "1", "name": "add"}
 
 
-def test_a_worker_that_does_not_read_costs_little(
+def test_unsent_requests_to_stalled_worker_are_bounded(
     start: Callable[[str], Child], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(children, "MAX_UNSENT_BYTES", 10_000)
@@ -71,7 +71,7 @@ def test_a_worker_that_does_not_read_costs_little(
     assert not child._pending
 
 
-def test_whoever_waits_for_a_worker_that_ends_is_told(start: Callable[[str], Child]) -> None:
+def test_pending_request_fails_when_worker_exits(start: Callable[[str], Child]) -> None:
     child = start("line.recv(1)")
     answer = child.ask("stack", id="1")
     wait_until(lambda: child.exit_code is not None)

@@ -1,4 +1,4 @@
-"""What a supervisor does with its workers; here these are small programs that report what the test has them report."""
+"""The supervisor's management of its workers, which here are small programs that send scripted reports."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from greenworker.supervisor.supervisor import Supervisor
 from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
 
-# Tells the same report again and again, until its end.
+# Sends the same report repeatedly until it exits.
 WORKER = load_program("supervisor/worker")
 
 
 class Workers:
-    """Starts them. ``code``, ``report`` and ``exit_code`` are for those that are started from now on."""
+    """Starts worker processes. ``code``, ``report`` and ``exit_code`` apply to those started afterwards."""
 
     def __init__(self) -> None:
         self.code, self.report, self.exit_code = "", '{"ready": true}', 0
@@ -66,7 +66,7 @@ def turn_until(supervisor: Supervisor, heard: int, reached) -> None:
     wait_until(reached, 20.0, state=lambda: supervisor, step=lambda: supervisor.run_once(heard))
 
 
-def test_a_worker_that_is_used_up_ends_when_another_one_is_ready(workers, heard) -> None:
+def test_worker_at_max_tasks_exits_once_replacement_is_ready(workers, heard) -> None:
     def on_ready() -> None:
         workers.report, workers.exit_code = '{"ready": true, "started": 1}', EXIT_PUT_BACK
 
@@ -81,7 +81,7 @@ def test_a_worker_that_is_used_up_ends_when_another_one_is_ready(workers, heard)
     assert len(workers.started) == 4
 
 
-def test_new_workers_that_do_not_start_leave_the_old_ones_alone(workers, heard, caplog) -> None:
+def test_failed_reload_keeps_old_workers(workers, heard, caplog) -> None:
     ready: list[str] = []
     supervisor = supervisor_of(workers, ready, processes=2)
     turn_until(supervisor, heard, lambda: ready)
@@ -93,7 +93,7 @@ def test_new_workers_that_do_not_start_leave_the_old_ones_alone(workers, heard, 
     turn_until(supervisor, heard, lambda: not supervisor.report().reloading)
 
 
-def test_workers_that_die_again_and_again_have_to_wait(workers, heard, caplog) -> None:
+def test_repeated_crashes_delay_restart(workers, heard, caplog) -> None:
     ready: list[str] = []
     supervisor = supervisor_of(workers, ready, processes=1)
     turn_until(supervisor, heard, lambda: ready)
@@ -103,7 +103,7 @@ def test_workers_that_die_again_and_again_have_to_wait(workers, heard, caplog) -
     assert "(by SIGKILL). Restarting now" in caplog.text
 
 
-def test_a_crash_loop_that_has_lasted_a_day_still_restarts_the_worker(workers, heard, caplog) -> None:
+def test_restart_delay_is_capped_after_long_crash_loop(workers, heard, caplog) -> None:
     ready: list[str] = []
     supervisor = supervisor_of(workers, ready, processes=1)
     turn_until(supervisor, heard, lambda: ready)
@@ -112,7 +112,7 @@ def test_a_crash_loop_that_has_lasted_a_day_still_restarts_the_worker(workers, h
     turn_until(supervisor, heard, lambda: "Restarting in 30s (2880 consecutive crashes)" in caplog.text)
 
 
-def test_a_worker_that_comes_later_is_quiet_as_the_others_are(workers, heard) -> None:
+def test_replacement_worker_inherits_quiet_mode(workers, heard) -> None:
     ready: list[str] = []
     workers.code = "signal.signal(signal.SIGTSTP, lambda *_: os._exit(5))"
     supervisor = supervisor_of(workers, ready, processes=1)
@@ -121,7 +121,7 @@ def test_a_worker_that_comes_later_is_quiet_as_the_others_are(workers, heard) ->
     turn_until(supervisor, heard, lambda: [each.poll() for each in workers.started[:2]] == [5, 5])
 
 
-def test_successors_that_do_not_start_are_not_tried_all_the_time(workers, heard, caplog) -> None:
+def test_failed_replacement_is_not_retried_immediately(workers, heard, caplog) -> None:
     ready: list[str] = []
     supervisor = supervisor_of(workers, ready, processes=1, max_tasks=1)
     turn_until(supervisor, heard, lambda: ready)
@@ -136,7 +136,7 @@ def test_successors_that_do_not_start_are_not_tried_all_the_time(workers, heard,
     assert len(workers.started) == count
 
 
-def test_a_worker_that_hangs_is_asked_once_for_its_stacks_and_replaced(workers, heard, caplog, monkeypatch) -> None:
+def test_hung_worker_gets_one_stack_dump_and_is_replaced(workers, heard, caplog, monkeypatch) -> None:
     monkeypatch.setattr("greenworker.supervisor.supervisor.HANG_MARGIN", 0.0)
     monkeypatch.setattr("greenworker.supervisor.supervisor.STACK_DUMP_DELAY", 1.0)
     ready: list[str] = []
@@ -149,7 +149,7 @@ def test_a_worker_that_hangs_is_asked_once_for_its_stacks_and_replaced(workers, 
     assert workers.started[0].poll() == -signal.SIGKILL
 
 
-def test_a_reload_with_fewer_workers_ends_the_others(workers, heard) -> None:
+def test_reload_with_fewer_workers_stops_the_surplus(workers, heard) -> None:
     ready: list[str] = []
     supervisor = supervisor_of(workers, ready, processes=4)
     turn_until(supervisor, heard, lambda: ready)
@@ -159,9 +159,9 @@ def test_a_reload_with_fewer_workers_ends_the_others(workers, heard) -> None:
     assert [each.poll() for each in workers.started[4:]] == [None, None]
 
 
-def test_a_single_worker_that_is_only_watched_gets_the_hangup_itself_and_gives_its_exit_code(workers, heard) -> None:
+def test_single_watched_worker_receives_sighup_and_sets_exit_code(workers, heard) -> None:
     ready: list[str] = []
-    # It says no more after that: a "ready" that was read in the same turn would hide it.
+    # It then stops reporting: a "ready" read in the same iteration would hide the reload.
     reload = "supervisor.sendall(b'{\"reloading\": true}\\n') or signal.pause()"
     workers.code = f"signal.signal(signal.SIGHUP, lambda *_: {reload})"
     workers.exit_code = EXIT_SOFTWARE

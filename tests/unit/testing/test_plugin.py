@@ -32,36 +32,36 @@ def test_it(assert_enqueued):
 
 @pytest.fixture
 def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
-    """The package ``shop``. The plugin is named, as this tree need not be what is installed."""
+    """A project with the package ``shop``. The plugin is loaded with -p, since this tree may not be installed."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", f"{REPOSITORY}:{pytester.path}")
     monkeypatch.setenv("PYTEST_ADDOPTS", "-p greenworker.testing.plugin")
-    monkeypatch.setenv("GREENWORKER_BROKER_URL", "amqp://nowhere.invalid//")  # what no test may reach for
+    monkeypatch.setenv("GREENWORKER_BROKER_URL", "amqp://nowhere.invalid//")  # the plugin must never connect to this
     (pytester.mkpydir("shop") / "tasks.py").write_text(PROJECT)
     pytester.makeini(INI)
     return pytester
 
 
 def run(project: pytest.Pytester, code: str, **outcomes: int) -> str:
-    """Run ``code`` as a test file of the project; what pytest printed. Fails unless these are the outcomes."""
+    """Run ``code`` as a test file of the project, assert the outcomes, and return pytest's output."""
     project.makepyfile(code)
     result = project.runpytest_subprocess("-q", timeout=40.0)
     result.assert_outcomes(**outcomes)
     return result.stdout.str()
 
 
-def test_a_fixture_of_the_projects_own_names_the_app(project: pytest.Pytester) -> None:
+def test_project_fixture_can_provide_the_app(project: pytest.Pytester) -> None:
     project.makeini("[pytest]\n")
     project.makeconftest(CONFTEST)
     run(project, EXAMPLE, passed=1)
 
 
-def test_without_either_it_says_what_to_do(project: pytest.Pytester) -> None:
+def test_missing_app_error_suggests_ini_option(project: pytest.Pytester) -> None:
     project.makeini("[pytest]\n")
     assert "greenworker_app = shop.tasks:app" in run(project, EXAMPLE, errors=1)
 
 
-def test_what_was_sent_is_listed_when_it_fails(project: pytest.Pytester) -> None:
+def test_failed_assertion_lists_sent_tasks(project: pytest.Pytester) -> None:
     output = run(
         project,
         load_program("testing_plugin/failure_report"),
@@ -74,7 +74,7 @@ def test_what_was_sent_is_listed_when_it_fails(project: pytest.Pytester) -> None
 @pytest.mark.parametrize(
     "assertion", ["add, args=[1]", "add, kwargs={'x': 1}", "add, count=2", "send_mail", "add, args=[2, 1], count=1"]
 )
-def test_the_assertion_fails_for_what_was_not_sent(project: pytest.Pytester, assertion: str) -> None:
+def test_assert_enqueued_fails_on_mismatch(project: pytest.Pytester, assertion: str) -> None:
     code = "from shop.tasks import add, send_mail\n\ndef test_it(assert_enqueued):\n    add.delay(1, 2)\n"
     run(project, f"{code}    assert_enqueued({assertion})\n", failed=1)
 
@@ -87,8 +87,8 @@ def test_unique_tasks_are_enqueued_once(project: pytest.Pytester) -> None:
     )
 
 
-def test_the_app_is_as_before_afterwards(project: pytest.Pytester) -> None:
-    """Its own settings, and none of the connections or stores of the fixtures."""
+def test_app_is_restored_after_test(project: pytest.Pytester) -> None:
+    """It gets its own settings back and keeps no connections or stores from the fixtures."""
     run(
         project,
         load_program("testing_plugin/app_restored"),
@@ -96,7 +96,7 @@ def test_the_app_is_as_before_afterwards(project: pytest.Pytester) -> None:
     )
 
 
-def test_the_worker_takes_every_queue_that_is_named(project: pytest.Pytester) -> None:
+def test_worker_consumes_every_named_queue(project: pytest.Pytester) -> None:
     run(
         project,
         load_program("testing_plugin/named_queues"),
@@ -104,7 +104,7 @@ def test_the_worker_takes_every_queue_that_is_named(project: pytest.Pytester) ->
     )
 
 
-def test_the_worker_sends_no_periodic_tasks_and_keeps_its_size() -> None:
+def test_worker_disables_beat_and_autoscale() -> None:
     overrides = {("beat", "enabled"): "yes", ("worker", "autoscale"): "200,20"}
     with App("shop", settings=load_settings(overrides=overrides, environ={})) as app:
         settings = worker_settings(app, app.settings)
@@ -112,7 +112,7 @@ def test_the_worker_sends_no_periodic_tasks_and_keeps_its_size() -> None:
     assert settings.worker.slots == (CONCURRENCY, CONCURRENCY)
 
 
-def test_a_worker_that_cannot_start_fails_the_test_and_says_why(project: pytest.Pytester) -> None:
+def test_worker_startup_failure_errors_test_with_reason(project: pytest.Pytester) -> None:
     output = run(
         project,
         load_program("testing_plugin/worker_cannot_start"),
@@ -130,7 +130,7 @@ def test_loading_the_plugin_imports_and_patches_nothing(project: pytest.Pytester
     )
 
 
-def test_without_pytest_it_says_what_is_missing(tmp_path: Path) -> None:
+def test_import_without_pytest_raises_helpful_error(tmp_path: Path) -> None:
     code = "import sys; sys.modules['pytest'] = None; import greenworker.testing"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=REPOSITORY, capture_output=True, text=True, timeout=30.0, check=False

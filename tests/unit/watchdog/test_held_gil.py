@@ -1,4 +1,4 @@
-"""C code that holds the GIL is named while it does so, and a process that was stopped lives on."""
+"""C code that holds the GIL is reported while it runs, and a suspended process survives the watchdog."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ in_both = pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", ma
 
 
 @in_both
-def test_c_code_that_holds_the_gil_is_named_while_it_does(pool: str) -> None:
+def test_c_code_holding_gil_is_reported_while_it_runs(pool: str) -> None:
     printed = run_patched(pool, load_program("held_interpreter/gil_held"))
     named, half, _ = printed.partition("more than half is over")
     assert "in hold" in named and half, printed
@@ -19,8 +19,8 @@ def test_c_code_that_holds_the_gil_is_named_while_it_does(pool: str) -> None:
 
 
 @in_both
-def test_a_process_that_is_stopped_and_goes_on_writes_the_stack_of_its_loop_only(pool: str) -> None:
-    """Stacks of threads that run meanwhile cannot be read: that crashed one process in a few."""
+def test_resumed_process_dumps_only_the_loop_stack(pool: str) -> None:
+    """Reading the stacks of running threads is unsafe and can crash the process."""
     printed = run_patched(pool, load_program("held_interpreter/stopped_with_threads"))
     assert "it lives" in printed
     assert printed.count("Stack (most recent call first)") >= 1
@@ -28,8 +28,8 @@ def test_a_process_that_is_stopped_and_goes_on_writes_the_stack_of_its_loop_only
 
 
 @in_both
-def test_a_process_that_was_stopped_was_not_held(pool: str) -> None:
-    """Nor one that was frozen with its container, of which no signal tells."""
+def test_suspended_process_is_not_reported_as_holding_gil(pool: str) -> None:
+    """The same goes for a process frozen with its container, which receives no signal."""
     printed = run_patched(pool, load_program("held_interpreter/stopped"))
     before, stopped, after = printed.partition("it was only stopped")
     assert stopped and "it was held" not in before, printed
@@ -37,13 +37,13 @@ def test_a_process_that_was_stopped_was_not_held(pool: str) -> None:
 
 
 @in_both
-def test_c_code_is_named_in_time_after_an_idle_time(pool: str) -> None:
+def test_c_code_is_reported_promptly_after_idle_period(pool: str) -> None:
     printed = run_patched(pool, load_program("held_interpreter/after_idle"))
     assert "in hold" in printed
 
 
 @in_both
-def test_without_a_timer_the_worker_starts_all_the_same(pool: str) -> None:
+def test_worker_starts_when_timer_cannot_be_created(pool: str) -> None:
     no_timers = "import resource; resource.setrlimit(resource.RLIMIT_SIGPENDING, (0, 0))\n"
     printed = run_patched(pool, no_timers + load_program("held_interpreter/no_timer"))
     assert "will not be reported" in printed

@@ -1,4 +1,4 @@
-"""Lag: every beat that was due counts, and only the last minute is remembered."""
+"""Event loop lag: every due tick is counted, and only the last minute is kept."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class LagBench:
         self.beats += 1
 
     def turn(self, seconds: float) -> None:
-        """The loop gets its turn after ``seconds``."""
+        """Run one loop iteration after ``seconds``."""
         self.clock.advance(seconds)
         self.timer.run_due()
 
@@ -32,14 +32,14 @@ def bench() -> LagBench:
     return bench
 
 
-def test_a_punctual_loop_is_not_late(bench: LagBench) -> None:
+def test_punctual_loop_has_no_lag(bench: LagBench) -> None:
     for _ in range(5):
         bench.turn(BEAT_INTERVAL)
     assert bench.beats == 5
     assert bench.lag.delays() == pytest.approx([0.0] * 5, abs=1e-6)
 
 
-def test_beats_that_were_missed_count_too(bench: LagBench) -> None:
+def test_missed_ticks_are_counted(bench: LagBench) -> None:
     bench.turn(BEAT_INTERVAL)
     bench.turn(4.5 * BEAT_INTERVAL)
     assert bench.beats == 2
@@ -48,17 +48,17 @@ def test_beats_that_were_missed_count_too(bench: LagBench) -> None:
     assert bench.lag.delays(2 * BEAT_INTERVAL) == pytest.approx([0.5 * BEAT_INTERVAL, 1.5 * BEAT_INTERVAL], abs=1e-6)
 
 
-def test_the_next_beat_stays_on_the_grid(bench: LagBench) -> None:
+def test_late_tick_does_not_shift_schedule(bench: LagBench) -> None:
     bench.turn(1.5 * BEAT_INTERVAL)
     assert bench.lag.due == pytest.approx(bench.clock.monotonic() + 0.5 * BEAT_INTERVAL)
 
 
-def test_a_stop_of_an_hour_is_one_minute_of_beats(bench: LagBench) -> None:
+def test_hour_long_pause_records_one_minute_of_ticks(bench: LagBench) -> None:
     bench.turn(3_600.0)
     assert len(bench.lag.delays()) == round(WINDOW / BEAT_INTERVAL)
 
 
-def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(bench: LagBench) -> None:
+def test_idle_loop_ticks_rarely_and_backfills_samples(bench: LagBench) -> None:
     bench.busy = False
     bench.turn(BEAT_INTERVAL)
     for _ in range(3):
@@ -67,10 +67,10 @@ def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(ben
     assert bench.lag.delays() == pytest.approx([0.0] * (1 + 3 * round(IDLE_INTERVAL / BEAT_INTERVAL)), abs=1e-6)
 
 
-def test_when_work_comes_the_next_beat_is_near(bench: LagBench) -> None:
+def test_wake_schedules_next_tick_soon(bench: LagBench) -> None:
     bench.busy = False
     bench.turn(BEAT_INTERVAL)
-    for _ in range(2):  # the second time it is no news
+    for _ in range(2):  # the second wake is a no-op
         bench.lag.wake()
         assert bench.lag.due == pytest.approx(bench.clock.monotonic() + BEAT_INTERVAL)
     assert bench.timer.pending == 1
@@ -79,7 +79,7 @@ def test_when_work_comes_the_next_beat_is_near(bench: LagBench) -> None:
     assert len(bench.lag.delays()) == 4
 
 
-def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(bench: LagBench) -> None:
+def test_tick_rate_stays_high_between_short_tasks(bench: LagBench) -> None:
     bench.busy = False
     bench.lag.wake()
     bench.turn(BEAT_INTERVAL)
@@ -89,13 +89,13 @@ def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(b
     assert bench.lag.due == pytest.approx(bench.clock.monotonic() + IDLE_INTERVAL)
 
 
-def test_work_that_comes_before_the_start_or_after_the_stop_is_no_reason_to_beat(bench: LagBench) -> None:
+def test_wake_after_stop_schedules_no_tick(bench: LagBench) -> None:
     bench.lag.stop()
     bench.lag.wake()
     assert bench.timer.pending == 0
 
 
-def test_start_and_stop(bench: LagBench) -> None:
+def test_start_and_stop_are_idempotent(bench: LagBench) -> None:
     bench.lag.start()
     assert bench.timer.pending == 1
     bench.lag.stop()

@@ -36,7 +36,7 @@ def test_the_innermost_frame_is_first() -> None:
 
 
 @pytest.mark.parametrize("enabled", [True, False])
-def test_threads_that_read_stacks_leave_the_collector_as_it_was(enabled: bool) -> None:
+def test_concurrent_stack_reads_preserve_gc_state(enabled: bool) -> None:
     main, interval = threading.get_ident(), sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     (gc.enable if enabled else gc.disable)()
@@ -50,7 +50,7 @@ def test_threads_that_read_stacks_leave_the_collector_as_it_was(enabled: bool) -
 
 
 def test_the_locals_of_a_task_are_not_kept_alive() -> None:
-    def execute() -> None:  # as a database cursor has one
+    def execute() -> None:  # named like a database cursor's method
         rows = set()
         reference = weakref.ref(rows)
         assert find_request(thread_stack(threading.get_ident())) is None
@@ -60,7 +60,7 @@ def test_the_locals_of_a_task_are_not_kept_alive() -> None:
     execute()
 
 
-def test_a_context_for_each_request_is_named_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ssl_context_creation_gets_hint_to_share_client(monkeypatch: pytest.MonkeyPatch) -> None:
     places: list[str] = []
 
     def look(*_: object) -> None:

@@ -23,14 +23,14 @@ SPAN = SlotRange(500, 10)
 CALM_LOOKS = round(SHRINK_DELAY / CHECK_INTERVAL)
 
 
-def test_a_burst_gets_all_slots_within_a_second() -> None:
+def test_burst_reaches_maximum_within_a_second() -> None:
     rule, slots = ScalingRule(), SPAN.minimum
     for _ in range(round(1.0 / CHECK_INTERVAL)):
         slots = rule.slots_for(slots, 2 * slots, 0.0, SPAN)  # the prefetch is full, however large it is
     assert slots == SPAN.maximum
 
 
-def test_slots_are_kept_until_there_was_a_calm() -> None:
+def test_slots_shrink_only_after_shrink_delay() -> None:
     rule = ScalingRule()
     slots = rule.slots_for(100, 100, 0.0, SPAN)
     looks = 0
@@ -41,7 +41,7 @@ def test_slots_are_kept_until_there_was_a_calm() -> None:
     assert rule.slots_for(slots, 40, 0.0, SPAN) == 59
 
 
-def test_it_never_leaves_the_range() -> None:
+def test_slots_stay_within_range() -> None:
     rule = ScalingRule()
     assert rule.slots_for(3, 0, 0.0, SPAN) == SPAN.minimum
     assert rule.slots_for(900, 900, 0.0, SPAN) == SPAN.maximum
@@ -50,13 +50,13 @@ def test_it_never_leaves_the_range() -> None:
         assert rule.slots_for(SPAN.minimum, 0, 0.0, SPAN) == SPAN.minimum
 
 
-def test_a_late_loop_gets_no_more_tasks() -> None:
+def test_lagging_loop_gets_no_more_slots() -> None:
     rule = ScalingRule()
     assert rule.slots_for(100, 200, LAG_LIMIT * 1.1, SPAN) == 100
     assert rule.slots_for(100, 200, LAG_LIMIT * 0.9, SPAN) == 200
 
 
-@pytest.mark.parametrize("arrivals", [3, 20, 100, 300])  # a second; each task takes a second
+@pytest.mark.parametrize("arrivals", [3, 20, 100, 300])  # per second; each task takes a second
 @pytest.mark.parametrize("seed", range(3))
 def test_at_most_one_change_of_direction_in_30_seconds_of_a_steady_load(arrivals: int, seed: int) -> None:
     chance, rule, slots = random.Random(seed), ScalingRule(), SPAN.minimum
@@ -81,7 +81,7 @@ def test_at_most_one_change_of_direction_in_30_seconds_of_a_steady_load(arrivals
 
 @pytest.fixture
 def make_controller(tmp_path: Path) -> Iterator[Callable[[], WorkController]]:
-    """Makes controllers whose timer and pool run."""
+    """Return a factory for controllers with their timer and pool started."""
     controllers: list[WorkController] = []
 
     def make() -> WorkController:
@@ -102,9 +102,9 @@ def make_controller(tmp_path: Path) -> Iterator[Callable[[], WorkController]]:
             controller.blueprint.step(name).stop(controller)
 
 
-def test_step(make_controller: Callable[[], WorkController]) -> None:
+def test_autoscale_step_keeps_start_stop_contract(make_controller: Callable[[], WorkController]) -> None:
     def running(controller: WorkController) -> bool:
-        """Whether a pool that is too small is mended."""
+        """Return whether an undersized pool is grown back."""
         controller.pool_size.set_wanted(1)
         try:
             wait_until(lambda: controller.pool.size >= 2, 3 * CHECK_INTERVAL)

@@ -38,7 +38,7 @@ MakeController = Callable[..., WorkController]
 
 @pytest.fixture
 def make_controller(tmp_path: Path) -> Iterator[MakeController]:
-    """Makes controllers with nothing started; their consumers are there to be taken."""
+    """Return a factory for controllers with no step started."""
     apps: list[App] = []
 
     def make(**settings: str) -> WorkController:
@@ -65,7 +65,7 @@ def has_thread(name: str) -> bool:
     return any(thread.name == name for thread in threading.enumerate())
 
 
-def test_acks_are_doubted_for_as_long_as_a_dead_connection_may_go_unnoticed(make_controller: MakeController) -> None:
+def test_finished_tasks_are_remembered_until_heartbeat_detects_lost_connection(make_controller: MakeController) -> None:
     ledger, request = make_controller(broker_heartbeat="60s").ledger, make_request()
     ledger.finish(request, now=0.0)
     ledger.connection_lost(now=150.0)
@@ -81,7 +81,7 @@ def test_every_step_that_can_stop_is_stressed(step: type[Step[Any]]) -> None:
     assert re.search(rf"stress_step\(\s*\w*{step.__name__}\b", tests)
 
 
-def test_timer(make_controller: MakeController) -> None:
+def test_timer_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
     def running(controller: WorkController) -> bool:
         called = threading.Event()
         entry = controller.timer.call_later(0.0, called.set)
@@ -94,28 +94,28 @@ def test_timer(make_controller: MakeController) -> None:
     stress_step(TimerStep, make_controller, running)
 
 
-def test_hub(make_controller: MakeController) -> None:
+def test_hub_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
     def running(controller: WorkController) -> bool:
-        return controller.hub._poller is not None  # asking for .poller would make one
+        return controller.hub._poller is not None  # accessing .poller would create one
 
     stress_step(HubStep, lambda: make_controller(broker_url="amqp://guest:guest@127.0.0.1:1//"), running)
 
 
 @pytest.mark.parametrize("url", ["amqp://guest:guest@127.0.0.1:1//", None])
-def test_hub_only_where_the_transport_is_asynchronous(url: str | None, make_controller: MakeController) -> None:
+def test_hub_exists_only_for_async_transport(url: str | None, make_controller: MakeController) -> None:
     controller = make_controller(**({"broker_url": url} if url else {}))
     assert ("hub" in [step.name for step in controller.blueprint.steps]) is (url is not None)
     assert (controller.hub is not None) is (url is not None)
 
 
-def test_queues_has_nothing_to_start(make_controller: MakeController) -> None:
-    """It only makes: the contract of start and stop is the base class's, which does nothing."""
+def test_queues_step_selects_queues_and_has_no_lifecycle(make_controller: MakeController) -> None:
+    """It only implements ``create``, and inherits the no-op start and stop."""
     assert not {"start", "close", "stop", "terminate"} & set(vars(QueuesStep))
     controller = make_controller(worker_queues="mail,slow,celery", worker_exclude_queues="slow")
     assert list(controller.queues) == ["mail", "celery"]
 
 
-def test_beat(make_controller: MakeController) -> None:
+def test_beat_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
     def running(controller: WorkController) -> bool:
         return has_thread("greenworker-beat")
 
@@ -123,7 +123,7 @@ def test_beat(make_controller: MakeController) -> None:
     assert "beat" not in [step.name for step in make_controller().blueprint.steps]
 
 
-def test_pool(make_controller: MakeController) -> None:
+def test_pool_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
     def running(controller: WorkController) -> bool:
         ran = threading.Event()
         try:
@@ -156,11 +156,11 @@ def test_pool_terminate_does_not_wait_for_its_jobs(make_controller: MakeControll
     assert controller.pool.join(TIMEOUT)
 
 
-def test_autoreload(make_controller: MakeController) -> None:
+def test_autoreload_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
     stress_step(Autoreload, lambda: make_controller(worker_reload="yes"), lambda _: has_thread("autoreload"))
 
 
-def test_consumer(make_controller: MakeController, tmp_path: Path) -> None:
+def test_consumer_step_keeps_start_stop_contract(make_controller: MakeController, tmp_path: Path) -> None:
     @contextmanager
     def results_that_cannot_be_opened(controller: WorkController) -> Iterator[None]:
         files = [path for path in tmp_path.iterdir() if path.name.startswith("results.db")]
@@ -182,7 +182,7 @@ def test_consumer(make_controller: MakeController, tmp_path: Path) -> None:
     )
 
 
-def test_receivers_hear_of_every_shutdown(
+def test_every_shutdown_sends_worker_shutting_down_signal(
     make_controller: MakeController, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     told: queue.Queue[tuple[str, str, int]] = queue.Queue()
@@ -207,7 +207,7 @@ def test_receivers_hear_of_every_shutdown(
 
 @pytest.fixture
 def make_consumer(make_controller: MakeController) -> Iterator[Callable[[], BrokerConsumer]]:
-    """Makes consumers whose worker has its timer and its pool running."""
+    """Return a factory for consumers whose worker has its timer and pool started."""
     controllers: list[WorkController] = []
 
     def make() -> BrokerConsumer:
@@ -234,12 +234,12 @@ def told_to_stop(consumer: BrokerConsumer) -> Iterator[None]:
     consumer.closing.clear()
 
 
-def test_connection(make_consumer: Callable[[], BrokerConsumer]) -> None:
+def test_connection_step_keeps_start_stop_contract(make_consumer: Callable[[], BrokerConsumer]) -> None:
     stress_step(ConnectionStep, make_consumer, is_open, break_start=told_to_stop)
 
 
 class ConnectionAndTasks(Step[Any]):
-    """Tasks on a connection of its own: what it starts on a source lives and dies with that source."""
+    """The Tasks step combined with its connection, since what it starts has the lifetime of the source."""
 
     name = "connection and tasks"
 
@@ -262,7 +262,7 @@ class ConnectionAndTasks(Step[Any]):
 
 
 def takes_messages(consumer: BrokerConsumer) -> bool:
-    """Whether a task that is sent now runs."""
+    """Return whether a task sent now is run."""
     if not is_open(consumer):
         return False
     source, app = consumer.source, consumer.parts.app
@@ -278,9 +278,9 @@ def takes_messages(consumer: BrokerConsumer) -> bool:
     return done.is_set()
 
 
-def test_tasks(make_consumer: Callable[[], BrokerConsumer]) -> None:
+def test_tasks_step_keeps_start_stop_contract(make_consumer: Callable[[], BrokerConsumer]) -> None:
     def warm() -> BrokerConsumer:
-        """One whose producer and pool have opened and started what they need."""
+        """Return a consumer whose producer and pool have already allocated their resources."""
         consumer, step = make_consumer(), ConnectionAndTasks()
         step.create(consumer)
         step.start(consumer)
@@ -291,16 +291,16 @@ def test_tasks(make_consumer: Callable[[], BrokerConsumer]) -> None:
     stress_step(ConnectionAndTasks, warm, takes_messages, break_start=told_to_stop, rounds=3)
 
 
-def test_revokes(make_consumer: Callable[[], BrokerConsumer]) -> None:
-    """It reads, and is done: the contract of stop is the base class's, which does nothing."""
+def test_revokes_step_has_nothing_to_stop(make_consumer: Callable[[], BrokerConsumer]) -> None:
+    """It only reads at startup, and inherits the no-op stop."""
     assert not {"close", "stop", "terminate"} & set(vars(Revokes))
 
 
-def test_evloop(make_consumer: Callable[[], BrokerConsumer]) -> None:
+def test_evloop_step_keeps_start_stop_contract(make_consumer: Callable[[], BrokerConsumer]) -> None:
     stress_step(Evloop, make_consumer, lambda consumer: consumer.loop is not None)
 
 
-def test_consumer_blueprint_runs_tasks_and_ends_when_it_is_told_to(make_controller: MakeController) -> None:
+def test_consumer_blueprint_runs_tasks_until_stopped(make_controller: MakeController) -> None:
     controller = make_controller()
     for step in controller.blueprint.steps:
         step.start(controller)
@@ -321,8 +321,8 @@ def test_consumer_blueprint_runs_tasks_and_ends_when_it_is_told_to(make_controll
     assert not is_open(consumer)
 
 
-def test_what_is_asked_of_the_loop_in_its_last_turn_is_done(make_consumer: Callable[[], BrokerConsumer]) -> None:
-    """Places of max_running are given back that way."""
+def test_callback_scheduled_in_last_loop_iteration_runs(make_consumer: Callable[[], BrokerConsumer]) -> None:
+    """``max_running`` permits are released this way."""
     consumer = make_consumer()
     sources: list[object] = []
 

@@ -1,4 +1,4 @@
-"""What a worker process has imported when it is ready to make its worker: memory and time of every start."""
+"""The modules that a worker process imports at startup, which cost memory and time on every start."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program
 
-# Each is 0.1 to 10 MB, and for few workers. What kombu imports where it is installed (yaml, msgpack) is not ours.
+# Each takes 0.1 to 10 MB and few workers need it. Modules that kombu imports if installed (yaml, msgpack) are excluded.
 WHERE_NEEDED = (
     "asyncio",
     "cronsim",
@@ -22,7 +22,7 @@ WHERE_NEEDED = (
 )
 
 
-def test_what_few_workers_need_is_imported_where_it_is_needed() -> None:
+def test_rarely_needed_modules_are_imported_lazily() -> None:
     printed = run_patched(
         "gevent",
         load_program("worker_imports/worker"),
@@ -31,8 +31,8 @@ def test_what_few_workers_need_is_imported_where_it_is_needed() -> None:
     assert printed.split() == []
 
 
-def test_a_supervisor_takes_little_memory() -> None:
-    """It needs 20 MB; with the app and kombu, which it can do without, it would be 34."""
+def test_supervisor_imports_no_heavy_modules() -> None:
+    """It needs 20 MB. Importing the app and kombu would raise that to 34 MB."""
     code = load_program("worker_imports/supervisor")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout.strip() == "[]"

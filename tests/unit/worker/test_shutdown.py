@@ -1,4 +1,4 @@
-"""Shutdown: its order, what counts as put back, warm that turns cold, and what the guardian is told."""
+"""Shutdown: its order, the count of requeued tasks, escalation from warm to cold, and the guardian's deadline."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WAIT = 10.0
 
 
 class ShutdownBench:
-    """Plays the consumer and the dispatcher; the ledger is the real one."""
+    """Acts as the consumer and the dispatcher, with a real ledger."""
 
     def __init__(self, timeout: float, acked_timeout: float | None = None) -> None:
         self.calls: list[str] = []
@@ -88,14 +88,14 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "SETTLE_TIMEOUT", 0.05)
 
 
-def test_nothing_runs() -> None:
+def test_idle_worker_closes_then_stops() -> None:
     bench = ShutdownBench(WAIT)
     bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "stop"]
     assert (bench.shutdown.begun, bench.shutdown.requeued, bench.steps_closed) == (True, 0, 1)
 
 
-def test_warm_waits_for_what_runs() -> None:
+def test_warm_shutdown_waits_for_running_task() -> None:
     bench = ShutdownBench(WAIT)
     request = bench.receive("one")
     bench.shutdown.request(ShutdownMode.WARM)
@@ -106,7 +106,7 @@ def test_warm_waits_for_what_runs() -> None:
     assert bench.shutdown.requeued == 0
 
 
-def test_it_says_for_how_many_tasks_it_waits_and_how_not_to(caplog: pytest.LogCaptureFixture) -> None:
+def test_warm_shutdown_logs_task_count_and_how_to_force(caplog: pytest.LogCaptureFixture) -> None:
     bench = ShutdownBench(30.0)
     requests = [bench.receive("one"), bench.receive("two"), bench.receive("three")]
     requests[0].stage = requests[1].stage = Stage.RUNNING
@@ -117,7 +117,7 @@ def test_it_says_for_how_many_tasks_it_waits_and_how_not_to(caplog: pytest.LogCa
     bench.wait()
 
 
-def test_warm_waits_for_what_the_loop_takes_before_it_closes() -> None:
+def test_warm_shutdown_waits_for_messages_received_before_close() -> None:
     bench = ShutdownBench(WAIT)
     closing = threading.Event()
     bench.on_close = closing.set
@@ -179,8 +179,8 @@ def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
 
 
 @pytest.mark.parametrize("running", [True, False])
-def test_cold_waits_for_what_the_loop_takes_before_it_closes(running: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A task kept it from running, or it had many messages to hand out; the last may be on its way to another queue."""
+def test_cold_shutdown_waits_for_messages_received_before_close(running: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop may be blocked by a task or busy dispatching, and its last message may be moving to another queue."""
     monkeypatch.setattr(module, "SETTLE_TIMEOUT", WAIT)
     bench = ShutdownBench(1_000.0)
     bench.on_close = lambda: None
@@ -196,15 +196,15 @@ def test_cold_waits_for_what_the_loop_takes_before_it_closes(running: bool, monk
     assert bench.wait() == ["close", *["put back"] * running, "stop"]
 
 
-def test_loop_that_does_not_close_is_not_waited_for() -> None:
-    """A task that keeps it from running, or a step that hangs."""
+def test_shutdown_times_out_if_loop_does_not_close() -> None:
+    """A task may block the loop, or a step may hang."""
     bench = ShutdownBench(0.05)
     bench.on_close = lambda: None
     bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "stop"]
 
 
-def test_what_outlives_the_timeout_is_put_back() -> None:
+def test_tasks_running_past_timeout_are_requeued() -> None:
     bench = ShutdownBench(0.05)
     requests = [bench.receive("one"), bench.receive("two")]
     bench.on_put_back = lambda: [bench.ledger.remove(request) for request in requests] and None
@@ -213,7 +213,7 @@ def test_what_outlives_the_timeout_is_put_back() -> None:
     assert bench.shutdown.requeued == 2
 
 
-def test_what_swallows_its_interruption_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_that_swallows_interrupt_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
     bench = ShutdownBench(0.0)
     request = bench.receive("one")
     bench.on_abandon = lambda: bench.ledger.remove(request)
@@ -222,7 +222,7 @@ def test_what_swallows_its_interruption_is_abandoned(caplog: pytest.LogCaptureFi
     assert "1 task(s) did not stop" in caplog.text
 
 
-def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsettled_tasks_count_as_requeued(caplog: pytest.LogCaptureFixture) -> None:
     bench = ShutdownBench(0.0)
     bench.on_put_back = lambda: bench.receive("its result is not stored yet") and None
     bench.receive("one")
@@ -232,7 +232,7 @@ def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixt
     assert "2 task(s) could not be settled" in caplog.text
 
 
-def test_cold_waits_for_nothing() -> None:
+def test_cold_shutdown_requeues_immediately() -> None:
     bench = ShutdownBench(1_000.0)
     request = bench.receive("one")
     bench.on_put_back = lambda: bench.ledger.remove(request)
@@ -240,7 +240,7 @@ def test_cold_waits_for_nothing() -> None:
     assert bench.wait() == ["close", "put back", "stop"]
 
 
-def test_cold_ends_a_warm_one() -> None:
+def test_cold_shutdown_escalates_warm_one() -> None:
     bench = ShutdownBench(1_000.0)
     request = bench.receive("one")
     bench.on_put_back = lambda: bench.ledger.remove(request)
@@ -251,7 +251,7 @@ def test_cold_ends_a_warm_one() -> None:
     assert bench.wait() == ["close", "put back", "stop"]
 
 
-def test_loop_is_stopped_even_if_putting_back_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_is_stopped_even_if_requeue_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     failures: list[object] = []
     monkeypatch.setattr(threading, "excepthook", failures.append)
     bench = ShutdownBench(0.0)
@@ -265,7 +265,7 @@ def test_loop_is_stopped_even_if_putting_back_fails(monkeypatch: pytest.MonkeyPa
     assert bench.wait() == ["close", "put back", "stop"]
 
 
-def test_guardian_is_told_how_long_it_may_take() -> None:
+def test_guardian_gets_deadline_for_each_mode() -> None:
     bench = ShutdownBench(30.0)
     bench.shutdown.request(ShutdownMode.WARM)
     bench.shutdown.request(ShutdownMode.COLD)

@@ -1,4 +1,4 @@
-"""StateDB: what was told to a node is there when it starts again, and no fault of the file stops the worker."""
+"""StateDB: a node's control state survives a restart, and errors in the file never stop the worker."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def make_controller(tmp_path: Path) -> Iterator[MakeController]:
-    """Makes controllers of one node; of their steps the timer alone runs."""
+    """Return a factory for controllers of one node, with only the timer step started."""
     apps: list[App] = []
     controllers: list[WorkController] = []
 
@@ -53,13 +53,13 @@ def make_controller(tmp_path: Path) -> Iterator[MakeController]:
 
 
 def written(path: Path, name: str) -> list[str]:
-    """The keys of a table, as another process finds them."""
+    """Return the keys of a table as another process would read them."""
     with closing(sqlite3.connect(path)) as connection:
         rows = connection.execute("SELECT key FROM kept WHERE name = ? ORDER BY position", (name,))
         return [key for (key,) in rows]
 
 
-def test_start_and_stop(make_controller: MakeController, path: Path) -> None:
+def test_state_db_step_keeps_start_stop_contract(make_controller: MakeController, path: Path) -> None:
     probes = iter(range(1_000))
 
     def running(controller: WorkController) -> bool:
@@ -70,7 +70,7 @@ def test_start_and_stop(make_controller: MakeController, path: Path) -> None:
     stress_step(StateDB, make_controller, running)
 
 
-def test_everything_is_there_again(make_controller: MakeController) -> None:
+def test_state_is_restored_after_kill(make_controller: MakeController) -> None:
     first = make_controller()
     step = first.blueprint.step("state_db")
     step.start(first)
@@ -81,7 +81,7 @@ def test_everything_is_there_again(make_controller: MakeController) -> None:
     first.paused_queues.remove("slow")
     first.changed_limits.put({"shop.add": {"rate_limit": "1/s"}})
     first.logical_clock.adjust(5_000)
-    # It is not stopped: that is how a SIGKILL leaves the file.
+    # The step is not stopped, which leaves the file as a SIGKILL would.
 
     second = make_controller()
     second.blueprint.step("state_db").start(second)
@@ -93,7 +93,7 @@ def test_everything_is_there_again(make_controller: MakeController) -> None:
     step.stop(first)
 
 
-def test_the_clock_never_goes_back(make_controller: MakeController) -> None:
+def test_logical_clock_is_monotonic_across_restarts(make_controller: MakeController) -> None:
     def run(ticks: int, *, killed: bool) -> tuple[int, int]:
         controller = make_controller()
         step = controller.blueprint.step("state_db")
@@ -128,7 +128,7 @@ def damage_text(path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [damage_head, damage_middle, damage_text])
-def test_a_damaged_file_is_kept_aside_and_said(
+def test_corrupt_file_is_moved_aside_and_logged(
     damage: Callable[[Path], None], path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = StateFile(path)
@@ -151,7 +151,7 @@ def test_a_damaged_file_is_kept_aside_and_said(
     assert "shop@host.state.damaged.db and replaced with an empty one" in record.getMessage()
 
 
-def test_a_folder_that_cannot_be_is_said_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unusable_state_directory_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "state").write_text("a file where the folder should be")
     file = StateFile(tmp_path / "state" / "shop@host.state.db")
     revoked = file.table("revoked")
@@ -164,8 +164,8 @@ def test_a_folder_that_cannot_be_is_said_once(tmp_path: Path, caplog: pytest.Log
     assert "will be lost when this worker exits: state of this node: cannot open" in record.getMessage()
 
 
-def test_a_full_disk_is_said_once_and_caught_up_with(path: Path) -> None:
-    """A limit on the size of files is what a process can do to itself."""
+def test_full_disk_is_logged_once_and_writes_catch_up(path: Path) -> None:
+    """The process simulates a full disk by limiting its own file size."""
     said = run_python(
         load_program("state_db/full_disk"),
         str(path),

@@ -1,4 +1,4 @@
-"""The timer: order, cancelling, bounds, failing calls; with a clock moved by hand, and running under each library."""
+"""The timer: ordering, cancellation, bounds and failing callbacks, on a fake clock and running under each pool."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.programs import load_program
 
 
 class HandClock:
-    """A clock that the test moves."""
+    """A clock that the test advances."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -36,7 +36,7 @@ def timer(clock: HandClock) -> HeapTimer:
     return HeapTimer(clock)
 
 
-def test_calls_are_made_when_due_in_order_of_deadline_then_of_making(timer: HeapTimer, clock: HandClock) -> None:
+def test_due_calls_run_in_deadline_then_insertion_order(timer: HeapTimer, clock: HandClock) -> None:
     made: list[str] = []
     timer.call_later(2.0, lambda: made.append("third"))
     timer.call_at(1001.0, lambda: made.append("first"))
@@ -48,9 +48,7 @@ def test_calls_are_made_when_due_in_order_of_deadline_then_of_making(timer: Heap
     assert (timer.run_due(), timer.run_due(), made) == (1, 0, ["first", "second", "third"])
 
 
-def test_a_cancelled_call_is_never_made_and_cancelling_late_or_twice_is_harmless(
-    timer: HeapTimer, clock: HandClock
-) -> None:
+def test_cancelled_call_never_runs_and_cancel_is_idempotent(timer: HeapTimer, clock: HandClock) -> None:
     made: list[str] = []
     kept, dropped = timer.call_later(1.0, lambda: made.append("kept")), timer.call_later(1.0, lambda: made.append("no"))
     dropped.cancel()
@@ -62,14 +60,14 @@ def test_a_cancelled_call_is_never_made_and_cancelling_late_or_twice_is_harmless
     assert (made, len(timer)) == (["kept"], 0)
 
 
-def test_a_turn_makes_a_bounded_number_of_calls(timer: HeapTimer, clock: HandClock) -> None:
+def test_run_due_limits_calls_per_iteration(timer: HeapTimer, clock: HandClock) -> None:
     for _ in range(25):
         timer.call_later(0.0, lambda: None)
     assert [timer.run_due(10) for _ in range(4)] == [10, 10, 5, 0]
 
 
 @pytest.mark.parametrize("failure", [ValueError("broken"), SystemExit(3), KeyboardInterrupt()])
-def test_a_call_that_raises_is_logged_and_the_next_is_made(
+def test_raising_call_is_logged_and_next_call_runs(
     timer: HeapTimer, caplog: pytest.LogCaptureFixture, failure: BaseException
 ) -> None:
     def fail() -> None:
@@ -113,6 +111,6 @@ def test_entries_dropped_by_stop_can_still_be_cancelled(timer: HeapTimer) -> Non
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_running_it_wakes_for_an_earlier_deadline_survives_failures_and_stops(pool: str) -> None:
+def test_running_timer_wakes_for_earlier_deadline_survives_errors_and_stops(pool: str) -> None:
     out = run_patched(pool, load_program("timer/running"))
     assert out == "passed\n"

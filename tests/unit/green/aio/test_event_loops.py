@@ -1,4 +1,4 @@
-"""asyncio in green threads: loops side by side, what they leave to others, subprocesses, and native threads."""
+"""asyncio in green threads: concurrent event loops, cooperation with the hub, subprocesses and native threads."""
 
 from __future__ import annotations
 
@@ -17,51 +17,51 @@ def loop_scene(pool: str, scene: str) -> None:
 
 
 @green_pools
-def test_loops_run_side_by_side_and_nobody_else_sees_them(pool: str) -> None:
+def test_concurrent_loops_are_invisible_to_other_green_threads(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/side_by_side"))
 
 
 @green_pools
-def test_others_run_while_a_loop_is_busy_or_waits(pool: str) -> None:
+def test_other_green_threads_run_while_loop_is_busy_or_waiting(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/busy_loop"))
 
 
 @green_pools
-def test_a_loop_looks_through_its_own_tasks_alone(pool: str) -> None:
+def test_all_tasks_scans_only_its_own_loop(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/own_tasks"))
 
 
 @green_pools
-def test_subprocesses(pool: str) -> None:
+def test_asyncio_subprocesses_work(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/subprocesses"))
 
 
 @green_pools
-def test_a_loop_leaves_signals_to_the_worker(pool: str) -> None:
+def test_loop_cannot_install_signal_handlers(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/signal_handlers"))
 
 
 @green_pools
-def test_code_in_a_nested_greenlet_may_wait(pool: str) -> None:
-    """As SQLAlchemy's does, which it runs so for asyncio."""
+def test_nested_greenlet_can_block(pool: str) -> None:
+    """SQLAlchemy's asyncio support runs its code in nested greenlets."""
     loop_scene(pool, load_program("event_loops/nested_greenlet"))
 
 
 @green_pools
 def test_get_event_loop_makes_a_loop_for_each_green_thread(pool: str) -> None:
-    """As it does in the main thread, where Celery runs tasks. Python 3.14 does so nowhere."""
+    """This matches the main thread, where Celery runs tasks. Python 3.14 no longer creates a loop implicitly."""
     loop_scene(pool, load_program("event_loops/get_event_loop"))
 
 
 @pytest.mark.skipif(not find_spec("uvloop"), reason="uvloop is not installed")
 @green_pools
-def test_uvloop_gives_way(pool: str) -> None:
+def test_uvloop_run_yields_to_other_green_threads(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/with_uvloop"))
 
 
 @pytest.mark.skipif(not find_spec("trio"), reason="trio is not installed")
 @green_pools
-def test_trio_says_where_it_can_run(pool: str) -> None:
+def test_trio_run_raises_and_suggests_threads_pool(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/with_trio"))
 
 
@@ -71,7 +71,7 @@ def test_functions_in_native_threads_share_locks_sockets_and_queues(pool: str) -
 
 
 @green_pools
-def test_others_run_while_a_function_in_a_native_thread_blocks(pool: str) -> None:
+def test_blocking_function_in_native_thread_does_not_block_hub(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/native_thread_blocks"))
 
 

@@ -1,4 +1,4 @@
-"""What native threads call of an App is called in the hub, under gevent, eventlet and threads."""
+"""App calls from native threads are executed in the hub, under gevent, eventlet and threads."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tests.support.programs import load_program
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_calls_of_a_native_thread_are_made_in_the_hub(pool: str) -> None:
+def test_native_thread_calls_run_in_hub(pool: str) -> None:
     scene = load_program("hub_calls/from_native_thread")
     assert run_patched(pool, scene).splitlines()[-1] == "passed"
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_a_call_after_the_end_fails(pool: str) -> None:
+def test_call_after_close_fails(pool: str) -> None:
     scene = load_program("hub_calls/after_close")
     assert run_patched(pool, scene).splitlines()[-1] == "passed"

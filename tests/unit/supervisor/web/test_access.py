@@ -1,4 +1,4 @@
-"""Who may see what, and who may change something, over HTTP."""
+"""HTTP access control: who may read, and who may make changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ JSON = {"content-type": "application/json; charset=utf-8"}
 def outcome(
     address: SocketAddress, path: str, headers: dict[str, str], method: str = "GET", token: str | None = TOKEN
 ) -> int:
-    """200 if all is shown, 203 if numbers and names alone are, else the status of the refusal."""
+    """Return 200 for full access, 203 for numbers and names only, or else the error status."""
     request = HttpRequest(method, path, {}, {"host": "127.0.0.1:9270", **headers}, b"{}", "10.0.0.1")
     try:
         return 200 if Access(address, lambda: token).check(request) else 203
@@ -56,7 +56,9 @@ def outcome(
         (UNIX, "/status", {"host": "any"}, 203),
     ],
 )
-def test_who_may_see_what(address: SocketAddress, path: str, headers: dict[str, str], expected: int) -> None:
+def test_read_access_depends_on_address_host_and_token(
+    address: SocketAddress, path: str, headers: dict[str, str], expected: int
+) -> None:
     assert outcome(address, path, headers) == expected
 
 
@@ -74,11 +76,11 @@ def test_who_may_see_what(address: SocketAddress, path: str, headers: dict[str, 
         ({**BASIC, **JSON}, 401),
     ],
 )
-def test_changes_need_the_token_and_come_from_no_other_site(headers: dict[str, str], expected: int) -> None:
+def test_changes_require_token_json_and_same_origin(headers: dict[str, str], expected: int) -> None:
     for address in LOCAL, UNIX:
         assert outcome(address, "/pause", headers, "POST") == expected
 
 
-def test_without_a_token_nothing_can_be_changed() -> None:
+def test_changes_are_forbidden_when_no_token_is_configured() -> None:
     assert outcome(LOCAL, "/pause", JSON, "POST", None) == 403
     assert outcome(LOCAL, "/status", WITH_TOKEN, token=None) == 401

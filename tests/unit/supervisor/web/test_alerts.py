@@ -18,7 +18,7 @@ RULES = Path(__file__).parents[4] / "conf" / "prometheus-alerts.yml"
 LABELS = {row.name: set(row.labels) for row in METRICS}
 MINUTES = 70
 
-# The series of a healthy worker, in promtool's notation: the first value + the increase a minute.
+# The series of a healthy worker, in promtool's notation: initial value + increase per minute.
 HEALTHY = {
     "up{}": "1+0",
     "greenworker_ready{}": "1+0",
@@ -35,7 +35,7 @@ HEALTHY = {
     'greenworker_broker_alarm{resource="disk"}': "0+0",
     "greenworker_broker_evicted_keys_total{}": "7+0",
 }
-# The only alert that fires if the series that contain these words change.
+# Each alert, with the changes that must fire it and no other. A key selects the series that contain it.
 BROKEN = {
     "GreenworkerDown": {"up{": "0+0"},
     "GreenworkerNotConsuming": {"ready": "0+0"},
@@ -75,7 +75,7 @@ def case(alert: str | None, changes: dict[str, str]) -> dict[str, object]:
     return {"name": alert or "healthy", "interval": "1m", "input_series": inputs, "promql_expr_test": [firing]}
 
 
-@pytest.mark.full  # Debian has promtool only in the package of the server
+@pytest.mark.full  # Debian ships promtool only in the Prometheus server package
 def test_each_rule_fires_for_its_fault_alone(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     skip_or_fail(request, None if shutil.which("promtool") else "promtool is not installed (Debian: prometheus)")
     cases = [case(None, {}), *(case(alert, changes) for alert, changes in BROKEN.items())]

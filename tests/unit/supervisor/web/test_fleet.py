@@ -1,4 +1,4 @@
-"""What the supervisor makes of the nodes' answers, and how often it asks."""
+"""How the supervisor aggregates replies from nodes, and how often it polls them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from greenworker.supervisor.web.overview import Overview, Totals
 
 
 def answer(totals: dict[str, int], *errors: dict[str, Any]) -> dict[str, Any]:
-    """Each node has a queue of its own name; ``b`` exists even if its node does not reply."""
+    """Each node consumes a queue named after it. Queue ``b`` exists even if its node does not reply."""
     return {
         "backlog": {"depths": {"b": 1}},
         "nodes": {name: {"kind": "greenworker", "queues": [name], "total": total} for name, total in totals.items()},
@@ -58,7 +58,7 @@ def test_errors_are_added_up_over_nodes() -> None:
         ("dashboard", 40, {"backlog": 87, "fleet": 30}),
     ],
 )
-def test_polls_in_ten_minutes(
+def test_poll_frequency_depends_on_client_and_fleet_size(
     client: str | None, nodes: int, expected: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now, asked = 0.0, Counter[str]()

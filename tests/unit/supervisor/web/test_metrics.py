@@ -1,4 +1,4 @@
-"""What the supervisor makes of its workers' measurements: sums that never go back, in a bounded number of series."""
+"""Aggregation of worker metrics in the supervisor: monotonic totals in a bounded number of series."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ DONE = Succeeded(None)
 
 
 class Worker:
-    """Measures as a worker does, and tells the totals."""
+    """Records metrics as a worker does and reports them to the totals."""
 
     def __init__(self, totals: Totals) -> None:
         self.measures = TaskMetrics(texts=True)
         self._totals = totals
 
     def ran(self, task: str, outcome: Outcome = DONE, seconds: float = 0.1) -> None:
-        """A task has ended."""
+        """Record a finished task."""
         message = SimpleNamespace(task=task, eta=None)
         self.measures.on_outcome(
             SimpleNamespace(message=message, received_at=5.0, started_at=5.5, runtime=seconds),  # type: ignore[arg-type]
@@ -38,7 +38,7 @@ class Worker:
         )
 
     def tell(self) -> None:
-        """Report."""
+        """Send the metrics to the totals."""
         self._totals.add({**self.measures.take(), "added": {"reconnects": 1}})
 
 
@@ -59,7 +59,7 @@ def overview(totals: Totals, *workers: Any) -> Overview:
 
 
 def samples(totals: Totals) -> dict[tuple[str, ...], float]:
-    """By name and values of the labels, from both formats, which must agree."""
+    """Return the samples by name and label values, checking that both exposition formats agree."""
     found = []
     for accept, read in (("", parser), (OPENMETRICS, openmetrics)):
         text, content_type = render_metrics(overview(totals), accept)
@@ -80,7 +80,7 @@ def test_concurrency_limits_are_summed_and_the_lowest_gives_the_reason(totals: T
     assert found == [{"name": "a", "limit": 915, "running": 4, "waiting": 10, **cut}]
 
 
-def test_sums_go_on_when_workers_are_replaced(totals: Totals) -> None:
+def test_totals_accumulate_across_worker_replacement(totals: Totals) -> None:
     for _ in range(2):
         worker = Worker(totals)
         worker.ran("shop.add")
@@ -103,7 +103,7 @@ def test_sums_go_on_when_workers_are_replaced(totals: Totals) -> None:
     assert found["greenworker_task_wait_seconds_bucket", "1.0", "shop.add"] == 10
 
 
-def test_whatever_names_there_are_the_series_are_bounded(totals: Totals) -> None:
+def test_series_count_is_bounded(totals: Totals) -> None:
     for generation in range(3):
         worker = Worker(totals)
         for number in range(2 * MAX_SERIES):
@@ -120,7 +120,7 @@ def test_whatever_names_there_are_the_series_are_bounded(totals: Totals) -> None
 
 
 @pytest.mark.parametrize("accept", ["", OPENMETRICS, "text/plain; version=1.0.0; escaping=allow-utf-8"])
-def test_the_text_is_what_the_official_client_writes(totals: Totals, accept: str) -> None:
+def test_output_matches_prometheus_client(totals: Totals, accept: str) -> None:
     worker = Worker(totals)
     for name in "shop.add", 'a"\\\n%d {0} @1@ 7':
         for seconds in 0.003, 0.125, 7.0, 7.0, 5_000.0:
@@ -136,12 +136,12 @@ def test_the_text_is_what_the_official_client_writes(totals: Totals, accept: str
     assert buckets == [1, 1, 3, 3, 3, 5, 5, 5, 6, 6, pytest.approx(5_014.228)]  # the last two are count and sum
 
 
-def test_a_format_that_the_client_cannot_write_yet_is_answered_in_one_that_it_can(totals: Totals) -> None:
+def test_unsupported_format_version_falls_back_to_supported_one(totals: Totals) -> None:
     text, content_type = render_metrics(overview(totals), "application/openmetrics-text; version=2.0.0")
     assert content_type.startswith("application/openmetrics-text") and text.endswith(b"# EOF\n")
 
 
-def test_names_are_text(totals: Totals) -> None:
+def test_special_characters_in_names_are_escaped(totals: Totals) -> None:
     name = 'a"} 1\n<script>alert(1)</script>\\ é'
     worker = Worker(totals)
     worker.ran(f"{name}\udcff", Failed(type(name, (Exception,), {})("</script>"), ""))
@@ -151,7 +151,7 @@ def test_names_are_text(totals: Totals) -> None:
     assert "text" not in overview(totals).status(False)["failures"][0]
 
 
-def test_times_of_the_last_minute(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_percentiles_cover_only_the_last_minute(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
     worker = Worker(totals)
@@ -169,7 +169,7 @@ def test_times_of_the_last_minute(totals: Totals, monkeypatch: pytest.MonkeyPatc
     assert shown["tasks"][0]["lately"] == {"ended": 1, "failed": 0, "retried": 0}
 
 
-def test_the_history_has_what_happened_in_each_interval(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_records_activity_per_interval(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
     worker = Worker(totals)
@@ -189,7 +189,7 @@ def test_the_history_has_what_happened_in_each_interval(totals: Totals, monkeypa
     assert len(hours) == 25 and (hours[-1]["failed"], hours[-1]["depths"]) == (12, {"mail": 7})
 
 
-def test_quantiles() -> None:
+def test_quantile_interpolates_histogram() -> None:
     histogram = [0.0] * (len(BOUNDS) + 1)
     assert quantile(histogram, 0.5) is None
     histogram[BOUNDS.index(1.0)] = 100
@@ -198,6 +198,6 @@ def test_quantiles() -> None:
     assert quantile(histogram, 0.99) == BOUNDS[-1]
 
 
-def test_each_metric_is_described() -> None:
+def test_metric_names_and_help_follow_conventions() -> None:
     assert len({row.name for row in METRICS}) == len(METRICS)
     assert all(row.help.endswith(".") and row.name.endswith("_total") == (row.kind == "counter") for row in METRICS)

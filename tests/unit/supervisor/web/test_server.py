@@ -1,4 +1,4 @@
-"""The supervisor's HTTP server, with clients of all kinds: hurried, silent, greedy, and many."""
+"""The supervisor's HTTP server with pipelining, idle, non-reading and numerous clients."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.support import amqp_certificates
 from tests.support.polling import wait_until
 
 HERE = SocketAddress("127.0.0.1", 0)
-LARGE = b"x" * 10_000_000  # more than any socket takes at once
+LARGE = b"x" * 10_000_000  # larger than any socket buffer
 
 
 async def answer(request: HttpRequest) -> HttpResponse:
-    """Tells what it was asked."""
+    """Echo the request."""
     if request.path == "/large":
         return HttpResponse(LARGE)
     if request.path == "/fault":
@@ -62,7 +62,7 @@ def read_all(client: socket.socket) -> bytes:
     return text
 
 
-def test_it_speaks_http(serve: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_server_handles_valid_oversized_and_malformed_requests(serve: Any, caplog: pytest.LogCaptureFixture) -> None:
     server = serve()
     with httpx.Client(base_url=server.url) as client:
         assert client.get("/a?b=%C3%A9&c=").json() == ["GET", "/a", {"b": "é", "c": ""}, ""]
@@ -81,7 +81,7 @@ def test_it_speaks_http(serve: Any, caplog: pytest.LogCaptureFixture) -> None:
             assert read_all(client).startswith(b"HTTP/1.1 400")
 
 
-def test_whoever_neither_writes_nor_reads_keeps_nobody_out(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_clients_do_not_lock_out_others(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serving, "MAX_CONNECTIONS", 10)
     server = serve()
     greedy = [connect(server) for _ in range(30)]
@@ -93,14 +93,14 @@ def test_whoever_neither_writes_nor_reads_keeps_nobody_out(serve: Any, monkeypat
         client.close()
 
 
-def test_whoever_sends_many_requests_at_once_takes_turns_with_others() -> None:
+def test_pipelining_client_does_not_starve_others() -> None:
     answered: list[str] = []
     go_on = threading.Event()
 
     async def noting(request: HttpRequest) -> HttpResponse:
         answered.append(request.path)
         if request.path == "/hold":
-            assert go_on.wait(10.0)  # the server's whole thread, until both clients have sent
+            assert go_on.wait(10.0)  # blocks the server's thread until both clients have sent
         return HttpResponse(b"ok")
 
     server = HttpServer(HERE, noting)
@@ -119,7 +119,7 @@ def test_whoever_sends_many_requests_at_once_takes_turns_with_others() -> None:
     assert answered.index("/other") < 20
 
 
-def test_a_slow_request_ends_in_time(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_client_is_disconnected_after_timeout(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serving, "REQUEST_TIMEOUT", 0.2)
     monkeypatch.setattr(serving, "IDLE_TIMEOUT", 0.2)
     server = serve()
@@ -130,7 +130,7 @@ def test_a_slow_request_ends_in_time(serve: Any, monkeypatch: pytest.MonkeyPatch
             wait_until(lambda: not server._connections)
 
 
-def test_tls(serve: Any, tmp_path: Path) -> None:
+def test_tls_serves_requests_and_reloads_certificate(serve: Any, tmp_path: Path) -> None:
     if missing := amqp_certificates.missing():
         pytest.skip(missing)
     files = amqp_certificates.make_certificates(tmp_path)
@@ -147,7 +147,7 @@ def test_tls(serve: Any, tmp_path: Path) -> None:
     assert httpx.get(server.url, verify=ssl.create_default_context(cafile=renewed.ca)).status_code == 200
 
 
-def test_an_unusable_certificate_is_refused_at_the_start(tmp_path: Path) -> None:
+def test_invalid_certificate_is_rejected_at_startup(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"expected a certificate and its key in .*none\.pem"):
         Certificate(str(tmp_path / "none.pem"), None)
 
@@ -193,7 +193,7 @@ def test_an_ordinary_file_at_the_sockets_path_is_never_deleted(
 
 
 @pytest.mark.timing
-def test_many_requests_leave_nothing_behind(serve: Any) -> None:
+def test_cpu_time_per_request_is_low(serve: Any) -> None:
     server = serve()
     with connect(server) as client:
         request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"

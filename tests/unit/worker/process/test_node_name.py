@@ -1,4 +1,4 @@
-"""The names that workers choose for themselves, as far as one state folder decides it."""
+"""Automatic choice of node names among workers that share a state directory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PLAIN, SECOND, THIRD = (f"greenworker{number}@{HOST}" for number in ("", "-2", "
 
 
 class Workers:
-    """Each has a lock of its own, as if they were processes."""
+    """Starts simulated workers. Each holds its own lock, as a separate process would."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -30,7 +30,7 @@ class Workers:
         return NodeName.choose(load_settings(environ=environ), environ)
 
     def refuse(self, worker: NodeName, *nodes: str, **environ: str) -> NodeName:
-        """The broker has found ``nodes``, of which one has the worker's name."""
+        """Simulate a name conflict: the broker reports ``nodes``, one of which has the worker's name."""
         return worker.after_conflict(NameTakenError("taken", nodes), {**self.environ, **environ})
 
     def write_state(self, name: str) -> None:
@@ -54,26 +54,26 @@ def end(worker: NodeName) -> None:
     os.close(worker._lock)
 
 
-def test_each_has_the_first_free_name(workers: Workers) -> None:
+def test_worker_takes_first_free_name(workers: Workers) -> None:
     first, second, third = (workers.start() for _ in range(3))
     assert [first.name, second.name, third.name] == [PLAIN, SECOND, THIRD]
     end(second)
     assert workers.start().name == SECOND
 
 
-def test_a_name_with_state_comes_first(workers: Workers) -> None:
+def test_name_with_saved_state_is_preferred(workers: Workers) -> None:
     workers.write_state(THIRD)
     assert [workers.start().name for _ in range(2)] == [THIRD, PLAIN]
 
 
-def test_whoever_is_refused_takes_its_state_along(workers: Workers) -> None:
+def test_state_moves_to_new_name_after_conflict(workers: Workers) -> None:
     workers.write_state(PLAIN)
     moved = workers.refuse(workers.start(), PLAIN, SECOND)
     assert moved.name == THIRD
     assert workers.states() == {THIRD: f"of {PLAIN}"}
 
 
-def test_state_of_another_worker_of_the_folder_stays(workers: Workers) -> None:
+def test_conflict_leaves_other_workers_state_alone(workers: Workers) -> None:
     first, second = workers.start(), workers.start()
     workers.write_state(first.name)
     workers.write_state(second.name)
@@ -82,7 +82,7 @@ def test_state_of_another_worker_of_the_folder_stays(workers: Workers) -> None:
 
 
 @pytest.mark.parametrize("earlier", [PLAIN, SECOND])
-def test_an_instance_keeps_the_name_and_state_that_it_had_without_one(workers: Workers, earlier: str) -> None:
+def test_instance_keeps_earlier_name_and_state_until_conflict(workers: Workers, earlier: str) -> None:
     workers.write_state(earlier)
     worker = workers.start(GREENWORKER_INSTANCE="mail")
     assert worker.name == earlier
@@ -93,14 +93,14 @@ def test_an_instance_keeps_the_name_and_state_that_it_had_without_one(workers: W
     assert workers.states() == {f"mail@{HOST}": f"of {earlier}"}
 
 
-def test_without_locks_the_broker_alone_decides(workers: Workers) -> None:
+def test_without_lock_files_only_broker_detects_conflicts(workers: Workers) -> None:
     workers.folder.write_text("no folder")
     first, second = workers.start(), workers.start()
     assert first.name == second.name == PLAIN
     assert workers.refuse(second, PLAIN).name == SECOND
 
 
-def test_many_that_are_refused_at_once_soon_want_different_names(workers: Workers) -> None:
+def test_repeated_conflicts_randomize_next_name(workers: Workers) -> None:
     def names(refusals: int) -> Collection[str]:
         chosen = set()
         for _ in range(50):
@@ -114,7 +114,7 @@ def test_many_that_are_refused_at_once_soon_want_different_names(workers: Worker
     assert len(names(5)) > 10
 
 
-def test_it_gives_up_after_many_refusals(workers: Workers) -> None:
+def test_gives_up_after_max_conflicts(workers: Workers) -> None:
     worker = workers.start()
     for _ in range(own_name.MAX_CONFLICTS):
         worker = workers.refuse(worker, worker.name)
@@ -122,14 +122,14 @@ def test_it_gives_up_after_many_refusals(workers: Workers) -> None:
         workers.refuse(worker, worker.name)
 
 
-def test_a_given_name_is_never_changed(workers: Workers) -> None:
+def test_explicit_name_is_never_changed(workers: Workers) -> None:
     worker = workers.start(GREENWORKER_WORKER_NAME="mail", GREENWORKER_INSTANCE="shop")
     assert worker.name == f"mail@{HOST}"
     with pytest.raises(NameTakenError):
         workers.refuse(worker, worker.name)
 
 
-def test_the_program_that_replaces_it_has_the_name_and_the_lock(workers: Workers) -> None:
+def test_name_and_lock_are_inherited_across_exec(workers: Workers) -> None:
     worker = workers.start()
     handed_on = worker.exec_environ()
     assert worker._lock is not None

@@ -1,4 +1,4 @@
-"""Signals and the guardian: what each asks for; real signals, and a main thread that is stuck, in a subprocess."""
+"""Signals and the guardian: the shutdown mode for each signal, real signals, and a stuck main thread."""
 
 from __future__ import annotations
 
@@ -28,23 +28,25 @@ WARM, COLD = ShutdownMode.WARM, ShutdownMode.COLD
         ([signal.SIGUSR1], [None]),
     ],
 )
-def test_what_each_signal_asks_for(signals: list[signal.Signals], wishes: list[ShutdownMode | None]) -> None:
+def test_signal_sequence_maps_to_shutdown_modes(
+    signals: list[signal.Signals], wishes: list[ShutdownMode | None]
+) -> None:
     asked = ShutdownSignals()
     assert [asked.mode_for(signum) for signum in signals] == wishes
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_listener_acts_on_its_signals_and_leaves_nothing(pool: str) -> None:
+def test_listener_handles_signals_and_cleans_up(pool: str) -> None:
     run_patched(pool, load_program("signal_listener/listener"))
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_action_that_fails_does_not_end_the_listener(pool: str) -> None:
+def test_listener_survives_failing_action(pool: str) -> None:
     run_patched(pool, load_program("signal_listener/failing_action"))
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_guardian_ends_a_process_whose_main_thread_never_yields(pool: str) -> None:
+def test_guardian_exits_process_whose_main_thread_never_yields(pool: str) -> None:
     printed = run_patched(
         pool,
         load_program("signal_listener/stuck_main_thread"),
@@ -54,7 +56,7 @@ def test_guardian_ends_a_process_whose_main_thread_never_yields(pool: str) -> No
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_deadline_that_is_brought_forward_counts_and_a_later_one_does_not(pool: str) -> None:
+def test_earliest_deadline_wins(pool: str) -> None:
     printed = run_patched(
         pool,
         load_program("signal_listener/earlier_deadline"),
@@ -63,7 +65,7 @@ def test_deadline_that_is_brought_forward_counts_and_a_later_one_does_not(pool: 
     assert printed == "3 def_stuck"
 
 
-def test_last_words_name_the_culprit_and_need_no_lock() -> None:
+def test_final_message_shows_stuck_code_without_logging_lock() -> None:
     """Logging's lock is held by a green thread that cannot run: the guardian must not wait for it."""
     printed = run_patched(
         "gevent",

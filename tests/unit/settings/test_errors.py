@@ -1,4 +1,4 @@
-"""Every mistake in files, environment and command line: its exact line, all at once, in order."""
+"""Errors in files, the environment and the command line are reported together, in order, each with its location."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def problems(
     environ: Mapping[str, str] | None = None,
     overrides: Mapping[tuple[str, str], str] | None = None,
 ) -> list[str]:
-    """The problems of one file, its folder's name left out."""
+    """Return the errors for one file, with its folder stripped from the paths."""
     file = path / "shop.ini"
     file.write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(SettingsError) as caught:
@@ -222,7 +222,7 @@ def problems(
         ),
     ],
 )
-def test_a_mistake_is_named_with_its_place(tmp_path: Path, text: str | bytes, problem: str) -> None:
+def test_error_is_reported_with_file_and_line(tmp_path: Path, text: str | bytes, problem: str) -> None:
     assert problems(tmp_path, text) == [problem]
 
 
@@ -237,7 +237,7 @@ def test_tls_files_must_exist_and_be_used(tmp_path: Path, key: str) -> None:
     assert ("shop.ini:3: [broker] tls_key is set without tls_cert; set both" in found) == (key == "tls_key")
 
 
-def test_an_indented_key_is_not_swallowed(tmp_path: Path) -> None:
+def test_indented_key_or_section_is_reported(tmp_path: Path) -> None:
     found = problems(tmp_path, "[broker]\naccept = json\n  url = amqp://u:hunter2@h\n  [worker]\n")
     assert "shop.ini:3: key 'url' is indented, which makes it part of 'accept' above; remove the indentation" in found
     assert (
@@ -247,7 +247,7 @@ def test_an_indented_key_is_not_swallowed(tmp_path: Path) -> None:
     assert "hunter2" not in str(found)
 
 
-def test_all_mistakes_come_at_once_and_sorted(tmp_path: Path) -> None:
+def test_all_errors_are_reported_together_in_order(tmp_path: Path) -> None:
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d" / "10-a.ini").write_text("[worker]\npool = x\n")
     text = "[task]\nnope = 1\n" + "\n" * 8 + "[worker]\nconcurrency = x\n[log]\nlevel = x\n"
@@ -267,7 +267,7 @@ def test_all_mistakes_come_at_once_and_sorted(tmp_path: Path) -> None:
     assert "hunter2" not in str(found)
 
 
-def test_an_unknown_variable_is_a_mistake_and_its_value_is_not_shown(tmp_path: Path) -> None:
+def test_unknown_variable_is_reported_without_its_value(tmp_path: Path) -> None:
     found = problems(
         tmp_path, "", {"GREENWORKER_BROKER_ULR": "amqp://u:hunter2@h", "GREENWORKER_POOL": "solo", "GREENWORKER_X": "1"}
     )
@@ -278,18 +278,18 @@ def test_an_unknown_variable_is_a_mistake_and_its_value_is_not_shown(tmp_path: P
     ]
 
 
-def test_bytes_that_are_not_utf8_in_the_environment(tmp_path: Path) -> None:
+def test_non_utf8_environment_value_is_reported(tmp_path: Path) -> None:
     found = problems(tmp_path, "", {"GREENWORKER_WORKER_NAME": os.fsdecode(b"caf\xe9")})
     assert found[0].endswith("expected text, got a control character or bytes that are not UTF-8")
 
 
-def test_a_finding_about_a_faulty_value_is_left_out(tmp_path: Path) -> None:
+def test_cross_check_is_skipped_for_invalid_value(tmp_path: Path) -> None:
     found = problems(tmp_path, "[task]\nsoft_time_limit = 5m\ntime_limit = x\n")
     assert len(found) == 1
     assert "bad value 'x'" in found[0]
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_missing_file_or_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "folder.ini").mkdir()
     named = [tmp_path / "none.ini", tmp_path / "folder.ini"]
     with pytest.raises(SettingsError) as caught:
@@ -303,7 +303,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read every file")
-def test_a_file_that_this_user_may_not_read(tmp_path: Path) -> None:
+def test_permission_denied_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.touch(mode=0)
     with pytest.raises(SettingsError, match="cannot read: Permission denied; make it readable"):
