@@ -37,7 +37,7 @@ def test_decorator_works_with_and_without_parentheses(app: App) -> None:
 
 
 @pytest.mark.parametrize("module", ["shop.tasks", "__main__", None])
-def test_names_are_celerys(app: App, module: str | None) -> None:
+def test_task_names_match_celery(app: App, module: str | None) -> None:
     def add() -> None: ...
 
     add.__module__ = module  # type: ignore[assignment]
@@ -91,7 +91,7 @@ def test_directly_called_coroutine_gets_its_own_request(app: App) -> None:
     assert result == ("a", True)
     assert after is not None and after.id == "1"
     assert fetch.is_coroutine
-    assert not app.task(test_names_are_celerys, name="plain").is_coroutine
+    assert not app.task(test_task_names_match_celery, name="plain").is_coroutine
 
 
 def test_request_outside_a_worker_has_celerys_defaults(app: App) -> None:
