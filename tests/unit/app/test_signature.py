@@ -1,4 +1,4 @@
-"""Signatures: Celery's own, field by field; and what is refused before it can be sent."""
+"""Signatures match Celery's field by field, and invalid ones are rejected before sending."""
 
 from __future__ import annotations
 
@@ -57,19 +57,19 @@ def linked(task: Any, how: str, *links: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", BUILDS)
-def test_a_signature_is_celerys_in_each_key(app: App, client: celery.Celery, name: str) -> None:
+def test_signature_keys_and_values_match_celery(app: App, client: celery.Celery, name: str) -> None:
     define(app)
     ours, theirs = BUILDS[name](app.tasks["signed.add"]), BUILDS[name](client.tasks["signed.add"])
     assert ours == dict(theirs)
     assert list(ours) == list(theirs)
 
 
-def test_celery_runs_ours(app: App, client: celery.Celery) -> None:
+def test_celery_can_run_our_signature(app: App, client: celery.Celery) -> None:
     define(app)
     assert celery.signature(dict(app.tasks["signed.add"].s(y=2)), app=client)(1) == 3
 
 
-def test_arguments_come_before_its_own_unless_it_is_immutable(app: App, publisher: RecordingPublisher) -> None:
+def test_call_arguments_are_prepended_unless_signature_is_immutable(app: App, publisher: RecordingPublisher) -> None:
     define(app)
     add = app.tasks["signed.add"]
     add.s(7).set(priority=4).apply_async((5,), queue="q", priority=None)
@@ -79,7 +79,7 @@ def test_arguments_come_before_its_own_unless_it_is_immutable(app: App, publishe
     assert (publisher.last.args, publisher.last.kwargs) == ([3], {})
 
 
-def test_a_task_that_is_not_here_can_be_sent_and_not_run(app: App, publisher: RecordingPublisher) -> None:
+def test_unregistered_task_can_be_sent_but_not_applied(app: App, publisher: RecordingPublisher) -> None:
     signature = app.signature("other.task", (1,), {"a": 2}, queue="others")
     result = signature.delay()
     assert (publisher.last.task, publisher.last.id, publisher.last.args) == ("other.task", result.id, [1])
@@ -87,7 +87,7 @@ def test_a_task_that_is_not_here_can_be_sent_and_not_run(app: App, publisher: Re
         signature.apply()
 
 
-def test_links_go_out_as_plain_dicts(app: App, publisher: RecordingPublisher) -> None:
+def test_links_are_sent_as_plain_dicts(app: App, publisher: RecordingPublisher) -> None:
     define(app)
     add = app.tasks["signed.add"]
     inner = add.s(1)
@@ -111,19 +111,19 @@ def test_links_go_out_as_plain_dicts(app: App, publisher: RecordingPublisher) ->
         ({"task": "signed.add", "options": {"link": 3}}, "expected a signature"),
     ],
 )
-def test_what_is_no_signature_is_refused_where_it_is_sent(app: App, link: Any, what: str) -> None:
+def test_malformed_link_is_rejected_on_send(app: App, link: Any, what: str) -> None:
     define(app)
     with pytest.raises(MalformedSignatureError, match=what):
         app.tasks["signed.add"].apply_async((1,), link=link)
 
 
-def test_bars_do_not_merge_dicts_in_silence(app: App) -> None:
+def test_pipe_operator_builds_chain_instead_of_merging_dicts(app: App) -> None:
     define(app)
     add = app.tasks["signed.add"]
     assert (add.s(1) | add.s(2)).subtask_type == (dict(add.s(1)) | add.s(2)).subtask_type == "chain"
 
 
-def test_a_clones_links_are_its_own(app: App) -> None:
+def test_clone_has_independent_links(app: App) -> None:
     define(app)
     add = app.tasks["signed.add"]
     first = add.s(1)
@@ -134,7 +134,7 @@ def test_a_clones_links_are_its_own(app: App) -> None:
     assert len(second.options["link"]) == 2
 
 
-def test_copies_and_pickles(app: App) -> None:
+def test_signature_survives_deepcopy_and_pickle(app: App) -> None:
     define(app)
     signature = app.tasks["signed.add"].s(1)
     assert copy.deepcopy(signature) == signature
@@ -143,7 +143,7 @@ def test_copies_and_pickles(app: App) -> None:
     assert (thawed, type(thawed)) == (signature, Signature)
 
 
-def test_one_of_a_name_alone_is_sent_through_the_current_app(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signature_without_app_is_sent_through_current_app(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "_PROCESS", process.Process())
     named = greenworker.signature("signed.add", args=(2, 2), countdown=10)
     with pytest.raises(AppError, match="none exists yet"):
@@ -151,18 +151,18 @@ def test_one_of_a_name_alone_is_sent_through_the_current_app(monkeypatch: pytest
     current, other = Project(), Project(set_as_current=False)
     named.delay()
     assert current.publisher.last.args == [2, 2]
-    greenworker.signature(other.app.signature("signed.add", (3,))).delay()  # that has an App, and keeps it
+    greenworker.signature(other.app.signature("signed.add", (3,))).delay()  # a signature that has an App keeps it
     assert other.publisher.last.args == [3]
 
 
-def test_frozen_is_sent_under_its_id(app: App, publisher: RecordingPublisher) -> None:
+def test_frozen_signature_keeps_its_id_when_sent(app: App, publisher: RecordingPublisher) -> None:
     signature = app.signature("other.task")
     result = signature.freeze()
     assert signature.freeze().id == result.id
     assert signature.delay().id == result.id == publisher.last.id
 
 
-def test_links_on_the_wire_are_celerys(app: App, publisher: RecordingPublisher, client: celery.Celery) -> None:
+def test_serialized_links_match_celery(app: App, publisher: RecordingPublisher, client: celery.Celery) -> None:
     define(app)
     for each in (app, client):
         add = each.tasks["signed.add"]
@@ -176,5 +176,5 @@ def test_links_on_the_wire_are_celerys(app: App, publisher: RecordingPublisher, 
     assert json.loads(body)[2] == json.loads(theirs.body)[2]
 
 
-def test_no_links_cost_nothing_on_the_wire() -> None:
+def test_plain_links_of_none_is_none() -> None:
     assert plain_links(None) is None

@@ -54,7 +54,7 @@ def test_bound_task_receives_self(app: App) -> None:
     assert bound.run(3) == (bound, 3, True)
 
 
-def test_request_of_a_worker_run_is_the_current_context(app: App) -> None:
+def test_request_is_current_context_only_in_worker_run(app: App) -> None:
     @app.task(bind=True, name="outer")
     def outer(self: Task) -> Any:
         return self.request
@@ -94,7 +94,7 @@ def test_directly_called_coroutine_gets_its_own_request(app: App) -> None:
     assert not app.task(test_task_names_match_celery, name="plain").is_coroutine
 
 
-def test_request_outside_a_worker_has_celerys_defaults(app: App) -> None:
+def test_request_outside_worker_has_celery_defaults(app: App) -> None:
     @app.task(bind=True)
     def task(self: Task) -> None: ...
 
