@@ -1,4 +1,4 @@
-"""The worker gets along with what APM agents do at start-up. ``conformance/test_agents`` runs them in full."""
+"""The worker tolerates what APM agents do at start-up. ``conformance/test_agents`` runs the real agents."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_opentelemetry_starts_after_patching(tmp_path: Path) -> None:
         assert "Incompatible with green threads" not in worker.output
 
 
-def test_import_hooks_that_ask_each_other_are_each_called_once() -> None:
+def test_mutually_delegating_import_hooks_are_each_called_once() -> None:
     command = [sys.executable, "-c", load_program("agents/two_hooks")]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=30, check=False)
     assert done.stdout.split() == ["first", "second"], done.stderr

@@ -45,14 +45,14 @@ def is_classic(url: str) -> bool:
     return True
 
 
-def test_classic_queues_stay_until_the_last_earlier_version_has_left(make_store: MakeStore, rabbitmq_url: str) -> None:
+def test_classic_queues_are_kept_until_last_older_node_leaves(make_store: MakeStore, rabbitmq_url: str) -> None:
     holder, standby = make_store(), make_store()
     with amqp_channel(rabbitmq_url) as earlier:
         earlier.queue_declare(QUEUE, **CLASSIC)
         earlier.basic_consume(QUEUE, consumer_tag="first", callback=lambda message: None)
         assert not holder.lead()
         assert not standby.lead()
-        earlier.basic_consume(QUEUE, callback=lambda message: None)  # now last in line
+        earlier.basic_consume(QUEUE, callback=lambda message: None)  # now the last standby consumer
         earlier.basic_cancel("first")
         earlier.basic_recover(requeue=True)
         wait_until(holder.lead)
@@ -67,7 +67,7 @@ def test_classic_queues_stay_until_the_last_earlier_version_has_left(make_store:
     assert standby.progress() == progress(10)
 
 
-def test_the_copy_follows_a_token_whose_queue_was_deleted(make_store: MakeStore, rabbitmq_url: str) -> None:
+def test_progress_copy_is_updated_after_lease_queue_is_deleted(make_store: MakeStore, rabbitmq_url: str) -> None:
     holder = make_store()
     wait_until(holder.lead)
     for at in range(3):
@@ -81,7 +81,9 @@ def test_the_copy_follows_a_token_whose_queue_was_deleted(make_store: MakeStore,
     wait_until(lambda: reader.progress() == progress(10))
 
 
-def test_the_copy_survives_a_policy(make_store: MakeStore, rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
+def test_progress_copy_survives_overflow_and_delivery_limit_policy(
+    make_store: MakeStore, rabbitmq: RabbitMQ, rabbitmq_url: str
+) -> None:
     vhost = rabbitmq_url.rpartition("/")[2]
     policy = '[{<<"overflow">>, <<"reject-publish">>}, {<<"delivery-limit">>, 3}]'
     rabbitmq.evaluate(f'ok = rabbit_policy:set(<<"{vhost}">>, <<"p">>, <<".*">>, {policy}, 0, <<"queues">>, <<"t">>).')

@@ -1,4 +1,4 @@
-"""Connecting to RabbitMQ and losing it: refusals that say what to do, heartbeats, alarms, cuts."""
+"""Connecting to RabbitMQ and losing the connection: error messages, heartbeats, alarms and disconnects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.rabbitmq import RabbitMQ, free_port
 
 
 @each_pool
-def test_refusals_say_what_to_do_and_never_the_password(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_connection_errors_suggest_fix_and_hide_password(pool: str, rabbitmq: RabbitMQ) -> None:
     run(
         pool,
         load_program("amqp_connection/refusals"),
@@ -30,7 +30,7 @@ def test_refusals_say_what_to_do_and_never_the_password(pool: str, rabbitmq: Rab
 
 
 @in_full_each_pool
-def test_a_broker_that_takes_the_connection_and_says_nothing(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_connecting_to_silent_broker_times_out(pool: str, rabbitmq: RabbitMQ) -> None:
     with Proxy(rabbitmq.port) as proxy:
         proxy.freeze()
         run(
@@ -41,8 +41,8 @@ def test_a_broker_that_takes_the_connection_and_says_nothing(pool: str, rabbitmq
         )
 
 
-def test_parameters_of_a_url_count(rabbitmq_url: str) -> None:
-    """As far as they mean something here; the others are told at the start."""
+def test_url_parameters_are_applied(rabbitmq_url: str) -> None:
+    """Unsupported parameters are ignored here, and reported at start-up."""
     url = f"{rabbitmq_url}?heartbeat=17&connection_timeout=2500&connection_attempts=3"
     with open_amqp(url, ConnectionOptions()) as connection:
         assert (connection.heartbeat, connection.connect_timeout) == (17, 2.5)
@@ -50,7 +50,7 @@ def test_parameters_of_a_url_count(rabbitmq_url: str) -> None:
         open_amqp(f"{rabbitmq_url}?heartbeat=often", ConnectionOptions())
 
 
-def test_a_password_may_hold_anything(rabbitmq: RabbitMQ) -> None:
+def test_password_may_contain_special_characters(rabbitmq: RabbitMQ) -> None:
     password = "a;b#c/d?e:f%25[g]"
     rabbitmq.set_password("odd", "a;b#c/d?e:f%[g]")
     rabbitmq.allow("odd", "/")
@@ -62,7 +62,7 @@ def test_a_password_may_hold_anything(rabbitmq: RabbitMQ) -> None:
 
 
 @each_pool
-def test_the_first_broker_of_the_list_that_answers(pool: str, rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
+def test_failover_uses_first_reachable_broker(pool: str, rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_connection/failover"),
@@ -72,8 +72,8 @@ def test_the_first_broker_of_the_list_that_answers(pool: str, rabbitmq: RabbitMQ
 
 
 @in_full_each_pool
-def test_heartbeats_keep_an_idle_connection_and_find_a_frozen_one(pool: str, rabbitmq: RabbitMQ) -> None:
-    """The proxy freezes when the process says so, on its standard output; no loss is seen before that."""
+def test_heartbeats_keep_idle_connection_alive_and_detect_frozen_one(pool: str, rabbitmq: RabbitMQ) -> None:
+    """The proxy freezes when the process asks for it on stdout. Until then the connection must stay up."""
     import subprocess
     import sys
 
@@ -99,10 +99,8 @@ def test_heartbeats_keep_an_idle_connection_and_find_a_frozen_one(pool: str, rab
 
 
 @in_full_each_pool
-def test_a_loop_that_was_blocked_longer_than_the_heartbeats_does_not_blame_the_broker(
-    pool: str, rabbitmq_url: str
-) -> None:
-    """Nothing was read for three heartbeats, but the broker's are there to be read."""
+def test_blocked_event_loop_is_not_mistaken_for_missed_heartbeats(pool: str, rabbitmq_url: str) -> None:
+    """Nothing is read for three heartbeat intervals, but the broker's heartbeats are in the socket buffer."""
     run(
         pool,
         load_program("amqp_connection/blocked_loop"),
@@ -111,7 +109,7 @@ def test_a_loop_that_was_blocked_longer_than_the_heartbeats_does_not_blame_the_b
 
 
 @each_pool
-def test_a_cut_is_told_as_a_lost_connection_by_every_method(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_every_method_reports_disconnect_as_lost_connection(pool: str, rabbitmq: RabbitMQ) -> None:
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
         run(
@@ -122,9 +120,9 @@ def test_a_cut_is_told_as_a_lost_connection_by_every_method(pool: str, rabbitmq:
         )
 
 
-@pytest.mark.full  # starts a RabbitMQ of its own; the quick tier has connections that are cut
+@pytest.mark.full  # starts its own RabbitMQ; the quick tier covers disconnects
 @in_full_each_pool
-def test_a_killed_broker_is_told_as_a_lost_connection(
+def test_killed_broker_is_reported_as_lost_connection(
     pool: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     skip_or_fail(request, rabbitmq_support.missing())
@@ -143,7 +141,7 @@ def test_a_killed_broker_is_told_as_a_lost_connection(
 
 
 @in_full_each_pool
-def test_an_alarm_is_told_and_consuming_goes_on(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_alarm_is_reported_and_consuming_continues(pool: str, rabbitmq: RabbitMQ) -> None:
     url = rabbitmq.new_vhost()
     raise_alarm, clear = (
         "vm_memory_monitor:set_vm_memory_high_watermark({absolute, 1000000}).",

@@ -1,4 +1,4 @@
-"""Messages with a delay, parked on RabbitMQ: they come when they are due, to queues that were deleted meanwhile too."""
+"""Delayed messages parked on RabbitMQ are delivered when due, even if their queue was deleted in the meantime."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.rabbitmq import RabbitMQ
 
 
 def park(url: str, *queues: QueueSpec, delay: float = 1.0) -> None:
-    """A task for each queue, whose id is the queue's name."""
+    """Park one task for each queue, with the queue's name as its id."""
     publisher = make_driver([url], ConnectionOptions()).publisher(PublisherOptions())
     tasks = [encode_task(TaskMessage(queue.name, "shop.add")) for queue in queues]
     publisher.publish([Outgoing(task, q.name, queue=q, delay=delay) for task, q in zip(tasks, queues, strict=True)])
@@ -42,7 +42,7 @@ def delete(url: str, queue: str) -> None:
 
 
 @in_full_each_pool
-def test_a_parked_message_comes_when_it_is_due(pool: str, rabbitmq_url: str) -> None:
+def test_parked_message_is_delivered_when_due(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_delays/parked_until_due"),
@@ -52,8 +52,8 @@ def test_a_parked_message_comes_when_it_is_due(pool: str, rabbitmq_url: str) -> 
 
 @pytest.mark.full
 @in_full_each_pool
-def test_what_is_parked_reaches_a_queue_that_was_deleted_and_declared_again(pool: str, rabbitmq_url: str) -> None:
-    """Both what was parked before and what is parked after, over a connection that has bound the queue before."""
+def test_parked_messages_reach_redeclared_queue(pool: str, rabbitmq_url: str) -> None:
+    """Covers messages parked before and after the deletion, over a connection that had already bound the queue."""
     run(
         pool,
         load_program("amqp_delays/queue_redeclared"),
@@ -61,8 +61,8 @@ def test_what_is_parked_reaches_a_queue_that_was_deleted_and_declared_again(pool
     )
 
 
-def test_what_is_parked_reaches_a_queue_that_was_deleted_while_nobody_consumed_it(rabbitmq_url: str) -> None:
-    """One queue is consumed from the start, the other is added."""
+def test_parked_messages_reach_queue_deleted_while_unconsumed(rabbitmq_url: str) -> None:
+    """One queue is consumed from the start, and the other is added later."""
     run(
         "threads",
         load_program("amqp_delays/queue_deleted_while_unused"),
@@ -70,7 +70,7 @@ def test_what_is_parked_reaches_a_queue_that_was_deleted_while_nobody_consumed_i
     )
 
 
-def test_a_publisher_binds_a_deleted_queue_to_the_delay_exchanges_again(rabbitmq_url: str) -> None:
+def test_publisher_rebinds_deleted_queue_to_delay_exchanges(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_delays/publisher_rebinds"),
@@ -78,8 +78,8 @@ def test_a_publisher_binds_a_deleted_queue_to_the_delay_exchanges_again(rabbitmq
     )
 
 
-def test_what_is_parked_reaches_a_queue_that_clients_alone_have_made_again(rabbitmq_url: str) -> None:
-    """No worker is there to bind it: another client does, or the same one, once it no longer relies on its binding."""
+def test_parked_messages_reach_queue_recreated_by_client(rabbitmq_url: str) -> None:
+    """No worker is running to bind the queue. Another client binds it, or the same one once its cache has expired."""
     run(
         "threads",
         load_program("amqp_delays/queue_recreated_by_client"),
@@ -87,10 +87,10 @@ def test_what_is_parked_reaches_a_queue_that_clients_alone_have_made_again(rabbi
     )
 
 
-def test_what_is_parked_reaches_its_own_queue_once_although_celerys_client_has_made_that_again(
+def test_parked_message_is_delivered_once_to_queue_recreated_by_celery(
     rabbitmq_url: str,
 ) -> None:
-    """Also where the names of queues end alike, and where they are bound as by Celery and earlier versions."""
+    """Also covers queue names with a common suffix, and the bindings that Celery and earlier versions create."""
     names = ["celery", "high", "mail.high", "mail%2Ehigh"]
     park(rabbitmq_url, *map(QueueSpec, names), delay=2.0)
     delete(rabbitmq_url, "celery")
@@ -101,8 +101,8 @@ def test_what_is_parked_reaches_its_own_queue_once_although_celerys_client_has_m
 
 
 @pytest.mark.full
-def test_what_is_due_while_its_queue_is_missing_comes_later_and_keeps_no_other_waiting(rabbitmq_url: str) -> None:
-    """A delay queue passes nothing on while 32 of its messages have nowhere to go."""
+def test_messages_for_missing_queue_arrive_later_and_block_no_others(rabbitmq_url: str) -> None:
+    """A delay queue stops forwarding while 32 of its messages are unroutable."""
     park(rabbitmq_url, *[QueueSpec("gone")] * 50, QueueSpec("other"), delay=2.0)
     delete(rabbitmq_url, "gone")
     wait_until(lambda: counts(rabbitmq_url, "other") == [1], 10)
@@ -111,7 +111,7 @@ def test_what_is_due_while_its_queue_is_missing_comes_later_and_keeps_no_other_w
     wait_until(lambda: counts(rabbitmq_url, "gone") == [50], 200)
 
 
-def test_a_queue_that_can_have_no_relay_gets_what_is_parked_all_the_same(
+def test_queue_without_relay_still_receives_parked_messages(
     rabbitmq: RabbitMQ, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     rabbitmq.set_password("narrow", "narrow")
@@ -126,8 +126,8 @@ def test_a_queue_that_can_have_no_relay_gets_what_is_parked_all_the_same(
     assert too_long.endswith("its name would be too long")
 
 
-def test_parking_shares_a_topology_of_the_other_kind(rabbitmq_url: str) -> None:
-    """Celery's is of quorum queues by default, and can be set to classic ones."""
+def test_parking_reuses_delay_topology_of_other_queue_type(rabbitmq_url: str) -> None:
+    """Celery declares quorum queues by default, and can be configured to use classic ones."""
     run(
         "threads",
         load_program("amqp_delays/other_topology"),

@@ -24,7 +24,7 @@ from tests.support.rabbitmq import RabbitMQ, free_port
 from tests.support.scene import OpenScene
 from tests.support.worker import Worker
 
-Listener = tuple[int, str]  # a port, and the file of its CA
+Listener = tuple[int, str]  # a port, and the path of its CA file
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def tls(request: pytest.FixtureRequest, rabbitmq: RabbitMQ, tmp_path: Path) -> L
 
 
 def cipher_of(port: int, **use_ssl: Any) -> str:
-    """Connect as a worker of a project with this ``broker_use_ssl`` does, and return the connection's cipher."""
+    """Connect like a worker whose project has this ``broker_use_ssl``, and return the negotiated cipher."""
     with Celery("shop", broker=f"amqp://guest:guest@[::1]:{port}//", set_as_current=False) as celery:
         celery.conf.broker_use_ssl = use_ssl
         settings = with_project(load_settings(config_files=(), environ={}), celery)
@@ -63,7 +63,7 @@ def test_tls_options_are_passed_on(tls: Listener) -> None:
     assert cipher_of(port, cert_reqs=ssl.CERT_NONE, ciphers=cipher, ssl_version=ssl.PROTOCOL_TLSv1_2) == cipher
 
 
-def test_the_certificate_is_still_verified(tls: Listener) -> None:
+def test_certificate_is_verified_with_custom_tls_options(tls: Listener) -> None:
     port, ca = tls
     with pytest.raises(BrokerError, match=r"not valid for 'other\.test'"):
         cipher_of(port, ca_certs=ca, server_hostname="other.test")
@@ -81,7 +81,7 @@ def test_ssl_check_hostname_turns_off_only_that_check(tls: Listener) -> None:
         open_amqp(url, ConnectionOptions())
 
 
-def test_a_pool_limit_of_one_leaves_as_many_connections_as_the_log_says(
+def test_pool_limit_of_one_opens_logged_number_of_connections(
     open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path
 ) -> None:
     scene = open_scene("rabbitmq")

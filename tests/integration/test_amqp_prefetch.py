@@ -1,4 +1,4 @@
-"""How many messages AmqpSource takes at a time, and from which queue: limits, windows, weights, strict order."""
+"""How many messages AmqpSource prefetches, and from which queue: limits, windows, weights and strict order."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.programs import load_program
 
 
 @each_pool
-def test_a_shared_limit_holds_over_all_classic_queues(pool: str, rabbitmq_url: str) -> None:
+def test_prefetch_limit_is_shared_by_all_classic_queues(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_prefetch/shared_limit"),
@@ -17,7 +17,7 @@ def test_a_shared_limit_holds_over_all_classic_queues(pool: str, rabbitmq_url: s
 
 
 @in_full_each_pool
-def test_windows_of_quorum_queues_change_under_load_without_gap_or_duplicate(pool: str, rabbitmq_url: str) -> None:
+def test_quorum_windows_resize_under_load_without_loss_or_duplicates(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_prefetch/quorum_windows"),
@@ -25,7 +25,7 @@ def test_windows_of_quorum_queues_change_under_load_without_gap_or_duplicate(poo
     )
 
 
-def test_a_large_prefetch_takes_several_channels(rabbitmq_url: str) -> None:
+def test_large_prefetch_uses_several_channels(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_prefetch/several_channels"),
@@ -34,7 +34,7 @@ def test_a_large_prefetch_takes_several_channels(rabbitmq_url: str) -> None:
 
 
 @each_pool
-def test_weights_share_out_the_slots(pool: str, rabbitmq_url: str) -> None:
+def test_slots_are_divided_by_queue_weight(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_prefetch/weights"),
@@ -43,8 +43,8 @@ def test_weights_share_out_the_slots(pool: str, rabbitmq_url: str) -> None:
 
 
 @each_pool
-def test_in_strict_order_the_first_queue_goes_first(pool: str, rabbitmq_url: str) -> None:
-    """Once there is something in the first queue, nothing of the others is handed out before it is empty."""
+def test_strict_order_drains_first_queue_first(pool: str, rabbitmq_url: str) -> None:
+    """While the first queue has messages, none is delivered from the others."""
     run(
         pool,
         load_program("amqp_prefetch/strict_order"),
@@ -52,5 +52,5 @@ def test_in_strict_order_the_first_queue_goes_first(pool: str, rabbitmq_url: str
     )
 
 
-def test_a_consumer_of_a_quorum_queue_is_kept_while_it_holds_messages(rabbitmq_url: str) -> None:
+def test_quorum_consumer_is_kept_while_it_has_unacked_messages(rabbitmq_url: str) -> None:
     run("threads", load_program("amqp_prefetch/quorum_holders"), rabbitmq_url)

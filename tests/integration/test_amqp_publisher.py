@@ -1,4 +1,4 @@
-"""AmqpPublisher on a real RabbitMQ: confirms, messages that are not taken, iterators, replaced deliveries."""
+"""AmqpPublisher on a real RabbitMQ: confirms, rejected messages, iterators and replaced deliveries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.rabbitmq import RabbitMQ
 
 
 @each_pool
-def test_what_no_queue_takes_is_an_error_and_the_rest_is_published(pool: str, rabbitmq_url: str) -> None:
+def test_unroutable_message_raises_and_others_are_published(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_publisher/unroutable"),
@@ -20,7 +20,7 @@ def test_what_no_queue_takes_is_an_error_and_the_rest_is_published(pool: str, ra
     )
 
 
-def test_a_message_that_cannot_be_encoded_costs_no_connection(rabbitmq_url: str) -> None:
+def test_unencodable_message_does_not_close_connection(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_publisher/unencodable"),
@@ -29,7 +29,7 @@ def test_a_message_that_cannot_be_encoded_costs_no_connection(rabbitmq_url: str)
 
 
 @each_pool
-def test_a_queue_that_was_deleted_is_declared_again(pool: str, rabbitmq_url: str) -> None:
+def test_deleted_queue_is_redeclared(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_publisher/deleted_queue"),
@@ -38,7 +38,7 @@ def test_a_queue_that_was_deleted_is_declared_again(pool: str, rabbitmq_url: str
 
 
 @each_pool
-def test_a_full_queue_is_an_error(pool: str, rabbitmq_url: str) -> None:
+def test_publishing_to_full_queue_raises(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_publisher/full_queue"),
@@ -47,8 +47,8 @@ def test_a_full_queue_is_an_error(pool: str, rabbitmq_url: str) -> None:
 
 
 @each_pool
-def test_an_iterator_is_published_while_it_makes_messages(pool: str, rabbitmq_url: str) -> None:
-    """Its own error comes out when all before it are confirmed, apart from those that were to be written with it."""
+def test_iterator_is_published_incrementally(pool: str, rabbitmq_url: str) -> None:
+    """An error from the iterator is raised once earlier messages are confirmed, except those in the same write."""
     run(
         pool,
         load_program("amqp_publisher/iterator"),
@@ -57,10 +57,10 @@ def test_an_iterator_is_published_while_it_makes_messages(pool: str, rabbitmq_ur
 
 
 @each_pool
-def test_a_replaced_delivery_is_acked_after_the_confirm_alone(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_replaced_delivery_is_acked_only_after_confirm(pool: str, rabbitmq: RabbitMQ) -> None:
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
-        # resumed by the clock: the process cannot reach the proxy, and what it waits for is the confirm
+        # A timer resumes the proxy: the subprocess cannot control it, and is waiting for the confirm.
         proxy.freeze()
         threading.Timer(2.0, proxy.resume).start()
         run(

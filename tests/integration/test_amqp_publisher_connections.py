@@ -1,4 +1,4 @@
-"""AmqpPublisher's connections: cut, frozen, idle, blocked by an alarm, shared by many callers, some of them ended."""
+"""AmqpPublisher's connections: dropped, frozen, idle, blocked by an alarm, and shared by callers that get killed."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.support.rabbitmq import RabbitMQ
 
 
 @in_full_each_pool
-def test_after_a_cut_it_publishes_over_a_new_connection(pool: str, rabbitmq: RabbitMQ) -> None:
-    """Cut while idle, and cut again and again while publishing: nothing is lost."""
+def test_publisher_reconnects_after_disconnect(pool: str, rabbitmq: RabbitMQ) -> None:
+    """No message is lost to a disconnect while idle, or to repeated disconnects while publishing."""
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
         stop = threading.Event()
@@ -24,7 +24,7 @@ def test_after_a_cut_it_publishes_over_a_new_connection(pool: str, rabbitmq: Rab
             pause = 0.15
             while not stop.wait(pause):
                 proxy.cut()
-                pause *= 1.2  # where all is so slow that connecting takes longer, it comes through sooner or later
+                pause *= 1.2  # back off, so that connecting eventually succeeds on a slow machine
 
         thread = threading.Thread(target=cut_now_and_then)
         thread.start()
@@ -43,7 +43,7 @@ def test_after_a_cut_it_publishes_over_a_new_connection(pool: str, rabbitmq: Rab
 
 @in_full_each_pool
 @pytest.mark.timing
-def test_a_frozen_broker_ends_a_publish_in_time(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_publish_to_frozen_broker_times_out(pool: str, rabbitmq: RabbitMQ) -> None:
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
         proxy.freeze()
@@ -55,8 +55,8 @@ def test_a_frozen_broker_ends_a_publish_in_time(pool: str, rabbitmq: RabbitMQ) -
 
 
 @in_full_each_pool
-def test_an_idle_connection_lives_on_and_an_old_one_is_not_trusted(pool: str, rabbitmq: RabbitMQ) -> None:
-    """The options ask for heartbeats, which nobody would send between two publishes."""
+def test_idle_connection_stays_open_and_stale_one_is_replaced(pool: str, rabbitmq: RabbitMQ) -> None:
+    """The options enable heartbeats, but nothing would send them between publishes."""
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
         run(
@@ -82,8 +82,8 @@ def test_many_callers_share_few_connections(pool: str, rabbitmq: RabbitMQ) -> No
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_a_limit_thrown_into_a_publish_spoils_no_other(pool: str, rabbitmq_url: str) -> None:
-    """Greenlets are ended at random points of a publish with a large body; others go on over sound connections."""
+def test_time_limit_during_publish_does_not_affect_other_publishes(pool: str, rabbitmq_url: str) -> None:
+    """Greenlets are killed at random points while publishing a large body. The others must get intact connections."""
     run(
         pool,
         load_program("amqp_publisher_connections/killed_during_publish"),
@@ -92,8 +92,8 @@ def test_a_limit_thrown_into_a_publish_spoils_no_other(pool: str, rabbitmq_url: 
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_a_limit_thrown_into_a_shared_round_trip_doubles_no_others_messages(pool: str, rabbitmq_url: str) -> None:
-    """Whoever comes first takes the others' messages along, and is ended on the way."""
+def test_time_limit_during_shared_round_trip_causes_no_duplicates(pool: str, rabbitmq_url: str) -> None:
+    """The first caller publishes the other callers' messages too, and is killed while doing so."""
     run(
         pool,
         load_program("amqp_publisher_connections/killed_during_shared_round_trip"),
@@ -103,11 +103,11 @@ def test_a_limit_thrown_into_a_shared_round_trip_doubles_no_others_messages(pool
 
 @in_full_each_pool
 @pytest.mark.timing
-def test_what_waits_during_an_alarm_is_published_once(pool: str, rabbitmq: RabbitMQ) -> None:
-    """RabbitMQ keeps what it was sent during an alarm, and publishes it afterwards: each try would be one more copy.
+def test_messages_blocked_by_alarm_are_published_once(pool: str, rabbitmq: RabbitMQ) -> None:
+    """RabbitMQ buffers what it receives during an alarm and publishes it later, so each retry would add a copy.
 
-    10 MB are more than it takes in, so that the writing has to wait, too. The alarm lasts longer than the kernel waits
-    for a broker that leaves unread what it was sent.
+    10 MB exceeds its buffers, so the write blocks too. The alarm outlasts the kernel's timeout for a peer that does not
+    read.
     """
     alarm = "{resource_limit, memory, node()}"
     rabbitmq.evaluate(f"rabbit_alarm:set_alarm({{{alarm}, []}}).")

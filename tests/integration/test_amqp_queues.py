@@ -1,4 +1,4 @@
-"""Queues that come and go under AmqpSource: added, cancelled, deleted, missing, refused, declared otherwise."""
+"""AmqpSource with queues that are added, cancelled, deleted, missing, refused or declared with other arguments."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.scene import amqp_channel
 
 @each_pool
 def test_queues_are_added_and_cancelled_while_consuming(pool: str, rabbitmq_url: str) -> None:
-    """A quorum queue beside a classic one: the shared limit gives way to windows, and never to none."""
+    """Adding a quorum queue to a classic one replaces the shared limit with windows. Prefetch is never unlimited."""
     run(
         pool,
         load_program("amqp_queues/add_and_cancel"),
@@ -26,7 +26,7 @@ def test_queues_are_added_and_cancelled_while_consuming(pool: str, rabbitmq_url:
 
 
 @each_pool
-def test_a_deleted_queue_is_declared_again_and_consumed(pool: str, rabbitmq_url: str) -> None:
+def test_deleted_queue_is_redeclared_and_consumed(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_queues/deleted_queue"),
@@ -34,7 +34,7 @@ def test_a_deleted_queue_is_declared_again_and_consumed(pool: str, rabbitmq_url:
     )
 
 
-def test_a_deleted_queue_that_is_not_ours_is_waited_for(rabbitmq_url: str) -> None:
+def test_source_waits_for_deleted_external_queue(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_queues/deleted_foreign_queue"),
@@ -42,8 +42,8 @@ def test_a_deleted_queue_that_is_not_ours_is_waited_for(rabbitmq_url: str) -> No
     )
 
 
-def test_a_refused_queue_takes_no_messages_of_others_back(rabbitmq_url: str) -> None:
-    """Another consumer has taken it for itself while it was paused."""
+def test_refused_queue_does_not_requeue_messages_of_other_queues(rabbitmq_url: str) -> None:
+    """Another consumer gained exclusive access to the queue while it was paused."""
     run(
         "threads",
         load_program("amqp_queues/refused_queue"),
@@ -51,7 +51,7 @@ def test_a_refused_queue_takes_no_messages_of_others_back(rabbitmq_url: str) -> 
     )
 
 
-def test_a_queue_is_discarded_if_it_is_empty(rabbitmq_url: str) -> None:
+def test_queue_is_discarded_only_if_empty(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_queues/discard_if_empty"),
@@ -59,7 +59,7 @@ def test_a_queue_is_discarded_if_it_is_empty(rabbitmq_url: str) -> None:
     )
 
 
-def test_questions_about_what_is_missing_leave_no_channel_open(rabbitmq_url: str) -> None:
+def test_querying_missing_queue_leaks_no_channel(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_queues/no_channel_leak"),
@@ -67,7 +67,7 @@ def test_questions_about_what_is_missing_leave_no_channel_open(rabbitmq_url: str
     )
 
 
-def test_a_queue_with_other_arguments_is_used_as_it_is(rabbitmq_url: str) -> None:
+def test_queue_with_different_arguments_is_used_as_is(rabbitmq_url: str) -> None:
     printed = run(
         "threads",
         load_program("amqp_queues/other_arguments"),
@@ -77,7 +77,7 @@ def test_a_queue_with_other_arguments_is_used_as_it_is(rabbitmq_url: str) -> Non
     assert "inequivalent arg" in printed
 
 
-def test_a_missing_queue_that_is_not_ours_is_an_error(rabbitmq_url: str) -> None:
+def test_missing_external_queue_raises(rabbitmq_url: str) -> None:
     run(
         "threads",
         load_program("amqp_queues/missing_foreign_queue"),
@@ -85,8 +85,8 @@ def test_a_missing_queue_that_is_not_ours_is_an_error(rabbitmq_url: str) -> None
     )
 
 
-def test_where_queues_are_quorum_queues_unless_they_say_otherwise(rabbitmq: RabbitMQ) -> None:
-    """RabbitMQ 3 has no limit for several quorum queues together, and closes the connection that asks for one."""
+def test_consuming_works_when_vhost_defaults_to_quorum_queues(rabbitmq: RabbitMQ) -> None:
+    """RabbitMQ 3 has no shared prefetch limit for quorum queues, and closes a connection that asks for one."""
     run(
         "threads",
         load_program("amqp_queues/quorum_by_default"),
@@ -94,7 +94,7 @@ def test_where_queues_are_quorum_queues_unless_they_say_otherwise(rabbitmq: Rabb
     )
 
 
-def test_an_unknown_argument_is_named_and_not_taken_for_a_queue_that_exists(
+def test_unknown_argument_is_reported_and_not_mistaken_for_existing_queue(
     rabbitmq_url: str,
 ) -> None:
     run(
@@ -104,8 +104,8 @@ def test_an_unknown_argument_is_named_and_not_taken_for_a_queue_that_exists(
     )
 
 
-def test_a_queue_that_is_not_durable(rabbitmq: RabbitMQ, tmp_path: Path) -> None:
-    """RabbitMQ 4.3 refuses it, as 4.0 does if told to, and closes the connection. Then the queue is durable."""
+def test_transient_queue_falls_back_to_durable_if_refused(rabbitmq: RabbitMQ, tmp_path: Path) -> None:
+    """RabbitMQ 4.3 refuses transient queues and closes the connection. So does 4.0, if configured to."""
     body = load_program("amqp_queues/transient_queue")
     if rabbitmq.major < 4:
         run("threads", body, rabbitmq.new_vhost(), "accepts")
@@ -119,8 +119,8 @@ def test_a_queue_that_is_not_durable(rabbitmq: RabbitMQ, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_no_consumer_is_left_that_the_broker_has_cancelled(kind: str, rabbitmq: RabbitMQ) -> None:
-    """Quorum queues of RabbitMQ 4.3 do so when a task takes too long, and keep the consumer until we cancel it."""
+def test_consumer_cancelled_by_broker_is_not_leaked(kind: str, rabbitmq: RabbitMQ) -> None:
+    """RabbitMQ 4.3 cancels a quorum consumer whose task takes too long, but keeps it until we cancel it too."""
     url, queue = rabbitmq.new_vhost(), QueueSpec("q", type=kind)
     vhost = url.rpartition("/")[2]
     got: list[Delivery] = []

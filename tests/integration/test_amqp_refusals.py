@@ -1,4 +1,4 @@
-"""What RabbitMQ refuses of retries, links and dead letters: for good, or until somebody mends it."""
+"""Retries, links and dead letters that RabbitMQ rejects, either permanently or until an operator fixes the cause."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ QUEUE = QueueSpec("q")
 
 @pytest.fixture
 def publisher(rabbitmq: RabbitMQ, rabbitmq_url: str) -> Iterator[Publisher]:
-    """For a RabbitMQ that takes no message larger than LIMIT."""
+    """A publisher for a RabbitMQ that rejects messages larger than LIMIT."""
     set_limit(rabbitmq, LIMIT)
     publisher = open_publisher(rabbitmq_url)
     yield publisher
@@ -47,13 +47,13 @@ def replacer(publisher: Publisher) -> Iterator[Replacer]:
 
 
 def set_limit(rabbitmq: RabbitMQ, size: int) -> None:
-    """Where RabbitMQ 3 reads it, and where RabbitMQ 4 does."""
+    """Set the maximum message size, for both RabbitMQ 3 and RabbitMQ 4."""
     rabbitmq.evaluate(
         f"application:set_env(rabbit, max_message_size, {size}), persistent_term:put(max_message_size, {size})."
     )
 
 
-def test_what_is_too_large_is_given_up_and_the_others_are_published_once(
+def test_oversized_messages_are_abandoned_and_others_published_once(
     replacer: Replacer, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     source, fates = RecordingSource(), dict[int, Fate]()
@@ -72,7 +72,7 @@ def test_what_is_too_large_is_given_up_and_the_others_are_published_once(
     assert f"larger than configured max size {LIMIT}" in caplog.text
 
 
-def test_of_a_dead_letter_that_is_too_large_the_rest_is_kept(replacer: Replacer, rabbitmq_url: str) -> None:
+def test_oversized_dead_letter_is_kept_without_its_body(replacer: Replacer, rabbitmq_url: str) -> None:
     source = RecordingSource()
     delivery = make_delivery(dataclasses.replace(envelope(1), body=b"x" * (LIMIT + 1)), source)
     letters = DeadLetters(replacer, Ledger(), {}, SystemClock(), "here")
@@ -88,7 +88,7 @@ def test_of_a_dead_letter_that_is_too_large_the_rest_is_kept(replacer: Replacer,
     assert not has_body(kept)
 
 
-def test_what_an_operator_can_mend_is_told_once_and_tried_until_then(
+def test_missing_exchange_is_logged_once_and_retried_until_declared(
     replacer: Replacer, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     source, fates = RecordingSource(), dict[int, Fate]()
@@ -114,7 +114,7 @@ def test_what_an_operator_can_mend_is_told_once_and_tried_until_then(
     assert [record.levelname for record in caplog.records if "exchange missing" in record.message] == ["WARNING"]
 
 
-def test_an_event_that_is_too_large_holds_up_no_others(
+def test_oversized_event_does_not_block_other_events(
     publisher: Publisher, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     buffer = EventBuffer(100, 10 * LIMIT, threading.Lock)

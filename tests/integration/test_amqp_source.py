@@ -1,4 +1,4 @@
-"""AmqpSource on a real RabbitMQ, under each pool: deliveries, settlements, what a stop and a close give back."""
+"""AmqpSource on a real RabbitMQ, under each pool: deliveries, settlements, and requeueing on stop and close."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.rabbitmq import RabbitMQ
 
 
 @each_pool
-def test_a_message_arrives_as_it_was_sent_and_its_ack_counts(pool: str, rabbitmq_url: str) -> None:
+def test_message_arrives_unchanged_and_is_acked(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_source/round_trip"),
@@ -23,8 +23,8 @@ def test_a_message_arrives_as_it_was_sent_and_its_ack_counts(pool: str, rabbitmq
 
 @pytest.mark.timing
 @each_pool
-def test_a_settlement_never_waits_for_the_next_delivery(pool: str, rabbitmq_url: str) -> None:
-    """Prefetch 1: the next message comes only after the ack. With any poll interval in between it would show."""
+def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, rabbitmq_url: str) -> None:
+    """With a prefetch of 1, each message arrives only after the previous ack, so any polling delay would show."""
     printed = run(
         pool,
         load_program("amqp_source/prompt_settlement"),
@@ -35,7 +35,7 @@ def test_a_settlement_never_waits_for_the_next_delivery(pool: str, rabbitmq_url:
 
 
 @each_pool
-def test_what_rings_while_a_reply_is_awaited_still_wakes_the_loop(pool: str, rabbitmq_url: str) -> None:
+def test_wakeup_while_awaiting_reply_is_not_lost(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_source/wakeup_during_reply"),
@@ -54,7 +54,7 @@ def test_out_of_order_settlements_settle_each_message_once(pool: str, rabbitmq_u
 
 @each_pool
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_close_gives_back_what_is_unsettled_and_keeps_what_is_acked(pool: str, kind: str, rabbitmq_url: str) -> None:
+def test_close_requeues_only_unsettled_messages(pool: str, kind: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_source/close"),
@@ -64,7 +64,7 @@ def test_close_gives_back_what_is_unsettled_and_keeps_what_is_acked(pool: str, k
 
 
 @each_pool
-def test_after_stop_nothing_is_handed_out_any_more(pool: str, rabbitmq_url: str) -> None:
+def test_nothing_is_delivered_after_stop(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_source/stop"),
@@ -74,7 +74,7 @@ def test_after_stop_nothing_is_handed_out_any_more(pool: str, rabbitmq_url: str)
 
 @pytest.mark.full
 @in_full_each_pool
-def test_a_body_of_100_megabytes(pool: str, rabbitmq_url: str) -> None:
+def test_receives_body_of_100_megabytes(pool: str, rabbitmq_url: str) -> None:
     run(
         pool,
         load_program("amqp_source/huge_body"),
@@ -82,8 +82,8 @@ def test_a_body_of_100_megabytes(pool: str, rabbitmq_url: str) -> None:
     )
 
 
-def test_properties_that_cannot_be_read_do_not_stop_the_others(rabbitmq_url: str) -> None:
-    """Written past py-amqp: RabbitMQ passes the bytes on as they are."""
+def test_unreadable_properties_do_not_block_other_messages(rabbitmq_url: str) -> None:
+    """The message is written without py-amqp. RabbitMQ forwards the bytes unchanged."""
     run(
         "threads",
         load_program("amqp_source/unreadable_properties"),
@@ -91,7 +91,7 @@ def test_properties_that_cannot_be_read_do_not_stop_the_others(rabbitmq_url: str
     )
 
 
-def test_a_task_longer_than_the_consumer_timeout_costs_its_channel_alone(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
+def test_consumer_timeout_closes_only_affected_channel(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
     rabbitmq.evaluate("application:set_env(rabbit, consumer_timeout, 1000).")
     rabbitmq.evaluate("application:set_env(rabbit, channel_tick_interval, 500).")
     try:
@@ -105,8 +105,8 @@ def test_a_task_longer_than_the_consumer_timeout_costs_its_channel_alone(rabbitm
         rabbitmq.evaluate("application:set_env(rabbit, channel_tick_interval, 60000).")
 
 
-def test_what_was_read_along_with_a_reply_is_handed_out(rabbitmq_url: str) -> None:
-    """The socket has nothing more to tell, for the broker waits for an ack: only the buffer knows of the message."""
+def test_message_read_together_with_reply_is_delivered(rabbitmq_url: str) -> None:
+    """The message is only in the read buffer. The socket stays silent, because the broker is waiting for an ack."""
     run(
         "threads",
         load_program("amqp_source/delivery_with_reply"),

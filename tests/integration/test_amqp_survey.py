@@ -13,7 +13,7 @@ from tests.support.rabbitmq import RabbitMQ
 
 
 @pytest.mark.full  # RabbitMQ writes its log seconds later
-def test_a_survey_closes_its_connections_without_a_warning(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
+def test_survey_closes_its_connections_without_warning(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
     vhost = rabbitmq_url.rpartition("/")[2]
     app = App("shop", broker=rabbitmq_url, results="none")
     for _ in range(5):

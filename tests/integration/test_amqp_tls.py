@@ -1,4 +1,4 @@
-"""RabbitMQ over TLS: whose certificate is trusted, messages large and small, a listener that ends."""
+"""RabbitMQ over TLS: certificate verification, small and large messages, and stopping a listener."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def tls_url(request: pytest.FixtureRequest, rabbitmq: RabbitMQ, tls_port: int | 
 
 
 @each_pool
-def test_tls_is_verified(pool: str, tls_url: str, certificates: Certificates, tmp_path: Path) -> None:
+def test_certificate_is_verified(pool: str, tls_url: str, certificates: Certificates, tmp_path: Path) -> None:
     other = make_certificates(tmp_path / "other", "somebody else")
     run(
         pool,
@@ -48,7 +48,7 @@ def test_tls_is_verified(pool: str, tls_url: str, certificates: Certificates, tm
 
 
 @each_pool
-def test_a_listener_over_tls_ends_without_an_error(pool: str, tls_url: str, certificates: Certificates) -> None:
+def test_listener_over_tls_stops_without_error(pool: str, tls_url: str, certificates: Certificates) -> None:
     run(
         pool,
         load_program("amqp_tls/listener"),
@@ -59,7 +59,7 @@ def test_a_listener_over_tls_ends_without_an_error(pool: str, tls_url: str, cert
 
 @each_pool
 def test_messages_over_tls(pool: str, tls_url: str, certificates: Certificates) -> None:
-    """Many small ones, acked while more come in, and one in many TLS records."""
+    """Many small messages, acked while more arrive, and one that spans many TLS records."""
     run(
         pool,
         load_program("amqp_tls/messages"),

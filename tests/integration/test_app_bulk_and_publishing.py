@@ -1,4 +1,4 @@
-"""Publishing from inside tasks, and in bulk, on real brokers: few connections, a loop that goes on, nothing lost."""
+"""Publishing from tasks and in bulk, on real brokers: few connections, no blocked event loop, no lost messages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def through(url: str, proxy: Proxy) -> str:
 
 @pytest.mark.parametrize("after", ["resume", "cut"])
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
-def test_tasks_that_publish_wait_for_the_broker_and_the_loop_goes_on(
+def test_publishing_tasks_wait_for_broker_without_blocking_loop(
     request: pytest.FixtureRequest, tmp_path: Path, broker: str, after: str
 ) -> None:
     url = request.getfixturevalue(f"{broker}_url")
@@ -44,7 +44,7 @@ def test_tasks_that_publish_wait_for_the_broker_and_the_loop_goes_on(
         ini = {
             "broker": {"url": through(url, proxy), "publish_connections": CONNECTIONS, "publish_timeout": "30s"},
             "results": {"url": "none"},
-            "cluster": {"control": "no", "heartbeat_interval": 0},  # they have connections of their own
+            "cluster": {"control": "no", "heartbeat_interval": 0},  # these would open their own connections
         }
         settings = load_settings(overrides={("broker", "url"): url, ("results", "url"): "none"}, environ={})
         worker = Worker(tmp_path, app="shop:app", ini=ini, files={"shop.py": SHOP}, environ=journal.environ)
@@ -67,13 +67,13 @@ def test_tasks_that_publish_wait_for_the_broker_and_the_loop_goes_on(
             numbers = set(range(SENDERS))
             wait_until(lambda: {line.get("number") for line in journal.lines()} >= numbers, 30.0, "each child to run")
             if after == "resume":
-                late = 1  # the worker may still have been opening the last of its own
+                late = 1  # the worker may still have been opening its last connection
                 assert proxy.accepted <= own + late + CONNECTIONS
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_bulk_is_faster_than_a_loop(request: pytest.FixtureRequest, broker: str) -> None:
-    """Three to five times where both were measured; the bound is what a busy machine leaves of that."""
+    """Measured at three to five times faster. The lower bound allows for a busy machine."""
     rates = measure(request.getfixturevalue(f"{broker}_url"), 500)
     assert rates["bulk"] > 1.3 * rates["delay"], rates

@@ -1,4 +1,4 @@
-"""Apps and the command line against real brokers and a real worker: tasks called, results read, queues purged."""
+"""Apps and the CLI against real brokers and a real worker: calling tasks, reading results and purging queues."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ def app(worker: Worker) -> Iterator[App]:
         yield app
 
 
-def test_result_comes_back(app: App) -> None:
+def test_get_returns_result(app: App) -> None:
     assert app.send_task("shop.add", (2, 2), {"z": 1}).get(timeout=20) == 5
 
 
-def test_error_comes_back(app: App) -> None:
+def test_get_raises_task_exception(app: App) -> None:
     result = app.send_task("shop.fail", ("no stock",))
     with pytest.raises(ValueError, match="no stock"):
         result.get(timeout=20)
     assert result.failed() and "no stock" in (result.traceback or "")
 
 
-def test_retries_end_in_success_or_in_the_reason(app: App) -> None:
+def test_retries_end_in_success_or_final_exception(app: App) -> None:
     assert app.send_task("shop.flaky", (2,)).get(timeout=20) == 2
     with pytest.raises(MaxRetriesExceededError):
         app.send_task("shop.flaky", (3,)).get(timeout=20)
@@ -52,13 +52,13 @@ def test_retries_end_in_success_or_in_the_reason(app: App) -> None:
         app.send_task("shop.auto").get(timeout=20)
 
 
-def test_retry_that_is_not_raised_is_sent_all_the_same(app: App, worker: Worker) -> None:
+def test_retry_is_sent_even_if_not_raised(app: App, worker: Worker) -> None:
     result = app.send_task("shop.soft")
     assert result.get(timeout=20) in {"sent the next try", "next try"}
     worker.wait_for_line(rf"{result.id}.*(done|succeeded)", count=2)
 
 
-def test_task_sends_another_under_itself(app: App) -> None:
+def test_subtask_inherits_root_and_parent_id(app: App) -> None:
     outer = app.send_task("shop.outer")
     inner = app.AsyncResult(outer.get(timeout=20))
     root, parent, called_directly, delivery_info = inner.get(timeout=20)
@@ -66,11 +66,11 @@ def test_task_sends_another_under_itself(app: App) -> None:
     assert delivery_info["routing_key"] == "celery" and delivery_info["redelivered"] is False
 
 
-def test_state_of_the_users_own(app: App) -> None:
+def test_task_can_set_custom_state(app: App) -> None:
     assert app.send_task("shop.progress").get(timeout=20) is True
 
 
-def test_forget(app: App) -> None:
+def test_forget_deletes_result(app: App) -> None:
     result = app.send_task("shop.add", (1, 1))
     assert result.get(timeout=20) == 2
     result.forget()
@@ -84,13 +84,13 @@ def test_call_prints_the_result(worker: Worker) -> None:
     assert (done.returncode, json.loads(done.stdout)) == (0, "abc")
 
 
-def test_call_tells_of_a_failure(worker: Worker) -> None:
+def test_call_reports_failure(worker: Worker) -> None:
     done = run(worker.folder, "call", "shop.fail", "no stock", "--wait", "--timeout", "20s")
     assert (done.returncode, done.stdout) == (1, "")
     assert "FAILURE: ValueError: no stock" in done.stderr and "raise ValueError(text)" in done.stderr
 
 
-def test_call_gives_up_waiting(worker: Worker) -> None:
+def test_call_times_out_without_result(worker: Worker) -> None:
     done = run(worker.folder, "call", "shop.add", "1", "1", "--queue", "nobody", "--wait", "--timeout", "100ms")
     assert done.returncode == 69 and "there is no result after 100ms" in done.stderr
 
@@ -116,7 +116,7 @@ def test_call_on_rabbitmq(rabbitmq_url: str, tmp_path: Path) -> None:
         assert message.headers["id"] == done.stdout.strip()
 
 
-def test_wrong_password_on_rabbitmq(rabbitmq_url: str, tmp_path: Path) -> None:
+def test_wrong_rabbitmq_password_is_reported_but_not_printed(rabbitmq_url: str, tmp_path: Path) -> None:
     scheme, _, rest = rabbitmq_url.partition("://")
     wrong = f"{scheme}://nobody:secret@{rest.rpartition('@')[2]}"
     done = run(tmp_path, "call", "-b", wrong, "shop.add", "--broker-publish-timeout", "2s")

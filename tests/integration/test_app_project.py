@@ -1,5 +1,6 @@
-"""A small Celery project, moved by changing its imports alone: shared tasks found by autodiscover, a base class with
-hooks, a class-based task, one whose class wraps its body. Real workers run it; Celery's own says what is right.
+"""A small Celery project, migrated by changing only its imports, and compared with a run on a Celery worker.
+
+It has autodiscovered shared tasks, a base class with hooks, a class-based task, and a class that wraps its task's body.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ RUNS: dict[tuple[str, tuple[Any, ...], str], list[list[Any]]] = {
 
 
 def moved(source: str) -> str:
-    """The project's source after the change of import."""
+    """Return the project's source with its imports changed to greenworker."""
     source = source.replace("from celery import Celery", "from greenworker import App as Celery")
     return source.replace("from celery import", "from greenworker import")
 
@@ -91,7 +92,7 @@ class Running:
         return [told for noted_id, *told in noted if noted_id == task_id]
 
     def wait_for(self, task_id: str, count: int) -> list[list[Any]]:
-        """What was noted of the task, once there are ``count`` notes."""
+        """Wait until the task has ``count`` notes, and return them."""
         wait_until(lambda: len(self.of(task_id)) >= count, 15.0, f"{count} notes of {task_id}")
         return self.of(task_id)
 
@@ -107,7 +108,7 @@ def serving(kind: str, folder: Path, url: str) -> Iterator[Running]:
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
                 (folder / name).write_text(source)
             environ["PYTHONPATH"] = str(folder)
-            # solo: elsewhere the next try may run before on_retry of this one, which Celery calls after it was sent
+            # solo: Celery calls on_retry after sending the retry, so in other pools the retry may run first
             stack.enter_context(CeleryWorker(folder, "proj.app:app", environ, pool="solo"))
         else:
             files = {name: moved(source) for name, source in PROJECT.items()}
@@ -126,7 +127,9 @@ def serving(kind: str, folder: Path, url: str) -> Iterator[Running]:
         pytest.param("threads", "sqlite", marks=pytest.mark.full),
     ],
 )
-def test_the_project_runs_as_before(kind: str, broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_migrated_project_behaves_as_under_celery(
+    kind: str, broker: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     url = f"sqlite:///{tmp_path}/broker.db" if broker == "sqlite" else request.getfixturevalue("rabbitmq_url")
     with serving(kind, tmp_path, url) as running:
         for (task, args, kwargs), expected in RUNS.items():
@@ -134,8 +137,8 @@ def test_the_project_runs_as_before(kind: str, broker: str, tmp_path: Path, requ
             assert running.wait_for(task_id, len(expected)) == expected
 
 
-def test_routes_of_the_settings_decide_for_a_running_project(tmp_path: Path, rabbitmq_url: str) -> None:
-    """A client with routes, and a worker that serves only where they lead; the task's retry stays there."""
+def test_configured_routes_select_queue(tmp_path: Path, rabbitmq_url: str) -> None:
+    """The client has routes, and the worker consumes only their target queue. Retries stay in that queue."""
     file = write_ini(
         tmp_path / "client.ini",
         {

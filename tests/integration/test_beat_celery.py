@@ -45,7 +45,7 @@ def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request
     assert sum("this node sends" in worker.output for worker in workers) >= 1
 
 
-def test_a_scheduler_that_cannot_be_imported_is_refused(tmp_path: Path) -> None:
+def test_unimportable_scheduler_is_rejected(tmp_path: Path) -> None:
     source = fill(PROJECT, url="amqp://broker.invalid") + '\napp.conf.beat_scheduler = "shop.Scheduler"\n'
     (tmp_path / "project.py").write_text(source)
     refused = run(tmp_path, "beat", "-A", "project")
@@ -55,7 +55,9 @@ def test_a_scheduler_that_cannot_be_imported_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
-def test_a_blocked_worker_keeps_time(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_beat_stays_on_schedule_while_worker_is_blocked(
+    broker: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     url = request.getfixturevalue(f"{broker}_url")
     files = {"project.py": fill(OWN_SCHEDULE, url=url)}
     with Worker(tmp_path, app="project", files=files, arguments=["-B"]) as worker, celery_client(url) as client:
@@ -73,7 +75,7 @@ def test_a_blocked_worker_keeps_time(broker: str, tmp_path: Path, request: pytes
 
 
 @pytest.mark.full
-def test_beats_process_is_replaced_and_ends_with_the_worker(tmp_path: Path, redis_url: str) -> None:
+def test_beat_process_is_restarted_and_exits_with_worker(tmp_path: Path, redis_url: str) -> None:
     files = {"project.py": fill(OWN_SCHEDULE, url=redis_url)}
     ini = {"beat": {"lease_timeout": "2s"}}
     with Worker(tmp_path, app="project", ini=ini, files=files, arguments=["-B"]) as worker:
@@ -86,7 +88,7 @@ def test_beats_process_is_replaced_and_ends_with_the_worker(tmp_path: Path, redi
         wait_until(lambda: not Path(f"/proc/{pid}").exists())
 
 
-def test_beat_asks_the_projects_schedule_in_real_time_and_uses_its_logging(tmp_path: Path, redis_url: str) -> None:
+def test_beat_polls_custom_schedule_in_real_time_and_uses_project_logging(tmp_path: Path, redis_url: str) -> None:
     with BeatNode(tmp_path, app="project", files={"project.py": fill(OWN_SCHEDULE, url=redis_url)}) as beat:
         beat.wait_for_line("^asked project at import", count=2)
         assert not take_ids(redis_url, "cleanups")

@@ -1,4 +1,4 @@
-"""Nodes whose Apps have one name, but not the same periodic tasks: each task is sent by one of them."""
+"""Nodes whose Apps share a name but have different periodic tasks: exactly one node sends each task."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.clocks import FakeClock
 
 
 class Nodes:
-    """Schedulers without threads, which take their turns when they are told to."""
+    """Schedulers without threads, which the test steps manually."""
 
     def __init__(self, url: str, folder: Path) -> None:
         self.url = url
@@ -27,7 +27,7 @@ class Nodes:
         self._folder = folder
 
     def start(self, queue: str = "celery", every: int = 10, **tasks: str | Signature) -> Scheduler:
-        """A node of an App named ``config`` whose periodic ``tasks`` (name=task) are due ``every`` so many seconds."""
+        """Start a node of an App named ``config``, with ``tasks`` (name=task) due every ``every`` seconds."""
         environ = {
             "GREENWORKER_BROKER_URL": self.url,
             "GREENWORKER_TASK_DEFAULT_QUEUE": queue,
@@ -46,7 +46,7 @@ class Nodes:
         node._app.close()
 
     def next(self, turns: int = 1) -> list[str]:
-        """What they send in the next ten seconds, sorted; first each has ``turns`` to notice what the others do."""
+        """Step each node ``turns`` times to notice the others. Return the tasks sent in the next 10 s, sorted."""
         for node in self.all * turns:
             node._run_once()
         self.clock.advance(10)
@@ -63,7 +63,7 @@ def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
         nodes.stop(node)
 
 
-def test_two_projects_with_one_name_send_both_their_tasks(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+def test_two_projects_with_same_name_both_send_their_tasks(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
     shop = nodes.start(mail="shop.mail", cleanup="shop.cleanup")
     blog = nodes.start(feed="blog.feed", cleanup="blog.cleanup")
     both = ["blog.cleanup", "blog.feed", "shop.cleanup", "shop.mail"]
@@ -75,14 +75,14 @@ def test_two_projects_with_one_name_send_both_their_tasks(nodes: Nodes, caplog: 
     assert nodes.next() == ["shop.cleanup", "shop.mail"]
 
 
-def test_a_release_that_adds_a_task_and_one_that_lacks_it(nodes: Nodes) -> None:
+def test_rolling_upgrade_that_adds_a_task_sends_each_task_once(nodes: Nodes) -> None:
     old = nodes.start(a="shop.a", b="shop.b")
     new = nodes.start(a="shop.a", b="shop.b", c="shop.c")
     every = ["shop.a", "shop.b", "shop.c"]
     assert nodes.next() == every
     nodes.start(a="shop.a", b="shop.b", c="shop.c")
     nodes.stop(old)
-    for _ in range(3):  # whoever takes over, and from whom
+    for _ in range(3):  # whichever node takes over
         assert nodes.next(turns=2) == every
     nodes.stop(new)
     assert nodes.next(turns=2) == every
@@ -90,7 +90,7 @@ def test_a_release_that_adds_a_task_and_one_that_lacks_it(nodes: Nodes) -> None:
     assert nodes.next() == every
 
 
-def test_a_lease_that_was_given_up_may_go_to_a_node_that_has_another(nodes: Nodes) -> None:
+def test_released_lease_can_move_to_node_holding_another(nodes: Nodes) -> None:
     first = nodes.start(a="shop.a", b="shop.b")
     nodes.start(b="shop.b", c="shop.c")
     blog = nodes.start(x="blog.x")
@@ -98,13 +98,13 @@ def test_a_lease_that_was_given_up_may_go_to_a_node_that_has_another(nodes: Node
     nodes.stop(first)
     assert nodes.next(turns=2) == ["blog.x", "shop.b", "shop.c"]
     assert blog._leases.held == 1
-    known = leases(blog._app, beat_store(blog._app), blog.tasks)  # as others see it
+    known = leases(blog._app, beat_store(blog._app), blog.tasks)  # as other nodes see it
     assert known.progress()["x"].sent == int(nodes.clock.utcnow().timestamp())
     known.close()
 
 
-def test_a_node_of_an_earlier_version_and_what_it_has_stored(nodes: Nodes) -> None:
-    """It knows one lease, and writes nothing beside the progress."""
+def test_interoperates_with_older_node_and_its_stored_progress(nodes: Nodes) -> None:
+    """An older node uses a single lease and stores only the progress."""
     old_app = App("config", settings=nodes.start(z="x")._app.settings, set_as_current=False)
     nodes.stop(nodes.all[0])
     old = beat_store(old_app, create=True)
@@ -121,15 +121,15 @@ def test_a_node_of_an_earlier_version_and_what_it_has_stored(nodes: Nodes) -> No
     old.close()
 
 
-def test_what_nobody_sends_is_named(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
-    """Two projects that were copied from one example, or two INI files of one project: only people know."""
+def test_task_sent_to_another_default_queue_is_logged(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+    """This may be two copies of an example project or two INI files of one project. Only the user can tell."""
     nodes.start(tick="tasks.tick")
     nodes.start(queue="blog", tick="tasks.tick")
     nodes.next()
     assert "instead of blog, this node's default queue: tick. If that node belongs to another project" in caplog.text
 
 
-def test_what_is_sent_otherwise_by_another_node_is_named(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+def test_conflicting_task_definition_is_logged(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
     same = {"same": Signature("tasks.same", ("eu",)), "report": Signature("tasks.report", ("eu",))}
     nodes.start(**same)
     nodes.start(**same)
@@ -143,7 +143,7 @@ def test_what_is_sent_otherwise_by_another_node_is_named(nodes: Nodes, caplog: p
     assert "this node's versions are not sent: same. Unless" in caplog.text
 
 
-def test_an_argument_that_cannot_be_shown_keeps_nothing_from_being_sent(nodes: Nodes) -> None:
+def test_argument_with_broken_repr_does_not_prevent_sending(nodes: Nodes) -> None:
     class Unshown(dict):
         def __repr__(self) -> str:
             raise RuntimeError("its database is not there yet")
@@ -152,6 +152,6 @@ def test_an_argument_that_cannot_be_shown_keeps_nothing_from_being_sent(nodes: N
     assert nodes.next() == ["tasks.odd", "tasks.plain"]
 
 
-def test_copied_projects_on_the_embedded_broker_are_told_apart_by_their_files(nodes: Nodes) -> None:
+def test_copied_projects_are_distinguished_by_file_path(nodes: Nodes) -> None:
     task = nodes.start(tick="tasks.tick").tasks[0]
     assert NodeProfile("celery", "/one/tasks.py").digest(task) != NodeProfile("celery", "/two/tasks.py").digest(task)

@@ -1,4 +1,4 @@
-"""Many periodic tasks that are due together, on RabbitMQ, where each step carries the progress of all."""
+"""Many periodic tasks that are due at once. On RabbitMQ, each batch carries the progress of all tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COUNT = 2_000
 
 
 @pytest.mark.full
-def test_the_progress_of_all_is_sent_a_few_times_and_not_with_every_hundred(rabbitmq_url: str, tmp_path: Path) -> None:
+def test_progress_is_published_in_bounded_number_of_batches(rabbitmq_url: str, tmp_path: Path) -> None:
     clock = FakeClock()
     environ = {"GREENWORKER_BROKER_URL": rabbitmq_url, "STATE_DIRECTORY": str(tmp_path)}
     with App("shop", settings=load_settings(environ=environ), clock=clock, set_as_current=False) as app:
@@ -38,5 +38,5 @@ def test_the_progress_of_all_is_sent_a_few_times_and_not_with_every_hundred(rabb
 
 
 @pytest.mark.timing
-def test_others_run_while_thousands_are_due(redis_url: str) -> None:
+def test_thousands_of_due_tasks_do_not_block_event_loop(redis_url: str) -> None:
     assert float(run_patched("gevent", load_program("beat_many/many_due"), redis_url)) < 0.4

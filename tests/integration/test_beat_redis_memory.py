@@ -1,4 +1,4 @@
-"""A Redis that loses its data: the node that sends knows how far it has come; one that stood by begins anew."""
+"""Beat after Redis loses its data: the leader restores its progress, and a standby node starts from the present."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def redis(redis_url: str) -> Iterator[Any]:
 
 
 def lose_all(redis: Any) -> None:
-    """What a restart without a saved file comes to."""
+    """Simulate a restart without persistence."""
     redis.flushdb()
     redis.client_kill_filter(_type="normal", skipme=True)
 
 
-def test_the_node_that_sends_goes_on_and_one_that_stood_by_begins_anew(redis: Any, redis_url: str) -> None:
+def test_leader_restores_progress_and_standby_starts_afresh_after_data_loss(redis: Any, redis_url: str) -> None:
     clock = FakeClock()
     overrides = {("broker", "url"): redis_url, ("beat", "lease_timeout"): "1s"}
     app = App("shop", settings=load_settings(overrides=overrides, environ={}), clock=clock)
@@ -39,7 +39,7 @@ def test_the_node_that_sends_goes_on_and_one_that_stood_by_begins_anew(redis: An
     scheduler = Scheduler(app, beat_store(app), clock)
     scheduler.start()
     try:
-        wait_until(lambda: redis.hlen(PROGRESS) == 3)  # both, and what they call
+        wait_until(lambda: redis.hlen(PROGRESS) == 3)  # both entries, and the record of what they call
         clock.advance(10)
         wait_until(lambda: take_ids(redis_url) == ["tick:2026-01-01T00:00:10Z"])
         before = redis.hgetall(PROGRESS)
@@ -48,9 +48,9 @@ def test_the_node_that_sends_goes_on_and_one_that_stood_by_begins_anew(redis: An
 
         redis.set(LEASE, "another node")
         wait_until(lambda: scheduler.leads is False)
-        clock.advance(25)  # the other node sends what is due now, as far as this one knows
+        clock.advance(25)  # this node assumes that the other one sends what is due now
         lose_all(redis)
-        wait_until(lambda: redis.hlen(PROGRESS) == 3)  # both, and what they call
+        wait_until(lambda: redis.hlen(PROGRESS) == 3)  # both entries, and the record of what they call
         clock.advance(5)
         wait_until(lambda: redis.llen("celery"))
         assert take_ids(redis_url) == ["tick:2026-01-01T00:00:40Z"]

@@ -37,9 +37,7 @@ def add_hourly_entry(url: str) -> None:
 @pytest.mark.parametrize(
     ("name", "flags"), [("django", ["--scheduler", "django"]), pytest.param("redbeat", [], marks=pytest.mark.full)]
 )
-def test_a_worker_sends_the_entries_of_the_projects_scheduler(
-    name: str, flags: list[str], tmp_path: Path, redis_url: str
-) -> None:
+def test_worker_sends_entries_of_custom_scheduler(name: str, flags: list[str], tmp_path: Path, redis_url: str) -> None:
     with Worker(tmp_path, arguments=["-B", "--max-interval=1", *flags], **project(tmp_path, name, redis_url)) as worker:
         worker.wait_for_line("^ran code", TIMEOUT)
         add_hourly_entry(redis_url)
@@ -106,7 +104,7 @@ def test_sentry_can_be_set_up_in_beat_init(tmp_path: Path, redis_url: str) -> No
         beat.wait_for_line("^check-in report in_progress", TIMEOUT)
 
 
-def test_a_projects_own_sync_is_called_as_seldom_as_by_celery(tmp_path: Path, redis_url: str) -> None:
+def test_custom_sync_is_called_no_more_often_than_by_celery(tmp_path: Path, redis_url: str) -> None:
     with BeatNode(tmp_path, **project(tmp_path, "reloading", redis_url)) as beat:
         beat.wait_for_line("Sending due task often", TIMEOUT, count=5)
         assert beat.output.count("synced") == 1

@@ -1,4 +1,4 @@
-"""Beat's lease and progress, the same on each broker: one node leads, and what it sent is known to the next one."""
+"""Beat's lease and progress on each broker: one node leads, and its successor knows what it has sent."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def make_store(url: str) -> Iterator[MakeStore]:
         store.close()
 
 
-def test_one_leads_and_the_next_goes_on_where_it_stopped(make_store: MakeStore, url: str) -> None:
+def test_one_node_leads_and_successor_resumes_from_its_progress(make_store: MakeStore, url: str) -> None:
     first, second, of_another_app = make_store(), make_store(), make_store("depot")
     assert first.lead()
     assert not second.lead()
@@ -58,7 +58,7 @@ def test_one_leads_and_the_next_goes_on_where_it_stopped(make_store: MakeStore, 
     assert first.begin({"old": begun}) is True
     assert first.begin({"a b": begun, "ü": begun}) is True
     sent = Progress(20, 20, SCHEDULE)
-    # nothing to send of one, but done with
+    # the second tick has no messages, but still records progress
     assert first.send([Tick("a b", sent, [message("1"), message("2")]), Tick("ü", sent)]) is True
     assert second.begin({}) is False
     assert second.send([Tick("a b", Progress(30, 30, SCHEDULE), [message("3")])]) is False
@@ -72,10 +72,8 @@ def test_one_leads_and_the_next_goes_on_where_it_stopped(make_store: MakeStore, 
     assert of_another_app.progress() == {}
 
 
-def test_who_stood_still_while_another_led_does_not_go_on_as_if_nothing_had_happened(
-    make_store: MakeStore, url: str
-) -> None:
-    """Else he would send again what the other one has sent."""
+def test_stalled_leader_notices_that_it_lost_the_lease(make_store: MakeStore, url: str) -> None:
+    """Otherwise it would resend what the other node has sent."""
     first, second = make_store(), make_store()
     assert first.lead()
     assert first.begin({"x": Progress(10, 10, SCHEDULE)})
@@ -90,7 +88,7 @@ def test_who_stood_still_while_another_led_does_not_go_on_as_if_nothing_had_happ
     assert first.progress() == {"x": sent}
 
 
-def test_what_no_queue_takes_is_refused_and_leaves_no_trace(make_store: MakeStore, url: str) -> None:
+def test_unroutable_tick_raises_and_records_no_progress(make_store: MakeStore, url: str) -> None:
     store = make_store()
     assert store.lead()
     before, after = Progress(10, 0, SCHEDULE), Progress(20, 20, SCHEDULE)
@@ -105,8 +103,8 @@ def test_what_no_queue_takes_is_refused_and_leaves_no_trace(make_store: MakeStor
     assert take_ids(url) == ["2"]
 
 
-def test_rabbitmq_returns_one_of_several_and_keeps_the_others(rabbitmq_url: str) -> None:
-    """An exchange that is there and leads nowhere: only the commit tells."""
+def test_rabbitmq_returns_unroutable_message_and_keeps_others(rabbitmq_url: str) -> None:
+    """The exchange exists but has no binding, which only shows at the commit."""
     store = amqp_beat.AmqpBeatStore([rabbitmq_url], ConnectionOptions(), BeatOptions("shop", lease_timeout=5.0))
     before, after = Progress(10, 0, SCHEDULE), Progress(20, 20, SCHEDULE)
     assert store.lead()
@@ -120,8 +118,8 @@ def test_rabbitmq_returns_one_of_several_and_keeps_the_others(rabbitmq_url: str)
     store.close()
 
 
-def test_a_script_that_redis_runs_again_sends_nothing_again(redis_url: str) -> None:
-    """So it is where the reply to the first was lost."""
+def test_repeated_redis_script_sends_no_duplicate(redis_url: str) -> None:
+    """This happens when the reply to the first call is lost."""
     options = BeatOptions("shop", lease_timeout=5.0)
     store = make_driver([redis_url], ConnectionOptions()).beat_store(PublisherOptions(), options)
     store.lead()
@@ -131,10 +129,8 @@ def test_a_script_that_redis_runs_again_sends_nothing_again(redis_url: str) -> N
     store.close()
 
 
-def test_rabbitmqs_token_is_renewed_before_it_counts_as_forgotten(
-    rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """RabbitMQ closes the channel of a consumer that keeps a message for half an hour."""
+def test_rabbitmq_token_is_renewed_before_consumer_timeout(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """RabbitMQ closes the channel of a consumer that leaves a message unacked for 30 minutes."""
     monkeypatch.setattr(amqp_beat, "RENEW_INTERVAL", 0.0)
     options = BeatOptions("shop", lease_timeout=5.0)
     store = amqp_beat.AmqpBeatStore([rabbitmq_url], ConnectionOptions(), options)
@@ -149,8 +145,8 @@ def test_rabbitmqs_token_is_renewed_before_it_counts_as_forgotten(
     store.close()
 
 
-def test_what_rabbitmq_has_not_answered_for_is_sent_again(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection breaks behind the commit: whether it was done only RabbitMQ knows."""
+def test_unconfirmed_commit_is_resent_and_marked(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The connection drops after the commit is sent, so beat cannot know whether it succeeded."""
     commit = amqp_beat._Transactions.commit
 
     def commit_unheard(transactions: amqp_beat._Transactions, messages: Sequence[Outgoing]) -> None:
@@ -180,7 +176,7 @@ def test_what_rabbitmq_has_not_answered_for_is_sent_again(rabbitmq_url: str, mon
     assert sent == [("20", False), ("y", False), ("20", True), ("30", False)]
 
 
-def test_a_node_in_doubt_leaves_alone_what_another_has_gone_on_from(
+def test_node_with_unconfirmed_commit_keeps_newer_progress_of_another(
     rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = BeatOptions("shop", lease_timeout=5.0)
@@ -205,6 +201,6 @@ def cut(transactions: amqp_beat._Transactions, messages: Sequence[Outgoing]) -> 
     raise ConnectionResetError("cut")
 
 
-def test_a_broker_without_a_store_is_named() -> None:
+def test_unsupported_broker_is_named_in_error() -> None:
     with pytest.raises(BrokerError, match=r"beat needs RabbitMQ, Redis or the embedded broker; .* is memory://"):
         make_driver(["memory://"], ConnectionOptions()).beat_store(PublisherOptions(), BeatOptions("shop"))

@@ -1,4 +1,4 @@
-"""Workers with -B: periodic tasks are sent and run, on each broker and under each pool; and --list shows them."""
+"""Workers with -B send and run periodic tasks, on each broker and under each pool. ``beat --list`` shows them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def ran(worker: Worker, name: str, word: str) -> list[str]:
     return re.findall(rf"^ran ({name}:\S+) {word}$", worker.output, re.MULTILINE)
 
 
-def test_a_worker_sends_and_runs_what_file_and_code_schedule(tmp_path: Path) -> None:
+def test_worker_sends_and_runs_schedules_from_ini_file_and_code(tmp_path: Path) -> None:
     ini = {"beat": {"timezone": "Europe/Berlin"}, "beat file": FILE}
     with Worker(tmp_path, app="shop:app", ini=ini, files={"shop.py": SHOP}, arguments=["-B"]) as worker:
         wait_until(lambda: min(len(ran(worker, "code", "of the code")), len(ran(worker, "file", "of the file"))) >= 2)
@@ -45,8 +45,8 @@ def test_a_worker_sends_and_runs_what_file_and_code_schedule(tmp_path: Path) -> 
     assert "Two periodic tasks are named 'file'" in listed.stderr
 
 
-def test_what_may_have_been_sent_twice_runs_once(tmp_path: Path) -> None:
-    """The worker that ran it knows, to others its result tells. Without the mark it runs as often as it is sent."""
+def test_task_marked_as_resent_runs_once(tmp_path: Path) -> None:
+    """The worker that ran it remembers it, and others see its result. Unmarked duplicates run every time."""
     ini = {"worker": {"concurrency": 1}}
     twice = {"headers": {SENT_AGAIN: True}}
     with Worker(tmp_path, app="shop:app", ini=ini, files={"shop.py": SHOP}) as worker:
@@ -70,7 +70,7 @@ def test_what_may_have_been_sent_twice_runs_once(tmp_path: Path) -> None:
     client.close()
 
 
-def test_beat_with_nothing_to_send_says_what_is_missing(tmp_path: Path) -> None:
+def test_beat_without_periodic_tasks_explains_how_to_define_them(tmp_path: Path) -> None:
     app = "from greenworker import App\napp = App('shop')\n"
     with BeatNode(tmp_path, app="shop:app", files={"shop.py": app}) as node:
         node.wait_for_line(r"Beat has nothing to send: shop has no periodic tasks\. Define them with \[beat NAME\]")

@@ -1,4 +1,4 @@
-"""A Celery client's ETAs on quorum queues: it sends to the delay exchanges, which the worker declares and binds."""
+"""ETAs from a Celery client on quorum queues: it sends to delay exchanges that the worker declares and binds."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.scene import OpenScene
 @pytest.mark.parametrize(
     ("exchange_type", "routing_key"), [("topic", "orders.new"), pytest.param("direct", "mail", marks=pytest.mark.full)]
 )
-def test_an_eta_on_a_quorum_queue_is_kept(exchange_type: str, routing_key: str, open_scene: OpenScene) -> None:
-    """By the broker where the exchange lets it; over a direct exchange the worker waits. It runs once, in time."""
+def test_eta_on_quorum_queue_is_honored(exchange_type: str, routing_key: str, open_scene: OpenScene) -> None:
+    """The broker delays the task, except with a direct exchange, where the worker does. It runs once, when due."""
     exchange = kombu.Exchange("shop", type=exchange_type)
     arguments = {"x-queue-type": "quorum"}
     queue = kombu.Queue("mail", exchange, routing_key=routing_key, queue_arguments=arguments)

@@ -1,7 +1,7 @@
-"""A real Celery client sends thousands of tasks of every kind over RabbitMQ: each runs exactly as its message says.
+"""A real Celery client sends thousands of varied tasks over RabbitMQ, and each runs as its message specifies.
 
-Each task notes what it was told and the test compares that with what the client meant, so nothing here goes through
-greenworker's own encoder. Runs are counted: none is missing, none is there twice, and the queues are empty at the end.
+Each task records its request, which the test compares with what the client sent, so greenworker's own encoder is not
+involved. No run is missing or duplicated, and the queues end up empty.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ QUEUES = ("celery", "other")
 COMPRESSIONS = (None, "gzip", "zlib", "bzip2", "zstd", "lzma")
 SERIALIZERS = ("json", "yaml", "msgpack")
 TEXTS = ("plain", "naïve café", "日本語", "🦊" * 3, "a\nb\t\0c", "", "%s {x} \\ \"'", "ø" * 3000)
-NEVER = frozenset({PENDING, REVOKED})  # the broker itself drops what has expired before it is delivered
+NEVER = frozenset({PENDING, REVOKED})  # the broker itself drops messages that expire before delivery
 
 
 @dataclass
 class Call:
-    """One task that the client sends, and what must come of it. ``retries`` are those of its runs, in order."""
+    """A task that the client sends, and its expected outcome. ``retries`` lists the retry count of each run."""
 
     task: str
     args: list[Any] = field(default_factory=list)
@@ -50,7 +50,7 @@ class Call:
 
     @property
     def said(self) -> dict[str, Any]:
-        """What each run of the task must have found in its request."""
+        """The request fields that each run of the task must see."""
         told = self.options.get
         second = self.protocol == 2
         return {
@@ -69,7 +69,7 @@ class Call:
 
 
 def value(chance: random.Random, serializer: str) -> Any:
-    """Some argument that ``serializer`` can carry."""
+    """Return a random argument that ``serializer`` supports."""
     common = [
         None,
         chance.choice(TEXTS),
@@ -117,7 +117,7 @@ def flaky(chance: random.Random) -> Call:
 
 
 def limited(chance: random.Random) -> Call:
-    """A task that only its limits end; they are in its message alone."""
+    """A task that runs until a time limit stops it. The limits are set only in its message."""
     kind = chance.choice(("hard", "soft", "caught"))
     options = {"time_limit": 0.2} if kind == "hard" else {"soft_time_limit": 0.2, "time_limit": 20.0}
     call = Call("tests.told_and_stuck", [kind == "caught"], {}, options)
@@ -138,7 +138,7 @@ def due_later(chance: random.Random) -> Call:
 
 
 def expiring(chance: random.Random) -> Call:
-    """In time, too late, or before it is due."""
+    """A task that expires after it runs, before it is sent, or before its ETA."""
     call = echo(chance)
     kind = chance.choice(("in time", "too late", "before it is due"))
     call.options |= {"in time": {"expires": 600}, "too late": {"expires": -5}}.get(
@@ -160,7 +160,7 @@ KINDS: dict[Callable[[random.Random], Call], int] = {
 
 
 def calls(count: int, seed: int = 20_260_101) -> Iterator[Call]:
-    """``count`` calls, the same for the same seed but for ids and times."""
+    """Yield ``count`` calls. Apart from ids and times, they depend only on the seed."""
     chance = random.Random(seed)
     for make in chance.choices(list(KINDS), list(KINDS.values()), k=count):
         call = make(chance)
@@ -182,10 +182,10 @@ def calls(count: int, seed: int = 20_260_101) -> Iterator[Call]:
 
 
 def check_run(call: Call, line: dict[str, Any], number: int) -> None:
-    """One run against what the client meant; ``number`` is its place among the runs of the task."""
+    """Compare one run with what the client sent. ``number`` is its index among the task's runs."""
     said = call.said
     assert {name: line[name] for name in said} == said, call
-    # Protocol 1 has no place for it: the message of a retry, in protocol 2, is the first to name it.
+    # Protocol 1 has no root_id field. A retry uses protocol 2, so it is the first message to have one.
     assert line["root_id"] in ([call.id] if call.protocol == 2 else [call.id, None]), call
     if call.eta is not None:
         assert line["at"] >= call.eta.timestamp() - 0.005, f"{call} ran before it was due"
@@ -196,7 +196,7 @@ def check_run(call: Call, line: dict[str, Any], number: int) -> None:
 
 
 def check_result(call: Call, app: App) -> str:
-    """The stored result against what the client meant; returns its state."""
+    """Compare the stored result with the expected one, and return its state."""
     found = app.AsyncResult(call.id)
     if call.protocol == 2 and call.options.get("ignore_result"):
         assert found.state == PENDING, call
@@ -214,7 +214,7 @@ def check_result(call: Call, app: App) -> str:
 
 @pytest.fixture(scope="module", autouse=True)
 def zstd_as_kombu_has_it() -> None:
-    """kombu takes zstd from Python 3.14 or a package of its own choice; under this name and content type."""
+    """Register zstd under kombu's name and content type, if kombu has found no implementation."""
     if "zstd" not in kombu.compression._aliases:
         compress, decompress = zstandard.ZstdCompressor().compress, zstandard.ZstdDecompressor().decompress
         kombu.compression.register(compress, decompress, "application/zstd", aliases=["zstd"])
@@ -224,12 +224,12 @@ def zstd_as_kombu_has_it() -> None:
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 @pytest.mark.parametrize("count", [500, pytest.param(10_000, marks=pytest.mark.full)])
-def test_every_task_runs_as_its_message_says(pool: str, count: int, open_scene: OpenScene) -> None:
+def test_every_task_runs_as_its_message_specifies(pool: str, count: int, open_scene: OpenScene) -> None:
     worker = {"pool": pool, "concurrency": 50, "queues": ", ".join(QUEUES), "deferred_limit": 40}
     accept = {"accept": ", ".join(SERIALIZERS)}
     scene = open_scene("rabbitmq", results=True, worker=worker, broker=accept, log={"level": "WARNING"})
     sent: list[Call] = []
-    # No confirms: at a round trip a message the client would be the slow part. Closing it in order loses nothing.
+    # No confirms: one round trip per message would make the client the bottleneck. A clean close loses nothing.
     settings: dict[str, Any] = {"broker_transport_options": {}, "task_queues": None}
     clients = {protocol: scene.new_celery(task_protocol=protocol, **settings) for protocol in (1, 2)}
     with scene.worker() as running:
@@ -250,7 +250,7 @@ def test_every_task_runs_as_its_message_says(pool: str, count: int, open_scene: 
         for number, line in enumerate(runs):
             check_run(call, line, number)
     late = [lines[call.id][0]["at"] - call.eta.timestamp() for call in sent if call.eta is not None]
-    # Those beyond deferred_limit wait on the broker, which counts whole seconds.
+    # ETAs beyond deferred_limit wait on the broker, whose resolution is one second.
     assert statistics.median(late) < 1.5, "ETA tasks are late"
 
     states = Counter(check_result(call, scene.client) for call in sent)

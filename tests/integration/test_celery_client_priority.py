@@ -1,4 +1,4 @@
-"""A Celery client's priorities and groups, over a priority queue of RabbitMQ that both declare alike."""
+"""Priorities and groups from a Celery client, on a RabbitMQ priority queue that client and worker both declare."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ QUEUE = "urgent"
 
 
 def test_waiting_messages_run_by_priority(open_scene: OpenScene) -> None:
-    """All that waits when the worker comes runs in the order of its priority, and as it was sent within one."""
+    """Messages queued before the worker starts run by priority, and in FIFO order within a priority."""
     queue = kombu.Queue(QUEUE, kombu.Exchange(QUEUE), routing_key=QUEUE, queue_arguments={"x-max-priority": 9})
     worker = {"queues": QUEUE, "concurrency": 1, "prefetch_multiplier": 1}
     scene = open_scene("rabbitmq", worker=worker, **{f"queue {QUEUE}": {"max_priority": 9}})

@@ -15,7 +15,7 @@ PROJECT = load_program("celery_project_async/project")
 
 
 def test_async_tasks_of_a_celery_project(redis_url: str, tmp_path: Path) -> None:
-    """Celery's own worker would store a coroutine as their result, which it cannot."""
+    """Celery's worker would fail here, trying to store a coroutine as the result."""
     worker = Worker(
         tmp_path, app="project", environ={"BROKER": redis_url}, files={"project.py": PROJECT}, arguments=["-c", "50"]
     )

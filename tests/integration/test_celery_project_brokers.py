@@ -1,4 +1,4 @@
-"""A Celery project on a broker that greenworker has no driver for: kombu's own transport serves it."""
+"""A Celery project on a broker that greenworker has no driver for, which falls back to kombu's transport."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ print(add.delay(1, 2).id, app.send_task("shop.unknown").id)
 """
 
 
-def test_tasks_run_and_what_cannot_work_there_is_said(tmp_path: Path) -> None:
+def test_tasks_run_and_unavailable_features_are_logged(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROJECT)
     (tmp_path / "results").mkdir()
     environ = {"FOLDER": str(tmp_path)}
-    # Sent before the worker starts: writers and readers of an SQLite file wait for each other.
+    # Send before the worker starts, because readers and writers of an SQLite file block each other.
     sent = subprocess.run(
         [sys.executable, "-c", SEND],
         env=environment(tmp_path, environ),
@@ -47,7 +47,7 @@ def test_tasks_run_and_what_cannot_work_there_is_said(tmp_path: Path) -> None:
         assert worker.stop() == 0
 
 
-def test_tasks_start_before_a_backlog_is_fetched(tmp_path: Path) -> None:
+def test_tasks_start_before_backlog_is_fetched(tmp_path: Path) -> None:
     """Reading files never yields to other green threads."""
     folder = tmp_path / "queue"
     folder.mkdir()
@@ -69,7 +69,7 @@ def test_tasks_start_before_a_backlog_is_fetched(tmp_path: Path) -> None:
     assert worker.output.partition("succeeded")[0].count("] received") < 50
 
 
-def test_a_visibility_timeout_that_is_not_extended_is_named(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unextended_visibility_timeout_is_logged_once(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
     for url in ("memory://", f"kombu+{redis_url}", f"kombu+{redis_url}"):
         driver = make_driver([url], ConnectionOptions())
         driver.source(print, get_backend("threads").make_waiter(), SourceOptions()).close()

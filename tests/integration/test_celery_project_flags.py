@@ -1,4 +1,4 @@
-"""A Celery project and a command line for Celery's worker, with greenworker in place of the word celery."""
+"""A Celery project started with a ``celery worker`` command line, in which only the program name is changed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ app.conf.update(worker_concurrency=4, worker_state_db="state", task_default_queu
 TASKS = load_program("celery_project_flags/tasks")
 
 
-def test_a_workers_command_line(tmp_path: Path, rabbitmq_url: str) -> None:
+def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_url: str) -> None:
     client = Celery("client", broker=rabbitmq_url, set_as_current=False)
     client.send_task("proj.note", ("before the start ",), queue="proj_queue")
     folder = tmp_path / "work"

@@ -1,4 +1,4 @@
-"""Sentry and OpenTelemetry watch the tasks of a Celery project as they do with Celery's own worker."""
+"""Sentry and OpenTelemetry instrument a Celery project's tasks as they do under Celery's worker."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from celery import Celery
 from tests.support.polling import wait_until
 from tests.support.worker import Worker
 
-COUNT = 5  # tasks at once
+COUNT = 5  # concurrent tasks
 
 
-# Looked for and not imported: Sentry imports gevent, which other tests of this process expect not to be there.
+# Not imported: Sentry imports gevent, which other tests in this process expect to be absent.
 @pytest.mark.skipif(not find_spec("sentry_sdk") or not find_spec("opentelemetry"), reason="they are not installed")
 def test_errors_and_spans_are_reported(redis_url: str, tmp_path: Path) -> None:
-    """Each error once, with the tags of its own task alone; each run as a span, in the trace of its caller."""
+    """Each error is reported once, with only its task's tags. Each run is a span in its caller's trace."""
     journal = tmp_path / "journal"
     environ = {"PROJECT_BROKER": redis_url, "PROJECT_BACKEND": redis_url, "PROJECT_JOURNAL": str(journal)}
 

@@ -1,4 +1,4 @@
-"""How a Celery project's own logging and the worker's get on: no line is lost, none comes twice, in whatever format."""
+"""A Celery project's logging setup combined with the worker's: no line is lost or duplicated, in any format."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PROJECTS = {
 
 @pytest.fixture(scope="module")
 def logs() -> Mapping[str, list[tuple[str, str]]]:
-    """What is logged in each project: format and message of each line."""
+    """The format and message of each logged line, by project."""
     program = [sys.executable, "-c", PROGRAM, json.dumps(PROJECTS)]
     done = subprocess.run(program, capture_output=True, text=True, timeout=30, check=True)
     found: dict[str, list[tuple[str, str]]] = {}
@@ -48,10 +48,10 @@ def logs() -> Mapping[str, list[tuple[str, str]]]:
         ("sets up", ["own"] * 4),
         ("wants nothing", ["json"] * 4),
         ("changes handlers", ["celery.task", "root", "root", "root"]),
-        ("not hijacked", ["json", "own", "own", "own"]),  # as with Celery, whose task loggers pass nothing on
-        ("hijacked", ["json"] * 4),  # as with Celery, which takes the root logger's handlers away
+        ("not hijacked", ["json", "own", "own", "own"]),  # as in Celery, whose task loggers do not propagate
+        ("hijacked", ["json"] * 4),  # as in Celery, which removes the root logger's handlers
         ("formats", ["tasks", "all", "all", "all"]),
     ],
 )
-def test_each_line_comes_once(project: str, formats: list[str], logs: Mapping[str, list[tuple[str, str]]]) -> None:
+def test_each_line_is_logged_once(project: str, formats: list[str], logs: Mapping[str, list[tuple[str, str]]]) -> None:
     assert logs[project] == list(zip(formats, LINES, strict=True))

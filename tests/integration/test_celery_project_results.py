@@ -1,4 +1,4 @@
-"""The result backend of a Celery project: shared by hundreds of tasks, over a few connections, and away for a while."""
+"""A Celery project's result backend: hundreds of tasks share a few connections, and survive an outage."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from tests.support.programs import load_program
 from tests.support.redis_server import RedisServer, client
 from tests.support.worker import Worker, environment
 
-CONNECTIONS = 10  # what [results] connections is by default
+CONNECTIONS = 10  # the default of [results] connections
 QUEUE = "shop"
 PROJECT = load_program("celery_project_results/project")
 
 
 def worker(folder: Path, broker: str, backend: str) -> Worker:
-    """A worker for PROJECT, not started yet."""
+    """Return an unstarted worker for PROJECT."""
     environ = {"BROKER": broker, "BACKEND": backend}
     return Worker(folder, app="shop", files={"shop.py": PROJECT}, environ=environ)
 
 
 def send(broker: str, task: str, count: int) -> list[str]:
-    """Call ``task`` with 0, 1, ...; returns the ids."""
+    """Send ``task`` with the arguments 0, 1, ..., and return the ids."""
     with Celery(broker=broker) as sender, sender.producer_pool.acquire() as producer:
         return [sender.send_task(task, (n,), queue=QUEUE, producer=producer).id for n in range(count)]
 
 
 @pytest.mark.full
-def test_hundreds_of_tasks_wait_for_others_over_a_few_connections_to_redis(
+def test_tasks_waiting_for_results_share_few_redis_connections(
     tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
 ) -> None:
     skip_or_fail(request, redis_server.missing())
@@ -46,11 +46,11 @@ def test_hundreds_of_tasks_wait_for_others_over_a_few_connections_to_redis(
         keys = [f"celery-task-meta-{task_id}" for task_id in ids]
         wait_until(lambda: all(looker.mget(keys)), 30.0, "the results of all tasks")
         assert [json.loads(document)["result"] for document in looker.mget(keys)] == list(range(1, 301))
-        # Besides those for results, a few look for Redis' start, for tasks that kill their process, and for us.
+        # A few more connections check that Redis is up, track crashed tasks, or belong to this test.
         assert looker.info("stats")["total_connections_received"] < CONNECTIONS + 15
 
 
-def test_results_wait_for_redis_and_their_tasks_run_once(
+def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
     tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
 ) -> None:
     skip_or_fail(request, redis_server.missing())

@@ -1,4 +1,4 @@
-"""What a Celery project hears of its worker, as with Celery's own: signals, its remote-control commands, log lines."""
+"""A Celery project gets the same signals, remote control commands and log lines as under Celery's worker."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.worker import Worker
 
 PROJECT = "tests.support.projects.signalled"
 QUEUE = "signalled"
-# What Celery 5.7 sends with its prefork pool, which the full tests compare. Heartbeats and tasks come in between.
+# The order under Celery 5.7's prefork pool, which the full tier verifies. Heartbeats and tasks come in between.
 ORDER = [
     "import_modules",
     "celeryd_init",
@@ -37,7 +37,7 @@ ORDER = [
 
 
 class Record:
-    """What the project noted during one life of a worker, in which it got tasks, bad messages and commands."""
+    """What the project recorded during one run of a worker that received tasks, bad messages and commands."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -45,20 +45,20 @@ class Record:
         self.log = ""
 
     def lines(self) -> list[dict[str, Any]]:
-        """Everything noted so far, in order."""
+        """Return everything recorded so far, in order."""
         return [json.loads(line) for line in self._path.read_text().splitlines()] if self._path.exists() else []
 
     def of(self, what: str) -> list[dict[str, Any]]:
-        """The notes of one signal."""
+        """Return the records of one signal."""
         return [line for line in self.lines() if line["what"] == what]
 
     def texts(self) -> set[str]:
-        """What the tasks were called with."""
+        """Return the arguments that the tasks were called with."""
         return {line["text"] for line in self.of("task")}
 
 
 def work(record: Record, url: str, name: str) -> None:
-    """Have the worker ``name`` do all that it sends signals for."""
+    """Make the worker ``name`` do everything that sends a signal."""
     with Celery("client", broker=url, backend=url) as client:
         for text, queue in (("sent", QUEUE), ("to the queue of a receiver", f"{QUEUE}.own")):
             client.send_task(f"{PROJECT}.whoami", [text], queue=queue)
@@ -103,7 +103,7 @@ def record(
     yield record
 
 
-def test_signals_come_in_celerys_order(record: Record) -> None:
+def test_signals_are_sent_in_celery_order(record: Record) -> None:
     lines = record.lines()
     order = [line["what"] for line in lines if line["what"] in ORDER]
     assert order == ORDER
@@ -111,8 +111,8 @@ def test_signals_come_in_celerys_order(record: Record) -> None:
     assert all(line["what"] != "task" for line in lines[:ready]), "a task ran before worker_ready"
 
 
-def test_receivers_find_what_they_look_for(record: Record) -> None:
-    """At the senders and in the arguments, whose names are Celery's."""
+def test_receivers_get_celery_senders_and_arguments(record: Record) -> None:
+    """The arguments have the same names as in Celery."""
     name = f"worker@{os.uname().nodename}"
     found = {line["what"]: line for line in record.lines()}
     arguments = {what: line["arguments"] for what, line in found.items() if line.get("arguments")}
@@ -138,8 +138,8 @@ def test_receivers_find_what_they_look_for(record: Record) -> None:
     assert (found["after_setup_task_logger"]["handlers"], found["after_setup_task_logger"]["propagate"]) == (1, False)
 
 
-def test_what_receivers_change_counts(record: Record) -> None:
-    """A setting in celeryd_init, a queue in celeryd_after_setup, one more receiver in worker_ready."""
+def test_changes_made_by_receivers_take_effect(record: Record) -> None:
+    """They change a setting in celeryd_init, add a queue in celeryd_after_setup and a receiver in worker_ready."""
     assert all(line["track_started"] for line in record.of("task"))
     assert "to the queue of a receiver" in record.texts()
     received = [line["task"].rpartition(".")[2] for line in record.of("task_received")]
@@ -147,15 +147,14 @@ def test_what_receivers_change_counts(record: Record) -> None:
     assert all(line["same id"] and line["host"].startswith("worker@") for line in record.of("task_received"))
 
 
-def test_commands_of_the_project_are_answered(record: Record) -> None:
+def test_custom_control_commands_are_answered(record: Record) -> None:
     name = f"worker@{os.uname().nodename}"
     threads = {name: {"threads": True}}
     assert record.replies == [{name: {"ok": [5, True, name, name, [1, 2]]}}, threads, threads]
 
 
-def test_boot_steps_of_the_project(record: Record) -> None:
-    """One calls a function regularly until the worker stops, one consumes messages that are no tasks, and one receives
-    a signal."""
+def test_custom_boot_steps_run(record: Record) -> None:
+    """One step runs a timer until the worker stops, one consumes non-task messages, and one receives a signal."""
     assert record.of("alive")[0]["host"].startswith("worker@")
     assert [line["body"] for line in record.of("other message")] == [{"an": "event"}]
     assert len(record.of("success seen by a step")) == len(record.of("task_received"))
@@ -165,7 +164,7 @@ def test_boot_steps_of_the_project(record: Record) -> None:
     assert "alive" not in what[what.index("step stopped") :]
 
 
-def test_a_boot_step_that_needs_celerys_own_worker_is_named(redis_url: str, tmp_path: Path) -> None:
+def test_boot_step_that_needs_celery_internals_is_named_in_error(redis_url: str, tmp_path: Path) -> None:
     names = ("PROJECT_BROKER", "PROJECT_BACKEND", "PROJECT_QUEUE", "PROJECT_JOURNAL", "PROJECT_NEEDS_CELERY")
     environ = dict(zip(names, (redis_url, redis_url, QUEUE, str(tmp_path / "journal"), "yes"), strict=True))
     worker = Worker(tmp_path, app=PROJECT, environ=environ)
@@ -175,15 +174,15 @@ def test_a_boot_step_that_needs_celerys_own_worker_is_named(redis_url: str, tmp_
     assert "Traceback" not in worker.output
 
 
-def test_each_line_comes_once(record: Record) -> None:
-    """Those of the tasks' own loggers, and the two that every task has."""
+def test_each_line_is_logged_once(record: Record) -> None:
+    """Covers the tasks' own loggers, and the "received" and "succeeded" lines."""
     for line in ("I am sent", r"whoami\[\S+\] received", r"whoami\[\S+\] succeeded"):
         count = 1 if line == "I am sent" else 3
         assert len(re.findall(line, record.log)) == count, line
 
 
-def test_tasks_cannot_keep_the_worker_from_ending(record: Record) -> None:
-    """One has replaced the handler of SIGTERM, twice; the worker has ended on TERM all the same, and said it once."""
+def test_task_sigterm_handler_cannot_prevent_shutdown(record: Record) -> None:
+    """A task replaced the SIGTERM handler twice. The worker still exits on TERM, and warns once."""
     assert record.of("worker_shutdown")
     if "greenworker" in record.log:
         assert len(re.findall(r"Task \S+catches_signals tried to handle SIGTERM", record.log)) == 1

@@ -1,6 +1,4 @@
-"""Tasks that start processes in every way that Python has, side by side in one worker: each gets what it should, none
-keeps the others waiting, and the worker goes on.
-"""
+"""Tasks start processes concurrently, in every way that Python offers, without blocking or harming the worker."""
 
 from __future__ import annotations
 

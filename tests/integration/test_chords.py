@@ -1,6 +1,6 @@
-"""A chord always ends, with its body or its errbacks. Celery's client sends the chords, to both kinds of app.
+"""A chord always ends by calling its body or its errbacks. Celery's client sends the chords, to both kinds of app.
 
-Most tests run in each way that a worker has to run a task.
+Most tests run once for each way in which a worker can execute a task.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ FAILING: dict[str, tuple[Header, str]] = {
 
 
 @pytest.mark.parametrize("name", SUCCEEDING)
-def test_the_body_gets_the_results(shared: Chords, name: str) -> None:
+def test_body_receives_header_results(shared: Chords, name: str) -> None:
     header, expected = SUCCEEDING[name]
     body = shared.send(*header(shared))
     assert shared.scene.outcome(body) == expected
@@ -102,7 +102,7 @@ def test_the_body_gets_the_results(shared: Chords, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FAILING)
-def test_a_failed_part_calls_the_errback(shared: Chords, name: str) -> None:
+def test_failed_part_calls_errback(shared: Chords, name: str) -> None:
     header, reason = FAILING[name]
     shared.assert_fails(shared.send(shared("echo", 0), *header(shared)), reason)
 
@@ -121,7 +121,7 @@ def test_slow_errbacks_delay_no_other_task(shared: Chords) -> None:
         (scene.folder / "errback ends").touch()
 
 
-def test_every_part_counts_wherever_it_runs(shared: Chords) -> None:
+def test_parts_are_counted_both_green_and_in_children(shared: Chords) -> None:
     """Under ``auto``, the first part blocks the worker, so later ones move to children."""
     results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(30))))
     assert [value for value, _ in results] == list(range(30))
@@ -146,11 +146,11 @@ def test_an_inner_chord_that_fails_calls_each_errback_once(shared: Chords, name:
     inner = chord([shared("fails"), shared("echo", 2)], shared("echo").on_error(shared("errback", kwargs={"tag": own})))
     body = NESTED[name](shared, inner).on_error(shared("errback", kwargs={"tag": outer})).delay()
     (last,) = getattr(body, "results", [body])
-    assert type(scene.outcome(last.id)).__name__ == "ChordError"  # it is stored after all errbacks are called
+    assert type(scene.outcome(last.id)).__name__ == "ChordError"  # stored after all errbacks have been called
     assert [line["tag"] for line in scene.journal.lines() if line.get("tag") in {own, outer}] == [own, outer]
 
 
-def test_a_saved_group_shapes_the_results(shared: Chords) -> None:
+def test_nested_group_yields_nested_results(shared: Chords) -> None:
     nested = shared("echo", 1) | group(shared("echo"), shared("echo"))
     assert shared.scene.outcome(shared.send(nested, shared("echo", 2))) == [[1, 1], 2]
 
@@ -193,7 +193,9 @@ def test_a_part_that_runs_twice_counts_once(shared: Chords) -> None:
 
 
 @pytest.mark.parametrize("kind", [pytest.param("app", marks=pytest.mark.full), "project"])
-def test_a_chord_outlives_its_results_or_says_why_not(open_scene: OpenScene, kind: str, tmp_path: Path) -> None:
+def test_chord_outlives_result_expiry_and_fails_if_its_size_is_lost(
+    open_scene: OpenScene, kind: str, tmp_path: Path
+) -> None:
     chords = Chords(open_scene("redis", app=APP, results="redis"), kind, EXPIRES="1")
     chords.start(results={"expires": "1s"})
     scene, slow, lost = chords.scene, uuid(), uuid()
@@ -207,7 +209,7 @@ def test_a_chord_outlives_its_results_or_says_why_not(open_scene: OpenScene, kin
         chords("echo", 1).apply_async(group_id=slow, group_index=0, chord=body)
         wait_until(lambda: server.ttl(f"{KEY}{slow}.j") > 86_400, 20.0)
         chords("echo", 1).apply_async(group_id=lost, group_index=0, chord=body.clone().set(task_id=lost))
-        assert scene.wait_notes(1, lost)[0]["error"] == "ChordError"  # takes longer than results are kept
+        assert scene.wait_notes(1, lost)[0]["error"] == "ChordError"  # takes longer than the result expiry
         (tmp_path / "go").touch()
         assert scene.wait_notes(1, slow)[0]["event"] == "body"
     scene.workers[0].wait_for_line("does not know the size of chord")
@@ -231,7 +233,7 @@ def test_a_mixed_fleet_finishes_chords(open_scene: OpenScene, kind: str) -> None
 @pytest.mark.full
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_chord_ends_although_workers_are_killed(open_scene: OpenScene, kind: str) -> None:
+def test_every_chord_completes_although_workers_are_killed(open_scene: OpenScene, kind: str) -> None:
     chords = Chords(open_scene("redis", app=APP, results="redis", broker={"lease_timeout": "3s"}), kind)
     scene, kills = chords.scene, 5
     bodies = [chords.send(*(chords("varies", n, 0.05) for n in range(50))) for _ in range(200)]
@@ -239,7 +241,7 @@ def test_every_chord_ends_although_workers_are_killed(open_scene: OpenScene, kin
     for number in range(1, kills + 1):
         worker = chords.start(**settings)
         wait_until(lambda: len(scene.ids("body")) >= 25 * number, 120.0)  # noqa: B023
-        time.sleep(0.007 * number)  # only to vary the moment
+        time.sleep(0.007 * number)  # varies the time of the kill
         worker.kill()
     chords.start(**settings)
     wait_until(lambda: set(scene.ids("body")) == set(bodies), 120.0)

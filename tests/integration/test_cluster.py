@@ -1,4 +1,4 @@
-"""Nodes of greenworker and of Celery that live together: they know each other, and one name is one node."""
+"""A cluster of greenworker and Celery nodes: they discover each other, and node names are unique."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CELERY_NODE = "celery@lab"
 
 
 @pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
-def test_a_mixed_cluster(broker: str, open_scene: OpenScene) -> None:
+def test_mixed_cluster_shares_gossip_revokes_and_elections(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, **NODES)
     with scene.celery_worker(alone=False):
         scene.celery.control.revoke("unwanted")
@@ -42,12 +42,12 @@ def test_a_mixed_cluster(broker: str, open_scene: OpenScene) -> None:
 
 
 def _numbers(scene: Scene) -> list[int]:
-    """What tasks have noted, in order."""
+    """Return the numbers that tasks have recorded, in order."""
     return [line["number"] for line in scene.journal.lines()]
 
 
 def _elect_with_celery(scene: Scene, number: int) -> None:
-    """Now and then Celery's node takes another one for the chosen one, and nobody acts (docs/several-workers.md)."""
+    """Retry the election: Celery's node sometimes picks another winner, so no node acts (docs/several-workers.md)."""
     for name in ("first", "second", "third"):
         scene.celery.control.election(f"{name} {number}", "task", scene.celery.signature("shop.note", (number,)))
         with contextlib.suppress(AssertionError) if name != "third" else contextlib.nullcontext():

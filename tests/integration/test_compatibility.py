@@ -1,4 +1,4 @@
-"""Code that others wrote works inside tasks: CPython's regression tests, and the libraries that tasks commonly use."""
+"""Third-party code works inside tasks: CPython's regression tests, and commonly used libraries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(TIMEOUT + 60)]
 
 
 @pytest.mark.parametrize("suite", ["cpython", "libraries"])
-def test_the_suite_passes(request: pytest.FixtureRequest, suite: str) -> None:
+def test_compatibility_suite_passes(request: pytest.FixtureRequest, suite: str) -> None:
     command = [REPOSITORY / "scripts" / "test-compatibility", suite]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     skip_or_fail(request, done.stderr if done.returncode == UNAVAILABLE else None)

@@ -1,4 +1,4 @@
-"""Drivers that wait in C let other green threads run. Each program in ``tests/programs/libraries`` has the checks."""
+"""Drivers that block in C yield to other green threads. The assertions are in ``tests/programs/libraries``."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_sqlite3_waits_for_a_lock_in_the_hub(pool: str, more: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
-def test_a_backlog_waits_for_a_pool_and_a_stuck_pool_is_named_once(pool: str, redis_url: str) -> None:
+def test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once(pool: str, redis_url: str) -> None:
     warnings = run_patched(pool, load_program("libraries/with_pools"), redis_url).splitlines()
     assert [re.findall(r"(\w+Pool) of 2 .* raise .*(pool_size|max_connections)", line) for line in warnings] == [
         [("QueuePool", "pool_size")],
@@ -57,7 +57,7 @@ def test_a_backlog_waits_for_a_pool_and_a_stuck_pool_is_named_once(pool: str, re
     ]
 
 
-def test_a_module_that_only_has_the_name_of_a_driver_is_imported(tmp_path: Path) -> None:
+def test_unrelated_module_with_driver_name_still_imports(tmp_path: Path) -> None:
     (tmp_path / "grpc.py").write_text("")
     source = "import logging, sys; logging.basicConfig(stream=sys.stdout); import grpc"
     assert "Cannot adapt grpc" in run_patched("gevent", source, env={"PYTHONPATH": str(tmp_path)})

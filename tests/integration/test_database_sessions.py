@@ -1,4 +1,4 @@
-"""In a worker, as in prefork, no task sees another's session or transaction, and none loses its own unnoticed."""
+"""As in prefork, no task sees another task's session or transaction, and none silently loses its own."""
 
 from __future__ import annotations
 
@@ -72,32 +72,32 @@ def empty_table(server: Postgres) -> None:
     server.execute("DELETE FROM shop_order")
 
 
-@pytest.mark.timing  # the limit must come during the query
+@pytest.mark.timing  # the limit must expire during the query
 def test_a_soft_limit_commits_the_transaction_or_raises(project: Project, server: Postgres) -> None:
     """psycopg2 finishes its query first. psycopg 3 is interrupted, and the commit fails."""
     saved = project.scene.run("save_despite_limit", soft_time_limit=1)
     assert saved == len(orders(server)) == (5 if project.driver == "psycopg2" else 0)
 
 
-@pytest.mark.timing  # the limit must come during the query
+@pytest.mark.timing  # the limit must expire during the query
 def test_a_soft_limit_keeps_sqlalchemys_transaction(project: Project, server: Postgres) -> None:
     assert project.scene.run("save_with_sqlalchemy", soft_time_limit=1) == len(orders(server)) == 5
 
 
-@pytest.mark.timing  # the limit must come during the query
+@pytest.mark.timing  # the limit must expire during the query
 def test_a_soft_limit_does_not_replace_the_session(project: Project) -> None:
     is_broken = project.driver == "psycopg" and not project.is_green  # as in prefork
     assert project.scene.run("search_path_after_limit", soft_time_limit=1) == ("error" if is_broken else "tenant")
 
 
-def test_threads_do_not_wait_for_their_own_task(project: Project) -> None:
+def test_threads_do_not_deadlock_with_their_task(project: Project) -> None:
     assert project.scene.run("query_in_threads", 32) == sum(range(32))
     assert outcomes(project.scene, "wait_for_own_thread", count=30) == [1] * 30
-    close = not project.is_green  # as in prefork, a child leaves those of exited threads to the garbage collector
+    close = not project.is_green  # as in prefork, a child leaves the connections of exited threads to the GC
     assert outcomes(project.scene, "query_in_threads", 8, close, count=20) == [sum(range(8))] * 20
 
 
-def test_tasks_take_turns_on_a_connection_of_the_process(project: Project) -> None:
+def test_tasks_use_process_wide_connection_one_at_a_time(project: Project) -> None:
     scene = project.scene
     with closing(sqlite3.connect(scene.folder / "shared.db")) as file:
         file.execute("CREATE TABLE shop_order (number)")
@@ -146,9 +146,7 @@ def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, s
         worker.wait_for_line("The database refused a connection")
 
 
-def test_db_reuse_max_passes_a_session_on_unless_it_is_closed_or_in_a_transaction(
-    open_scene: OpenScene, server: Postgres
-) -> None:
+def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     endings = ["return", "return", "return", "return", "close", "begin", "return"]
     with make_worker(scene, server, DB_REUSE_MAX="3"):

@@ -38,7 +38,7 @@ class Site:
         (self.folder / "mysite/urls.py").write_text(load_program("django_backend/urls"))
 
     def use(self, broker: str, request: pytest.FixtureRequest) -> None:
-        """Name a server in OPTIONS. The embedded broker needs none."""
+        """Configure the broker in OPTIONS. The embedded broker needs no configuration."""
         if broker != "sqlite":
             options = {"broker": new_broker_url(broker, self.folder, request)}
             if broker == "rabbitmq":
@@ -77,7 +77,9 @@ CASES = [
 
 
 @pytest.mark.parametrize(("broker", "use_tz", "flags"), quick_only(CASES, CASES[0]))
-def test_the_contract(site: Site, broker: str, use_tz: str, flags: str, request: pytest.FixtureRequest) -> None:
+def test_backend_fulfills_django_tasks_contract(
+    site: Site, broker: str, use_tz: str, flags: str, request: pytest.FixtureRequest
+) -> None:
     site.use(broker, request)
     site.environ["USE_TZ"] = use_tz
     site.python("manage.py", "migrate")
@@ -88,7 +90,7 @@ def test_the_contract(site: Site, broker: str, use_tz: str, flags: str, request:
 
 @pytest.mark.full
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbitmq"])
-def test_priorities(site: Site, broker: str, request: pytest.FixtureRequest) -> None:
+def test_tasks_run_in_priority_order(site: Site, broker: str, request: pytest.FixtureRequest) -> None:
     site.use(broker, request)
     queue = {"queue default": {"max_priority": 9}} if broker == "rabbitmq" else {}
     with site.worker("-c", "1", "--prefetch-multiplier", "1", "-Q", "default", **queue):
@@ -152,7 +154,7 @@ def test_commands_find_the_project_and_its_broker(site: Site, request: pytest.Fi
 
 
 @pytest.mark.full
-def test_a_project_without_the_backend_is_told_what_to_add(tmp_path: Path) -> None:
+def test_missing_backend_setting_is_explained(tmp_path: Path) -> None:
     done = run(Site(tmp_path).folder, "worker")
     assert done.returncode != EXIT_OK
     assert 'mysite.settings: expected TASKS = {"default": {"BACKEND": "greenworker.django.Backend"}}' in done.stderr

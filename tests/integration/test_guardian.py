@@ -1,4 +1,4 @@
-"""Tasks that keep all others from running, on a real worker: they are named, limited, and cost no connection."""
+"""Tasks that block a real worker's event loop: time limits still stop them, and connections survive."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ full = pytest.mark.full
 
 
 def moments(scene: Scene, task: str) -> dict[str, float]:
-    """When the only run of ``task`` noted what."""
+    """Return the time of each event that the only run of ``task`` recorded."""
     return {line["event"]: line["at"] for line in scene.journal.lines() if line["task"] == f"tests.{task}"}
 
 
 def outcome(scene: Scene, id: str) -> Any:
-    """What the task returned or raised."""
+    """Return the task's result or exception."""
     return scene.client.AsyncResult(id).get(timeout=20, propagate=False)
 
 
@@ -51,7 +51,7 @@ def worker(scene: Scene) -> Iterator[Worker]:
 
 
 @pytest.mark.timing
-def test_limits_reach_who_never_yields_and_nobody_else(scene: Scene, worker: Worker) -> None:
+def test_time_limits_stop_blocking_tasks_and_spare_others(scene: Scene, worker: Worker) -> None:
     neighbours = scene.send("work", 3.0, count=200)
     wait_until(lambda: len(scene.ids("begin")) == 200, what="the neighbours run")
     for task in "spin", "async_spin":
@@ -73,7 +73,7 @@ def test_limits_reach_who_never_yields_and_nobody_else(scene: Scene, worker: Wor
 
 @pytest.fixture
 def tls_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[str, dict[str, object]]]:
-    """The URL of a RabbitMQ, and how to reach it by TLS."""
+    """The URL of a RabbitMQ, and the broker settings for connecting to it over TLS."""
     skip_or_fail(request, rabbitmq_support.missing() or amqp_certificates.missing())
     certificates, port = make_certificates(tmp_path / "tls"), free_port()
     (tmp_path / "broker").mkdir()
@@ -92,10 +92,10 @@ def tls_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple
 @full
 @pytest.mark.timeout(150)
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_a_long_block_costs_no_tls_connection(
+def test_tls_connection_survives_long_block(
     pool: str, tls_broker: tuple[str, dict[str, object]], tmp_path: Path
 ) -> None:
-    """Without TLS: the promise blocking_task of docs/reliability.toml."""
+    """The guarantee blocking_task in docs/reliability.toml covers connections without TLS."""
     url, by_tls = tls_broker
     broker = {"heartbeat": "10s", **by_tls}
     there = Scene(tmp_path, url, worker={"pool": pool, "concurrency": 50}, broker=broker)

@@ -1,4 +1,4 @@
-"""A node outlives its processes: its name, queues and ``worker_ready`` after a reload or recycle."""
+"""A node keeps its name, queues and ``worker_ready`` state when its processes are reloaded or recycled."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def web(folder: Path, url: str, *arguments: str) -> Worker:
 
 
 def ask(client: Celery, command: str, node: str = WEB, **arguments: Any) -> Any:
-    """Return the node's reply. Ask repeatedly, because a process that takes over reconnects."""
+    """Return the node's reply. Retry, because a process reconnects when it takes over."""
     replies: list[Any] = []
 
     def replied() -> bool:
@@ -60,7 +60,7 @@ def pid_in(line: str) -> int:
     return int(line.rsplit(maxsplit=1)[-1])
 
 
-def test_a_reload_hands_the_node_over(tmp_path: Path, url: str, client: Celery) -> None:
+def test_reload_hands_node_over_to_new_process(tmp_path: Path, url: str, client: Celery) -> None:
     with web(tmp_path, url, "--processes", "1", "-Q", "celery,old") as worker:
         old = pid_in(worker.wait_for_line("^bound", TIMEOUT))
         ask(client, "add_consumer", queue="extra", exchange="extras")
@@ -86,7 +86,7 @@ def test_a_reload_hands_the_node_over(tmp_path: Path, url: str, client: Celery) 
 
 
 @pytest.mark.full
-def test_recycled_processes_keep_their_names_and_defend_them(tmp_path: Path, url: str, client: Celery) -> None:
+def test_recycled_processes_keep_their_names_and_reject_duplicates(tmp_path: Path, url: str, client: Celery) -> None:
     with web(tmp_path, url, "--processes", "2", "--worker-max-tasks", "1") as worker:
         worker.wait_for_line("all 2 worker processes are ready", TIMEOUT)
         for count in range(1, 4):

@@ -1,4 +1,4 @@
-"""A loop that does not turn any more, on a real worker: the process ends, and only the task that was the cause pays."""
+"""A hung event loop in a real worker: the process exits, and only the task that caused the hang is penalized."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.scene import OpenScene
 STUCK = load_program("hangs/stuck")
 
 
-def test_a_hang_ends_the_process_and_names_its_task(open_scene: OpenScene) -> None:
+def test_hang_exits_process_and_names_task(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", guardian={"hang_after": "2s"}, log={"format": "text"})
     (scene.folder / "stuck.py").write_text(STUCK)
     with scene.worker(arguments=["-I", "stuck"]) as worker:
@@ -23,7 +23,7 @@ def test_a_hang_ends_the_process_and_names_its_task(open_scene: OpenScene) -> No
 
 @pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_a_hang_ends_the_process_and_counts_against_its_task_alone(pool: str, open_scene: OpenScene) -> None:
+def test_hang_counts_as_crash_only_for_its_task(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene(
         "rabbitmq",
         worker={"pool": pool, "concurrency": 20},
@@ -54,9 +54,7 @@ def test_a_hang_ends_the_process_and_counts_against_its_task_alone(pool: str, op
 
 @pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_what_a_task_has_started_hangs_no_longer_than_its_time_limit_or_the_worker(
-    pool: str, open_scene: OpenScene
-) -> None:
+def test_hung_thread_of_task_does_not_outlast_time_limit_or_shutdown(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene(results=True, worker={"pool": pool, "concurrency": 20, "shutdown_timeout": "1s"})
     (scene.folder / "stuck.py").write_text(STUCK)
     with scene.worker(arguments=["-I", "stuck"]) as worker:

@@ -52,12 +52,12 @@ def run_module(worker: Worker, *arguments: str) -> subprocess.CompletedProcess[s
     return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=50, check=False)
 
 
-def test_the_usual_liveness_probe_passes(worker: Worker) -> None:
+def test_celery_inspect_ping_probe_passes(worker: Worker) -> None:
     probe = run_module(worker, "celery", "-A", "project", "inspect", "ping", "-d", CELERY_NAME, "-t", str(TIMEOUT))
     assert (probe.returncode, f"{CELERY_NAME}: OK" in probe.stdout) == (0, True), probe
 
 
-def test_celerys_name_is_only_for_reading(worker: Worker, redis_module_url: str) -> None:
+def test_celery_node_name_accepts_only_read_only_commands(worker: Worker, redis_module_url: str) -> None:
     with client(redis_module_url) as app:
         app.control.cancel_consumer("celery", destination=[CELERY_NAME])
         queues = app.control.inspect([CELERY_NAME], timeout=TIMEOUT).active_queues()  # commands run in order
@@ -66,7 +66,7 @@ def test_celerys_name_is_only_for_reading(worker: Worker, redis_module_url: str)
 
 
 @pytest.mark.parametrize("serializer", SERIALIZERS)
-def test_replies_are_in_the_serializer_of_the_command(worker: Worker, redis_module_url: str, serializer: str) -> None:
+def test_replies_use_serializer_of_command(worker: Worker, redis_module_url: str, serializer: str) -> None:
     names = {command.name for command in inspect_commands.commands} - {"query_task", "objgraph", "hello"}
     with client(redis_module_url, serializer) as app:
         for name in sorted(names):
@@ -76,7 +76,7 @@ def test_replies_are_in_the_serializer_of_the_command(worker: Worker, redis_modu
 
 
 @pytest.mark.full
-def test_greenworkers_own_commands_are_in_an_accepted_serializer(worker: Worker) -> None:
+def test_cli_commands_use_accepted_serializer(worker: Worker) -> None:
     ping = run_module(worker, "greenworker", "inspect", "ping", "-A", "project", "-d", OWN_NAME, "--timeout", "20")
     assert (ping.returncode, OWN_NAME in ping.stdout) == (0, True), ping
 
@@ -98,7 +98,7 @@ def test_a_supervisor_with_pid_1_reaps_orphans(tmp_path: Path, redis_url: str) -
 
 
 @pytest.mark.parametrize("service", ["GREENWORKER", "GREENWORKER_HTTP"])
-def test_the_variables_of_a_kubernetes_service_are_not_settings(service: str, tmp_path: Path) -> None:
+def test_kubernetes_service_variables_are_not_read_as_settings(service: str, tmp_path: Path) -> None:
     injected = {
         "SERVICE_HOST": "127.0.0.1",
         "SERVICE_PORT": "9270",

@@ -19,7 +19,7 @@ TASKS = ["-I", "tests.support.watchdog_tasks"]
     ["gevent", pytest.param("eventlet", marks=pytest.mark.full), pytest.param("threads", marks=pytest.mark.full)],
 )
 def test_stacks_are_read_while_finalizers_release_the_gil(pool: str, open_scene: OpenScene) -> None:
-    """In green pools the watchdog reads the task's stack, in the pool ``threads`` whoever answers SIGUSR1."""
+    """In green pools the watchdog reads the task's stack. In the ``threads`` pool, the SIGUSR1 handler does."""
     scene = open_scene("sqlite", results=True, worker={"pool": pool})
     with scene.worker(arguments=TASKS) as worker:
         result = scene.call("watchdog.litter", 3.0)

@@ -48,7 +48,7 @@ def forking_tasks(scene: Scene) -> list[str]:
         ("visible_pool", False, "its code uses multiprocessing.Pool"),
     ],
 )
-def test_a_name_that_starts_processes_moves_and_stays(
+def test_task_that_starts_processes_moves_to_children_permanently(
     scene: Scene, name: str, first_is_green: bool, reason: str
 ) -> None:
     (worker,) = scene.workers
@@ -57,7 +57,7 @@ def test_a_name_that_starts_processes_moves_and_stays(
     assert isolation_of(scene)["tasks"][f"tests.{name}"] == reason
 
 
-def test_the_doctor_gives_the_reason(scene: Scene) -> None:
+def test_doctor_reports_reason_for_isolation(scene: Scene) -> None:
     scene.run("fork")
     report = json.loads(run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3").stdout)
     assert report["tasks"]["tests.fork"]["behavior"] == "starts processes"
@@ -66,11 +66,11 @@ def test_the_doctor_gives_the_reason(scene: Scene) -> None:
     assert "tests.visible_pool runs in child processes: its code uses multiprocessing.Pool" in texts
 
 
-def test_subprocess_moves_nothing(scene: Scene) -> None:
+def test_using_subprocess_does_not_move_task(scene: Scene) -> None:
     assert [scene.run("run_programs") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
-def test_a_name_moves_when_it_computes_and_back_when_it_stops(scene: Scene) -> None:
+def test_task_moves_to_children_while_cpu_bound_and_back_afterwards(scene: Scene) -> None:
     (worker,) = scene.workers
     assert scene.run("compute", 0.15) == worker.pid
     worker.wait_for_line(r"Task tests.compute moves to child processes: its average run keeps .* for \d+ ms")
@@ -80,24 +80,24 @@ def test_a_name_moves_when_it_computes_and_back_when_it_stops(scene: Scene) -> N
     worker.wait_for_line("Task tests.compute moves back from child processes")
 
 
-def test_of_a_backlog_that_blocks_in_c_only_one_runs_in_the_worker(scene: Scene) -> None:
+def test_only_first_of_backlog_that_blocks_in_c_runs_green(scene: Scene) -> None:
     ran_in = [scene.outcome(each) for each in scene.send("block_in_c", 0.4, count=6)]
     assert ran_in.count(scene.workers[0].pid) == 1
     assert isolation_of(scene)["tasks"]["tests.block_in_c"] == "it has waited inside a C library"
 
 
 @pytest.mark.timing
-def test_a_backlog_that_fetches_first_does_not_all_start_in_the_worker(scene: Scene) -> None:
+def test_backlog_that_fetches_before_computing_does_not_all_start_green(scene: Scene) -> None:
     ran_in = [scene.outcome(each) for each in scene.send("fetch_then_compute", count=10)]
     assert ran_in.count(scene.workers[0].pid) <= 3
 
 
 @pytest.mark.timing
-def test_a_slow_first_import_moves_nothing(scene: Scene) -> None:
+def test_slow_first_import_does_not_move_task(scene: Scene) -> None:
     assert [scene.run("import_slowly") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
-def test_long_green_tasks_of_a_new_name_all_start(scene: Scene, tmp_path: Path) -> None:
+def test_long_green_runs_of_new_task_all_start(scene: Scene, tmp_path: Path) -> None:
     ids = scene.send("hold", str(tmp_path / "gate"), count=20)
     scene.wait_notes(20, *ids)
     (tmp_path / "gate").touch()
@@ -107,7 +107,7 @@ def test_long_green_tasks_of_a_new_name_all_start(scene: Scene, tmp_path: Path) 
     ("kind", "pool"),
     [("celery", "gevent"), *(pytest.param("app", pool, marks=full) for pool in ("eventlet", "threads", "solo"))],
 )
-def test_the_decision_survives_a_kill(open_scene: OpenScene, kind: str, pool: str) -> None:
+def test_isolation_decision_survives_kill(open_scene: OpenScene, kind: str, pool: str) -> None:
     scene = open_scene("redis", results="redis")
     arguments = "-P", pool, "--isolation", "auto", *forking_tasks(scene)
     with shop(scene, kind, *arguments) as worker:

@@ -37,7 +37,7 @@ def test_one_slow_run_does_not_defer_the_fast_ones_behind_it(scene: Scene) -> No
 @pytest.mark.parametrize(
     ("name", "urgent"), [("by_priority", {"priority": 0}), ("by_queue", {"priority": 6, "queue": "urgent"})]
 )
-def test_an_urgent_task_passes_the_backlog(scene: Scene, tmp_path: Path, name: str, urgent: dict) -> None:
+def test_urgent_task_overtakes_backlog(scene: Scene, tmp_path: Path, name: str, urgent: dict) -> None:
     gate = str(tmp_path / "gate")
     scene.run(name, 0.3, str(tmp_path))
     backlog = scene.send(name, 0.02, gate, count=60, priority=6)
@@ -52,7 +52,7 @@ def test_an_urgent_task_passes_the_backlog(scene: Scene, tmp_path: Path, name: s
 
 
 @pytest.mark.skipif(cpu_limit() < 2, reason="needs two CPUs")
-def test_short_tasks_that_compute_use_the_other_cores(scene: Scene) -> None:
+def test_short_cpu_bound_tasks_use_other_cores(scene: Scene) -> None:
     (worker,) = scene.workers
 
     def runs_in_children() -> bool:

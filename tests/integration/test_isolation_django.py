@@ -50,7 +50,7 @@ def open_connections(server: Postgres) -> int:
 @pytest.mark.parametrize("pool", ["gevent", "threads"])
 @pytest.mark.parametrize("database", [{"CONN_MAX_AGE": 600}, POOL, {"driver": "psycopg2"}], ids=str)
 def test_children_use_the_orm(scene: Scene, server: Postgres, pool: str, database: dict[str, Any]) -> None:
-    """Also after a transaction that was left open, or a time limit during a query. Idle ones hold no connection."""
+    """Also after a transaction left open, or a time limit during a query. Idle children hold no connection."""
     server.execute("TRUNCATE shop_order")
     with django_worker(scene, server, pool, database) as worker:
         assert [scene.run("shop.tasks.forget_transaction", -1) for _ in range(2)] == [1, 1]
@@ -91,7 +91,7 @@ def test_children_count_towards_database_connections(scene: Scene, server: Postg
         assert [scene.outcome(each) for each in ids] == [None] * len(ids)
 
 
-def test_children_take_nothing_from_the_workers_own_pool(scene: Scene, server: Postgres) -> None:
+def test_children_do_not_use_worker_connection_pool(scene: Scene, server: Postgres) -> None:
     with django_worker(scene, server, "gevent", POOL) as worker:
         ids = hold(scene, "hold_in_child", CHILDREN, CHILDREN) + hold(scene, "hold_in_worker", 4, 4)
         assert pids(scene, "holding").count(worker.pid) == 4
@@ -103,7 +103,7 @@ def test_children_take_nothing_from_the_workers_own_pool(scene: Scene, server: P
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full), "eventlet"])
 @pytest.mark.parametrize("when", ["idle", pytest.param("exit", marks=full)])
 def test_errors_and_spans_are_sent_once(scene: Scene, server: Postgres, pool: str, when: str) -> None:
-    """Spans are sent by a thread while their child is idle, or else when it exits."""
+    """A thread sends spans while the child is idle. Otherwise they are flushed when it exits."""
     delay = {"idle": "100", "exit": "600000"}[when]
     expected = {"errors": 4, "spans": 4}
 

@@ -14,7 +14,7 @@ from tests.support.worker import REPOSITORY
 
 
 @pytest.mark.full
-def test_slow_queries_do_not_keep_a_name_in_child_processes(
+def test_slow_queries_do_not_keep_task_in_child_processes(
     request: pytest.FixtureRequest, open_scene: OpenScene
 ) -> None:
     skip_or_fail(request, missing())

@@ -1,4 +1,4 @@
-"""Child processes start, are replaced and end with their worker, and a worker that cannot start any says why."""
+"""Child processes start, are recycled and exit with their worker. A worker that cannot start any logs the reason."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def parent_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()[1])
 
 
-def test_children_are_replaced_after_so_many_tasks_or_so_much_memory(open_scene: OpenScene) -> None:
+def test_children_are_recycled_at_task_or_memory_limit(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     limits = {"worker_max_tasks_per_child": 3, "worker_max_memory_per_child": 250_000}
     everything = {"task *": {"isolation": "process"}}
@@ -96,7 +96,7 @@ def test_if_no_child_can_start_auto_tasks_run_in_the_worker_and_the_others_wait(
 
 
 @full
-def test_a_worker_whose_fork_server_has_died_restarts_if_it_must(open_scene: OpenScene) -> None:
+def test_worker_restarts_when_it_needs_dead_fork_server(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     with shop(scene, "celery") as worker:
         child = scene.run("pinned_process")

@@ -1,4 +1,4 @@
-"""Child processes of green workers are plain Python processes, in which what was created at import still works."""
+"""Children of green workers are unpatched Python processes, in which objects created at import still work."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def test_nothing_is_patched(scene: Scene) -> None:
         *("processes", "terminals", "green_threads", "renew_while_computing"),
     ],
 )
-def test_what_works_in_a_plain_process(scene: Scene, task: str) -> None:
+def test_feature_works_as_in_plain_process(scene: Scene, task: str) -> None:
     result = scene.call(task)
     assert result.get(timeout=60, propagate=False) is None, result.traceback
 
 
-def test_a_state_is_stored_while_the_task_computes(scene: Scene, tmp_path: Path) -> None:
+def test_state_is_stored_during_cpu_bound_task(scene: Scene, tmp_path: Path) -> None:
     running = scene.call("progress_while_computing", str(tmp_path / "gate"))
     try:
         wait_until(lambda: running.state == "PROGRESS", 20, "the state PROGRESS")

@@ -1,4 +1,4 @@
-"""The outcome of a task in a child process reaches the worker, whatever objects of the project it contains."""
+"""The outcome of a task in a child process reaches the worker, whatever project objects it contains."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def scene(request: pytest.FixtureRequest, scenes: dict[str, Scene]) -> Scene:
 
 @both_kinds
 @pytest.mark.parametrize("error", ERRORS)
-def test_a_retry_survives_its_exception(scene: Scene, error: str) -> None:
+def test_retry_works_with_unpicklable_exception(scene: Scene, error: str) -> None:
     assert scene.run("retries", error) == "retried"
 
 
 @both_kinds
 @pytest.mark.parametrize("error", ERRORS)
-def test_a_failure_keeps_its_text(scene: Scene, error: str) -> None:
+def test_failure_keeps_exception_message_and_traceback(scene: Scene, error: str) -> None:
     failed = scene.call("fails", error)
     assert ERRORS[error] in repr(failed.get(timeout=20, propagate=False))
     assert "raise ERRORS[error]()" in failed.traceback
@@ -46,7 +46,7 @@ def test_a_failure_keeps_its_text(scene: Scene, error: str) -> None:
 @both_kinds
 def test_an_ignored_value_need_not_unpickle(scene: Scene) -> None:
     (task_id,) = scene.send("returns")
-    assert scene.run("retries", "frozen") == "retried"  # in the only child, so afterwards
+    assert scene.run("retries", "frozen") == "retried"  # there is one child, so this runs afterwards
     assert not [line for line in scene.workers[0].output.splitlines() if task_id in line and "ERROR" in line]
 
 

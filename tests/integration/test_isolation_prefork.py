@@ -1,4 +1,4 @@
-"""A Celery project finds in a child process what it finds in one of prefork."""
+"""A Celery project sees the same environment in a child process as in a prefork child."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
         yield scene
 
 
-def test_it_sees_what_boot_steps_have_set_up(scene: Scene) -> None:
+def test_child_sees_state_set_up_by_boot_steps(scene: Scene) -> None:
     steps = "ConsumerStep", "WorkerStep"
     assert scene.run("read_flags") == [f"{step} {stage}" for step in steps for stage in ("built", "created")]
 
 
-def test_it_has_a_name_and_an_index_that_no_other_process_has(scene: Scene, tmp_path: Path) -> None:
+def test_child_has_unique_name_and_index(scene: Scene, tmp_path: Path) -> None:
     ids = scene.send("identify", str(tmp_path / "gate"), count=5)
     scene.wait_notes(2, *ids)
     (tmp_path / "gate").touch()
@@ -46,7 +46,7 @@ def test_it_has_a_name_and_an_index_that_no_other_process_has(scene: Scene, tmp_
     assert first == (["holds", "released"] * len(first))[: len(first)]
 
 
-def test_its_programs_are_not_stopped_for_using_the_terminal(scene: Scene) -> None:
+def test_subprocess_of_child_is_not_stopped_for_using_terminal(scene: Scene) -> None:
     assert scene.run("use_terminal") == "done"
 
 
@@ -59,7 +59,7 @@ def test_terminate_raises_system_exit(scene: Scene, isolation: str) -> None:
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
 
 
-def test_worker_proc_alive_timeout_limits_its_start(open_scene: OpenScene) -> None:
+def test_worker_proc_alive_timeout_limits_child_startup(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     with project_worker(scene, worker_proc_alive_timeout=0.5) as worker:
         (scene.folder / "slow-start").touch()

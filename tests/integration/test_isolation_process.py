@@ -44,7 +44,7 @@ def test_tasks_run_in_children_unless_their_option_says_otherwise(scene: Scene) 
     assert scene.run("pinned_green") == worker.pid
 
 
-def test_the_doctor_tells_cpu_bound_tasks_from_waiting_ones(open_scene: OpenScene) -> None:
+def test_doctor_distinguishes_cpu_bound_from_waiting_tasks(open_scene: OpenScene) -> None:
     """This is how a project that migrates from prefork learns which tasks can go green."""
     scene = open_scene("sqlite", results=True)
     with shop(scene, "app", "-P", "threads", "--isolation", "process", "-c", "1"):
@@ -57,7 +57,7 @@ def test_the_doctor_tells_cpu_bound_tasks_from_waiting_ones(open_scene: OpenScen
     assert tasks["tests.block_in_c"]["suits"] != "process"
 
 
-def test_an_exception_arrives_even_if_pickle_cannot_carry_it(scene: Scene) -> None:
+def test_unpicklable_exception_is_reported(scene: Scene) -> None:
     failed = scene.call("fail")
     assert "order 7: out of stock" in str(failed.get(timeout=20, propagate=False))
     assert "raise OrderError" in failed.traceback
@@ -67,7 +67,7 @@ def test_an_exception_arrives_even_if_pickle_cannot_carry_it(scene: Scene) -> No
     assert scene.run("retry_once") == 1
 
 
-def test_a_result_only_has_to_suit_the_serializer(scene: Scene) -> None:
+def test_result_need_not_be_picklable(scene: Scene) -> None:
     assert scene.run("tally") == {"a": 1}
     failed = scene.call("unserializable")
     assert "serializable" in str(failed.get(timeout=20, propagate=False))
@@ -79,7 +79,7 @@ def test_a_task_publishes_logs_and_stores_states(scene: Scene) -> None:
     assert caller.id in scene.workers[0].wait_for_line('"calling"')
 
 
-def test_what_the_app_made_at_import_still_works(scene: Scene) -> None:
+def test_queue_created_at_import_works_in_child(scene: Scene) -> None:
     assert scene.run("use_queue") == "passed"
 
 
@@ -92,7 +92,7 @@ def test_the_soft_time_limit_can_be_caught(scene: Scene) -> None:
     assert scene.run("clean_up", soft_time_limit=0.2) == "caught"
 
 
-def test_the_hard_time_limit_ends_c_code_and_its_subprocesses(scene: Scene) -> None:
+def test_hard_time_limit_kills_c_code_and_its_subprocesses(scene: Scene) -> None:
     stuck = scene.call("stuck_in_c", time_limit=1.5)
     assert type(stuck.get(timeout=30, propagate=False)).__name__ == "TimeLimitExceeded"
     began = scene.notes(stuck)[0]
@@ -100,7 +100,7 @@ def test_the_hard_time_limit_ends_c_code_and_its_subprocesses(scene: Scene) -> N
 
 
 @pytest.mark.parametrize("task", ["clean_up", "stuck_in_c"])
-def test_terminate(scene: Scene, task: str) -> None:
+def test_terminate_stops_task_in_child(scene: Scene, task: str) -> None:
     running = scene.call(task)
     (began,) = scene.wait_notes(1, running)
     (active,) = scene.client.control.inspect(limit=1, timeout=20).active().values()
@@ -126,7 +126,7 @@ def test_a_task_that_always_crashes_is_dead_lettered_after_max_crashes(scene: Sc
     assert scene.events(crashing) == ["begin"] * 3
 
 
-def test_an_idle_child_that_was_killed_costs_no_task(scene: Scene) -> None:
+def test_killing_idle_child_loses_no_task(scene: Scene) -> None:
     child = scene.run("where")
     wait_until(lambda: isolation_of(scene)["busy"] == 0, 20, "all children to be idle")
     os.kill(child, signal.SIGKILL)

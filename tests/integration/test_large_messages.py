@@ -1,4 +1,4 @@
-"""Large messages: a worker takes as many as its memory bears, and runs them all; small ones it takes as ever."""
+"""A worker prefetches only as many large messages as fit in memory, and runs them all. Small ones are unaffected."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.support.programs import load_program
 from tests.support.scene import BROKERS, OpenScene, Scene
 
 SIZE = 200_000
-FIT = 5  # of them are a megabyte
+FIT = 5  # messages per megabyte
 
 
 def most_at_once(scene: Scene, ids: list[str]) -> int:
-    """How many of these tasks ran at the same time at most."""
+    """Return the peak number of these tasks that ran at once."""
     most = running = 0
     for line in scene.journal.lines():
         if line.get("id") in ids:
@@ -36,16 +36,14 @@ def most_at_once(scene: Scene, ids: list[str]) -> int:
         pytest.param("redis", "solo", marks=pytest.mark.full),
     ],
 )
-def test_only_as_many_are_taken_as_have_room_also_if_they_come_suddenly(
-    open_scene: OpenScene, broker: str, pool: str
-) -> None:
+def test_prefetch_bytes_limits_sudden_burst_of_large_messages(open_scene: OpenScene, broker: str, pool: str) -> None:
     scene = open_scene(broker, worker={"pool": pool, "concurrency": 40, "prefetch_bytes": "1MiB"})
     small = scene.send("carries", "", 0.02, count=120)
     large = scene.send("carries", "x" * SIZE, 0.1, count=25)
     with scene.worker():
         scene.wait_notes(2 * 145, *small, *large, timeout=40)
         assert sorted(scene.ids("end")) == sorted([*small, *large]), "lost, or run twice"
-        # RabbitMQ limits their number, which is changed only once it is twice too high.
+        # RabbitMQ limits the message count, which is adjusted only once it is twice too high.
         assert most_at_once(scene, large) <= (2 * FIT if broker in ("rabbitmq", "quorum") else FIT + 1)
         assert scene.waiting() == 0
         if pool != "solo":
@@ -65,8 +63,8 @@ def test_a_worker_with_350_megabytes_runs_300_tasks_of_one_megabyte(open_scene: 
         assert worker.stop() == 0
 
 
-def test_the_least_limit_of_memory_counts() -> None:
-    """The default follows what is left for the process, by whichever limit that is the least."""
+def test_lowest_memory_limit_applies() -> None:
+    """The default depends on the memory left to the process under its tightest limit."""
     said = run_patched("threads", load_program("large_messages/memory_limit"))
     assert said.endswith("True\n")
 
@@ -79,7 +77,7 @@ def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: st
     def is_dead_lettered() -> bool:
         try:
             return scene.waiting("celery.dead") == 1
-        except redis.TimeoutError:  # Redis answers nobody while it moves the message
+        except redis.TimeoutError:  # Redis is blocked while it moves the message
             return False
 
     with scene.worker(worker={"max_body_bytes": "128MiB"}):

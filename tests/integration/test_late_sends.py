@@ -1,4 +1,4 @@
-"""Sending where a process is not what it was: the main thread has ended, or all open files were closed."""
+"""Sending tasks after the main thread has exited, or after all file descriptors were closed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ CLIENT = load_program("late_sends/client")
 
 
 @pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
-def test_a_task_is_sent_all_the_same(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_task_is_sent_at_exit_and_after_daemonizing(
+    broker: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     url = broker_url(broker, tmp_path, request)
     ways = ("atexit", "thread", "closed", "daemon")
     clients = [
@@ -38,7 +40,7 @@ def test_a_task_is_sent_all_the_same(broker: str, tmp_path: Path, request: pytes
     assert [other.name for other in others if other.read_text() != "whole"] == []
 
 
-def test_the_embedded_broker_says_what_a_daemon_has_to_do(tmp_path: Path) -> None:
+def test_embedded_broker_requires_close_before_daemonizing(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     queue_file.Consumer(tmp_path / "state/broker.db").close()
     url = sqlite_url(tmp_path)

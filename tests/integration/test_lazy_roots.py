@@ -1,4 +1,4 @@
-"""Workers load CA certificates on demand, and reach the same verdicts as a plain Python process."""
+"""Workers load CA certificates on demand, with the same verification results as a plain Python process."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def certificates(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 
 @pytest.fixture(scope="module")
 def plain(certificates: Path) -> Any:
-    """The verdicts of a process without greenworker."""
+    """The verification results of a process without greenworker."""
     return json.loads(run_python(load_program("lazy_roots/verdicts"), env={"CERTIFICATES": str(certificates)}))
 
 
@@ -52,7 +52,7 @@ def worker(scene: Scene, certificates: Path, *arguments: str) -> Worker:
 
 
 @places
-def test_every_verdict_is_that_of_a_plain_process(scene: Scene, place: str, plain: Any) -> None:
+def test_verification_results_match_plain_process(scene: Scene, place: str, plain: Any) -> None:
     found = scene.call(place, "verdicts").get(timeout=90)
     assert found["results"] == plain["results"] * 2  # a bundle gets its directory when it is loaded again
     assert found["lazy"] == found["could be lazy"]
@@ -71,7 +71,7 @@ def test_a_context_made_at_import_works(scene: Scene, place: str) -> None:
 
 
 @places
-def test_a_removed_directory_is_replaced_and_what_appears_in_its_place_is_ignored(scene: Scene, place: str) -> None:
+def test_removed_directory_is_recreated_and_foreign_replacement_ignored(scene: Scene, place: str) -> None:
     assert scene.run(place, "cleaned") == ["700", "refused 20", "trusted", "refused 20", "trusted", False] * 2
 
 
@@ -85,7 +85,7 @@ def test_an_unusual_bundle_does_not_block_the_event_loop(scene: Scene) -> None:
 
 
 @pytest.mark.full
-def test_the_setting_turns_it_off(open_scene: OpenScene, certificates: Path) -> None:
+def test_lazy_loading_can_be_disabled(open_scene: OpenScene, certificates: Path) -> None:
     scene = open_scene("redis", results="redis", worker={"lazy_ca_certificates": "no"})
     with worker(scene, certificates):
         assert scene.run("green", "made_at_import") == ["trusted", "refused 20", True]
@@ -103,7 +103,7 @@ def test_a_worker_removes_its_directories_and_those_of_a_killed_one(open_scene: 
     assert list(left.parent.glob("greenworker-ca-*")) == []
 
 
-def test_subjects_have_the_hashes_that_openssl_gives_them(certificates: Path, tmp_path: Path) -> None:
+def test_subject_hashes_match_openssl(certificates: Path, tmp_path: Path) -> None:
     bundles = certifi.where(), ssl.get_default_verify_paths().cafile or certifi.where(), certificates / "odd.pem"
     for number, pem in enumerate({pem for each in bundles for pem in trust.certificates_in(Path(each))}):
         (tmp_path / f"{number}.pem").write_text(pem)

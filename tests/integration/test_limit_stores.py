@@ -1,4 +1,4 @@
-"""What a limits store promises, held against each of them."""
+"""The contract of a limit store, tested against each implementation."""
 
 from __future__ import annotations
 
@@ -45,34 +45,34 @@ def holders(store: LimitStore, *claims: PermitClaim) -> list[str]:
     return [answer.holder for answer in store.acquire(claims)]
 
 
-def test_a_name_has_so_many_places(store: LimitStore) -> None:
+def test_permits_per_name_are_limited(store: LimitStore) -> None:
     first, second, third = (PermitClaim("name", holder, LONG, permits=2) for holder in "abc")
     assert holders(store, first, second, third) == ["a", "b", "a"]
-    assert holders(store, first) == ["a"]  # who has one keeps it
+    assert holders(store, first) == ["a"]  # a holder keeps its permit
     assert store.release([(first, NO_MARK), (first, NO_MARK)]) == [None, None]
     assert holders(store, third, first) == ["c", "b"]
     assert holders(store, PermitClaim("other", "a", LONG)) == ["a"]
 
 
-def test_of_many_at_once_one_gets_the_place(store: LimitStore) -> None:
+def test_only_one_concurrent_claim_gets_permit(store: LimitStore) -> None:
     claims = [PermitClaim("name", str(number), LONG) for number in range(200)]
     with ThreadPoolExecutor(8) as threads:
         answers = list(threads.map(lambda claim: store.acquire([claim])[0].holder, claims))
     assert len(set(answers)) == 1
 
 
-def test_a_lease_ends_unless_it_is_renewed(store: LimitStore) -> None:
+def test_lease_expires_unless_renewed(store: LimitStore) -> None:
     kept, lost = PermitClaim("kept", "a", LONG), PermitClaim("lost", "a", SHORT)
     store.acquire([PermitClaim("kept", "a", SHORT), lost])
     store.renew([kept])
     wait_until(lambda: holders(store, PermitClaim("lost", "b", LONG)) == ["b"], 5.0, "the lease is over")
     assert holders(store, PermitClaim("kept", "b", LONG)) == ["a"]
-    assert store.renew([kept, lost]) == [True, False]  # too late: it is another's
+    assert store.renew([kept, lost]) == [True, False]  # too late: the permit has a new holder
     assert holders(store, PermitClaim("lost", "c", LONG)) == ["b"]
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
-def test_in_a_file_leases_are_true_to_their_length_when_the_clock_is_set(
+def test_sqlite_leases_are_unaffected_by_clock_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: int
 ) -> None:
     store = make_driver([f"sqlite:///{tmp_path}/broker.db"], ConnectionOptions()).limit_store(OPTIONS)
@@ -85,8 +85,8 @@ def test_in_a_file_leases_are_true_to_their_length_when_the_clock_is_set(
     store.close()
 
 
-def test_in_a_file_leases_outlast_a_boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The message of a unique task still waits then."""
+def test_sqlite_leases_survive_reboot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The message of a unique task is still queued after a reboot."""
     store = make_driver([f"sqlite:///{tmp_path}/broker.db"], ConnectionOptions()).limit_store(OPTIONS)
     assert store is not None
     store.acquire([PermitClaim("ends", "a", LONG), PermitClaim("lasts", "a", 10 * LONG)])
@@ -99,15 +99,15 @@ def test_in_a_file_leases_outlast_a_boot(tmp_path: Path, monkeypatch: pytest.Mon
     store.close()
 
 
-def test_a_place_that_the_store_has_lost_is_taken_again(store: LimitStore) -> None:
-    """By as many as there are places for."""
+def test_renew_reacquires_permits_lost_by_store(store: LimitStore) -> None:
+    """Only as many claims succeed as there are permits."""
     claims = [PermitClaim("name", holder, LONG, permits=2) for holder in "abc"]
     assert store.renew(claims) == [True, True, False]
     assert holders(store, claims[2]) == ["a"]
 
 
-def test_who_renews_a_lost_place_finds_what_waits_for_it(store: LimitStore) -> None:
-    """The list of side queues is lost, too, and messages may be there: else nobody would ever look for them."""
+def test_renewing_lost_permit_restores_its_side_queue(store: LimitStore) -> None:
+    """The list of side queues was lost too. Without this, messages in them would never be consumed."""
     holds, unheard = PermitClaim("name", "a", LONG, side=SIDE.entry), PermitClaim("name", "b", LONG, side=SIDE.entry)
     marks: list[str | None] = []
     for claim in (holds, unheard):
@@ -119,7 +119,7 @@ def test_who_renews_a_lost_place_finds_what_waits_for_it(store: LimitStore) -> N
     assert store.release([(holds, second)]) == [None]
 
 
-def test_a_place_is_kept_while_messages_are_put_aside(store: LimitStore) -> None:
+def test_permit_is_kept_while_messages_are_added_to_side_queue(store: LimitStore) -> None:
     holds = PermitClaim("name", "a", LONG, side=SIDE.entry)
     assert store.acquire([holds]) == [ClaimResult("a", NO_MARK)]
     [refused] = store.acquire([PermitClaim("name", "b", LONG, side=SIDE.entry, will_defer=True)])
@@ -134,7 +134,7 @@ def test_a_place_is_kept_while_messages_are_put_aside(store: LimitStore) -> None
     assert store.acquire([holds]) == [ClaimResult("a", str(newest))]
 
 
-def test_who_finds_the_place_taken_learns_where_the_work_is(store: LimitStore) -> None:
+def test_denied_claim_reports_holder(store: LimitStore) -> None:
     holds, asks = (
         PermitClaim("name", "a", LONG, location=TaskLocation(WAITING, "mail", -LONG)),
         PermitClaim("name", "b", LONG),
@@ -156,12 +156,12 @@ def test_who_finds_the_place_taken_learns_where_the_work_is(store: LimitStore) -
     [started] = store.acquire([asks])
     assert started.location == runs.location
     store.release([(holds, NO_MARK)])
-    assert store.acquire([PermitClaim("name", "", LONG, permits=0)]) == [ClaimResult("", NO_MARK)]  # it only looked
+    assert store.acquire([PermitClaim("name", "", LONG, permits=0)]) == [ClaimResult("", NO_MARK)]  # a read-only query
     store.acquire([PermitClaim("name", "c", LONG)])
     assert store.acquire([asks]) == [ClaimResult("c", NO_MARK)]
 
 
-def test_the_list_of_side_queues(store: LimitStore) -> None:
+def test_side_queues_are_listed_and_forgotten(store: LimitStore) -> None:
     other = SideQueue("mail", "shop.mail", "key")
     assert store.side_queues(LONG) == []
     store.mark_side_queue(SIDE)
@@ -173,17 +173,15 @@ def test_the_list_of_side_queues(store: LimitStore) -> None:
     assert all(0 <= side.idle < LONG for side in found)
     [answer] = store.acquire([PermitClaim("name", "a", LONG, side=SIDE.entry)])
     store.mark_side_queue(SIDE)
-    assert not store.forget(SIDE, answer.mark)  # it has changed since
+    assert not store.forget(SIDE, answer.mark)  # it was marked again since
     [answer] = store.acquire([PermitClaim("name", "a", LONG, side=SIDE.entry)])
     assert store.forget(SIDE, answer.mark)
     assert store.side_queues(LONG) == [other]
     wait_until(lambda: store.side_queues(SHORT) == [], 5.0, "nothing was put aside lately")
 
 
-def test_a_place_that_is_held_keeps_its_side_queue_on_the_list(
-    store: LimitStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A task from that queue may run still, and RabbitMQ deletes a queue with its unacked messages."""
+def test_held_permit_keeps_side_queue_listed(store: LimitStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task from that queue may still be running, and RabbitMQ deletes a queue with its unacked messages."""
     store.mark_side_queue(SIDE)
     holds = PermitClaim("name", "a", LONG, side=SIDE.entry)
     [answer] = store.acquire([holds])
@@ -195,7 +193,7 @@ def test_a_place_that_is_held_keeps_its_side_queue_on_the_list(
 
 
 @pytest.mark.timing
-def test_starts_are_given_ahead_and_once(store: LimitStore) -> None:
+def test_starts_are_reserved_ahead_without_overlap(store: LimitStore) -> None:
     rate = 100.0
     began = time.monotonic()
     first = store.reserve_all([StartsClaim("name", rate, 10)])[0]
@@ -209,21 +207,21 @@ def test_starts_are_given_ahead_and_once(store: LimitStore) -> None:
     assert store.reserve_all([StartsClaim("other", rate, 1)])[0].count == 1
 
 
-def test_a_store_that_is_away_says_so(tmp_path: Path) -> None:
+def test_unreachable_store_raises_with_its_address(tmp_path: Path) -> None:
     away = make_driver(["redis://127.0.0.1:1/0"], ConnectionOptions()).limit_store(OPTIONS)
     assert away is not None
     with pytest.raises(LimitStoreError, match=r"127\.0\.0\.1:1"):
         away.acquire([PermitClaim("name", "a", LONG)])
 
 
-def test_a_file_is_made_by_the_worker_alone(tmp_path: Path) -> None:
+def test_only_worker_creates_sqlite_file(tmp_path: Path) -> None:
     store = make_driver([f"sqlite:///{tmp_path}/broker.db"], ConnectionOptions()).limit_store(LimitStoreOptions())
     assert store is not None
     with pytest.raises(StateFolderError, match=r"limits: .*limits\.db does not exist, and only the worker creates it"):
         store.acquire([PermitClaim("name", "a", LONG)])
 
 
-def test_a_burst_is_free_at_once_and_unused_starts_can_be_returned(store: LimitStore) -> None:
+def test_burst_is_available_immediately_and_unused_starts_can_be_returned(store: LimitStore) -> None:
     def reserve(wanted: int) -> int:
         return store.reserve_all([StartsClaim("name", 1 / 3_600, wanted, burst=5)])[0].count
 
@@ -234,7 +232,7 @@ def test_a_burst_is_free_at_once_and_unused_starts_can_be_returned(store: LimitS
     assert reserve(9) == 5
 
 
-def test_a_breaker_s_state_is_replaced_only_by_who_knows_it(store: LimitStore) -> None:
+def test_breaker_state_is_updated_by_compare_and_swap(store: LimitStore) -> None:
     assert store.swap_breaker("a", "", "counting", LONG, is_open=False) == "counting"
     assert store.swap_breaker("a", "", "late", LONG, is_open=True) == "counting"
     assert (store.read_breakers(["b", "a"]), store.open_breakers()) == (["", "counting"], {})

@@ -1,4 +1,4 @@
-"""Limits that two workers share, on each broker: places by key, unique tasks, a rate."""
+"""Limits shared by two workers, on each broker: permits by key, unique tasks and a rate limit."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LimitScene
         yield scene
 
 
-def test_limits_hold_over_two_workers(scene: LimitScene) -> None:
-    """One scene for all of them: starting workers is what takes the time."""
+def test_limits_apply_across_two_workers(scene: LimitScene) -> None:
+    """All checks share one scene, because starting the workers takes most of the time."""
     tenants_have_two_places_each(scene)
     each_worker_has_places_of_its_own(scene)
     one_of_many_equal_tasks_runs(scene)
@@ -41,7 +41,7 @@ def tenants_have_two_places_each(scene: LimitScene) -> None:
     large, small = scene.lines(tenant="large"), scene.lines(tenant="small")
     assert peak_concurrency(large) == peak_concurrency(small) == 2
     assert sorted(line["number"] for line in large if line["begins"]) == [*many]
-    assert small[-1]["at"] < large[len(large) // 2]["at"]  # it did not stand behind the other's
+    assert small[-1]["at"] < large[len(large) // 2]["at"]  # it did not wait behind the large tenant's backlog
 
 
 def each_worker_has_places_of_its_own(scene: LimitScene) -> None:
@@ -55,18 +55,18 @@ def one_of_many_equal_tasks_runs(scene: LimitScene) -> None:
     results = scene.app.bulk((once, ("one",)) for _ in range(1_000))
     [(task_id, count)] = Counter(result.id for result in results).items()
     assert count == 1_000
-    assert once.delay(what="one", held=True).id == task_id  # however it is written, it is the same call
+    assert once.delay(what="one", held=True).id == task_id  # keyword and positional forms are the same call
     assert once.delay("two", held=False).get(timeout=10) == "two"
     scene.release("one")
     assert results[0].get(timeout=10) == "one"
     assert len(scene.lines(what="one")) == 1
-    again = once.delay("one")  # who has seen the result may send it again
+    again = once.delay("one")  # once the result is visible, the task can be sent again
     assert again.id != task_id
     assert again.get(timeout=10) == "one"
 
 
 def the_rate_is_that_of_both_together(scene: LimitScene) -> None:
-    """How near they come to it is measured by the full tier, in test_limits_load.py."""
+    """The full tier measures the rate's accuracy, in test_limits_load.py."""
     seconds = 3
     scene.app.bulk(("limits.steady",) for _ in range(RATE * seconds))
     wait_until(lambda: len(scene.lines(task="limits.steady")) == RATE * seconds, 20.0, "all have run")
@@ -75,10 +75,8 @@ def the_rate_is_that_of_both_together(scene: LimitScene) -> None:
 
 
 @pytest.mark.full
-def test_places_that_redis_has_lost_are_not_there_twice_for_long(
-    request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
-    """Others get them at once; whoever had them does not pass them on."""
+def test_limit_recovers_after_redis_loses_permits(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Other tasks get the lost permits at once, but the previous holders do not pass theirs on."""
     with open_limit_scene("redis", tmp_path, request, workers=1, lease_timeout="6s") as scene:
         scene.send_for("large", range(300), 0.05)
         with client(scene.url) as redis:
@@ -95,10 +93,10 @@ def test_places_that_redis_has_lost_are_not_there_twice_for_long(
         assert max(running[-100:]) == 2
 
 
-def test_a_worker_that_ends_leaves_its_places_and_what_waits_for_them_to_others(
+def test_stopping_worker_releases_permits_and_keeps_side_queue_listed(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    """It fetches no more messages, which does not mean that there are none: off the list nobody would find them."""
+    """A stopping worker fetches nothing, but the side queue is not empty. Unlisted, it would never be consumed."""
     with open_limit_scene("redis", tmp_path, request, workers=1) as scene, client(scene.url) as redis:
         [worker] = scene.workers
         scene.send_for("large", range(200), 0.05)
@@ -108,7 +106,7 @@ def test_a_worker_that_ends_leaves_its_places_and_what_waits_for_them_to_others(
         assert redis.keys("greenworker:places:*") == []
         [entry] = redis.zrange(SIDE_QUEUES, 0, -1)
         redis.zadd(SIDE_QUEUES, {entry: (time.time() - units.DAY) * 1e6})  # as if it had not run for a day
-        scene.send_for("here", range(1), 3.0, "limits.here")  # keeps it from ending at once
+        scene.send_for("here", range(1), 3.0, "limits.here")  # delays the shutdown
         done = len(scene.lines(tenant="large"))
         worker.start()
         wait_until(lambda: scene.lines(tenant="here"), 20.0, "it works")

@@ -1,4 +1,4 @@
-"""What is broadcast reaches the listener again after silence, cuts and garbage; what forbids it is said once."""
+"""The broadcast listener recovers from silence, disconnects and garbage, and logs missing permissions once."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BROKERS = [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"]
 
 @contextmanager
 def listener(url: str, on_back: Callable[[], None] = lambda: None) -> Iterator[tuple[Listener, Callable[[], bool]]]:
-    """A listener with a node's mailbox, and whether it has heard anything since it was last asked."""
+    """Yield a listener on a node's mailbox, and a function that returns whether it received anything new."""
     heard: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def hears() -> bool:
@@ -56,7 +56,7 @@ def speaker(url: str) -> Iterator[Callable[[], None]]:
 
 
 @pytest.mark.parametrize("broker", BROKERS)
-def test_a_silent_connection_is_noticed(broker: str, request: pytest.FixtureRequest) -> None:
+def test_listener_reconnects_after_frozen_or_dropped_connection(broker: str, request: pytest.FixtureRequest) -> None:
     url = request.getfixturevalue(f"{broker}_url")
     port = int(url.rpartition("/")[0].rpartition(":")[2])
     with (
@@ -78,8 +78,8 @@ def test_a_silent_connection_is_noticed(broker: str, request: pytest.FixtureRequ
         wait_until(is_reached, 6.0)
 
 
-def test_who_listens_again_hears_of_it(redis_url: str) -> None:
-    """Of the connection that Redis' client mends by itself, too: what was broadcast in between is lost."""
+def test_reconnect_calls_callback(redis_url: str) -> None:
+    """Also when redis-py reconnects by itself, because broadcasts sent in between are lost."""
     back = threading.Event()
     port = int(redis_url.rpartition("/")[0].rpartition(":")[2])
     with (
@@ -98,7 +98,7 @@ def test_who_listens_again_hears_of_it(redis_url: str) -> None:
         assert back.wait(20)
 
 
-def test_a_transport_that_asks_again_and_again_does_not_hold_up_a_stop(
+def test_polling_transport_does_not_delay_stop(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("greenworker.broker.listener.POLL_TIMEOUT", 60.0)
@@ -111,8 +111,8 @@ def test_a_transport_that_asks_again_and_again_does_not_hold_up_a_stop(
     assert "is still running" not in caplog.text
 
 
-def test_garbage_on_the_channel_does_not_end_the_listening(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    """On Redis anybody can publish what kombu cannot read."""
+def test_undecodable_broadcast_does_not_stop_listener(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    """On Redis, any client can publish data that kombu cannot decode."""
     client = redis.Redis.from_url(redis_url)
     channel = f"/{redis_url.rpartition('/')[2]}.celery.pidbox"
     with speaker(redis_url) as speak, listener(redis_url) as (_, hears):
@@ -129,7 +129,7 @@ def test_garbage_on_the_channel_does_not_end_the_listening(redis_url: str, caplo
 
 @contextmanager
 def forbidden(broker: str, request: pytest.FixtureRequest) -> Iterator[tuple[str, Callable[[], None]]]:
-    """The URL of a user who may not listen, and what lets him."""
+    """Yield the URL of a user who may not listen, and a function that grants the permission."""
     url = request.getfixturevalue(f"{broker}_url")
     place = url.rpartition("/")[2]
     if broker == "redis":
@@ -153,7 +153,7 @@ def forbidden(broker: str, request: pytest.FixtureRequest) -> Iterator[tuple[str
 
 
 @pytest.mark.parametrize("broker", BROKERS)
-def test_missing_rights_are_said_once(
+def test_missing_permissions_are_logged_once(
     broker: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "greenworker")
@@ -165,14 +165,14 @@ def test_missing_rights_are_said_once(
     assert caplog.text.count("cannot reach this worker") == 1
 
 
-def test_it_misses_nothing_between_its_start_and_its_first_wait(redis_url: str) -> None:
+def test_broadcast_before_first_wait_is_not_lost(redis_url: str) -> None:
     heard: queue.SimpleQueue[Any] = queue.SimpleQueue()
     ears = Listener(lambda: open_any([redis_url], ConnectionOptions()))
     ears.subscribe(Subscription(lambda connection: make_mailbox().get_queue(NODE), heard.put))
     with speaker(redis_url) as speak:
         ears._open()
         speak()
-        ears._thread.start()  # which a busy machine does late
+        ears._thread.start()  # on a busy machine, the thread starts this late
         try:
             assert heard.get(timeout=5.0)
         finally:

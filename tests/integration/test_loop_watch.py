@@ -1,4 +1,4 @@
-"""What a real worker knows of its loop: lag, who held it up and where, what runs and where that is."""
+"""What a real worker reports about its event loop: lag, blocking tasks, and running tasks with their stacks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def worker(scene: Scene) -> Worker:
     return worker
 
 
-def test_running_tasks_with_their_age_and_stack(scene: Scene, worker: Worker) -> None:
+def test_running_tasks_are_reported_with_age_and_stack(scene: Scene, worker: Worker) -> None:
     gate = scene.folder / "gate"
     waiting = scene.call("held", str(gate))
     wait_until(lambda: "tests.held" in scene.run("load")["stacks"], 10.0, "the task to run")
@@ -52,7 +52,7 @@ def test_running_tasks_with_their_age_and_stack(scene: Scene, worker: Worker) ->
 
 
 @pytest.mark.timing
-def test_the_task_that_held_up_the_loop(scene: Scene, pool: str, worker: Worker) -> None:
+def test_blocking_task_is_reported_with_duration_and_location(scene: Scene, pool: str, worker: Worker) -> None:
     for task in ("compute", "compute_late", "async_compute"):
         scene.run(task, BLOCK)
     loop = scene.run("load")["loop"]

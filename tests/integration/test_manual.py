@@ -1,4 +1,4 @@
-"""The manual, done word by word: ``tests/support/manual.py`` says how. And its links lead somewhere."""
+"""The manual's examples run as written (see ``tests/support/manual.py``), and its links are valid."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Answering(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def web_url() -> Iterator[str]:
-    """Stands for the web services that examples call."""
+    """A stub for the web services that the examples call."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Answering)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield f"http://127.0.0.1:{server.server_port}"
@@ -49,15 +49,15 @@ def web_url() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("page", WITH_CODE, ids=lambda page: page.stem)
-def test_the_page_can_be_followed(page: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
-    """In a copy of the repository's folder, in that of the examples where the page says so, or else in an empty one."""
+def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
+    """They run in a copy of the repository, in a copy of ``examples`` if the page says so, or in an empty folder."""
 
     @functools.cache
     def url_of(kind: str) -> str:
         ours = {"web": lambda: web_url, "port": lambda: str(free_port())}
         return ours[kind]() if kind in ours else new_broker_url(kind, tmp_path, request)
 
-    with tempfile.TemporaryDirectory(prefix="shop-") as name:  # tables on a terminal have no room for long names
+    with tempfile.TemporaryDirectory(prefix="shop-") as name:  # long paths would not fit in terminal tables
         folder = Path(name)
         if page.parent == REPOSITORY:
             shutil.copytree(REPOSITORY / "examples", folder / "examples")
@@ -67,8 +67,8 @@ def test_the_page_can_be_followed(page: Path, tmp_path: Path, web_url: str, requ
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_what_the_page_names_is_there(page: Path) -> None:
-    """The places that its links lead to, and settings."""
+def test_links_and_settings_on_page_exist(page: Path) -> None:
+    """Link targets include headings."""
     text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
     for link in re.findall(r"\]\((?!https?:)([^)]+)\)", text):
         name, _, heading = link.partition("#")
@@ -83,7 +83,7 @@ def test_what_the_page_names_is_there(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_the_commands_in_its_sentences_can_be_given(page: Path) -> None:
+def test_inline_commands_on_page_parse(page: Path) -> None:
     text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
     for command in re.findall(r"`greenworker ([^`]+)`", text):
         name, *arguments = shlex.split(command)
@@ -95,13 +95,13 @@ def test_the_commands_in_its_sentences_can_be_given(page: Path) -> None:
             assert name not in {"inspect", "control"} or {*getattr(given, WORDS)[:1]} <= NAMES, command
 
 
-def test_pages_that_code_and_messages_name_are_there() -> None:
+def test_pages_referenced_in_code_exist() -> None:
     files = [path for name in ("greenworker", "conf", "scripts", "systemd") for path in (REPOSITORY / name).rglob("*")]
     texts = [path.read_text(errors="replace") for path in files if path.is_file() and path.suffix != ".pyc"]
     named = {name for text in texts for name in re.findall(r"\bdocs/[\w-]+\.\w+", text)}
     assert named and {name for name in named if not (REPOSITORY / name).exists()} == set()
 
 
-def test_every_option_of_a_task_is_told() -> None:
+def test_every_task_option_is_documented() -> None:
     text = (REPOSITORY / "docs" / "tasks.md").read_text()
     assert {name for name in TaskOptions.__annotations__ if f"`{name}`" not in text} == set()

@@ -15,15 +15,15 @@ MAX_FILES = 15
 ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",
-}  # only where RabbitMQ limits each consumer: from 4 on
+}  # only where RabbitMQ limits prefetch per consumer: version 4 and later
 
-# Each call notes the files of the package in which a function was called since the call before: those that settle one
-# message and bring the next.
+# Each run records the package files that were entered since the previous run. Those are the files that settle one
+# message and deliver the next.
 TASKS = load_program("message_path/tasks")
 
 
-def test_a_plain_message_enters_few_files(open_scene: OpenScene, tmp_path: Path) -> None:
-    """Whatever else the worker does now and then beside it, no message enters alone."""
+def test_plain_message_passes_through_documented_files_only(open_scene: OpenScene, tmp_path: Path) -> None:
+    """Only files entered for every message count, which excludes the worker's background activity."""
     (tmp_path / "traced.py").write_text(TASKS)
     scene = open_scene("rabbitmq", app="traced:app", log={"tasks": "DEBUG"})
     noted = scene.folder / "entered"

@@ -1,4 +1,4 @@
-"""A worker that answers over HTTP: what it shows to whom, what can be changed, and what it says while it is blocked."""
+"""A worker's HTTP API: what it shows with and without the token, its actions, and its responses while blocked."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def worker(scene: Scene) -> Iterator[Worker]:
 
 @pytest.fixture
 def visitor(worker: Worker) -> Iterator[httpx.Client]:
-    """Somebody without the token."""
+    """A client without the token."""
     url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
     with httpx.Client(base_url=url[0], timeout=15.0) as client:
@@ -58,7 +58,7 @@ def status(client: httpx.Client) -> Any:
     return client.get("/status").raise_for_status().json()
 
 
-def test_it_counts_what_tasks_do_and_keeps_their_texts_to_itself(
+def test_outcomes_are_counted_and_error_texts_need_token(
     scene: Scene, visitor: httpx.Client, operator: httpx.Client
 ) -> None:
     scene.send("add", 1, 2, count=3)
@@ -72,13 +72,13 @@ def test_it_counts_what_tasks_do_and_keeps_their_texts_to_itself(
 
 
 def order(client: httpx.Client, path: str, **fields: Any) -> str:
-    """What came of a change."""
+    """Post an action, and return its success message."""
     response = client.post(path, json=fields)
     assert response.status_code == 200, response.text
     return str(response.json()["ok"])
 
 
-def test_queues_tasks_and_dead_letters_can_be_seen_to(scene: Scene, operator: httpx.Client) -> None:
+def test_api_terminates_tasks_pauses_queues_and_manages_dead_letters(scene: Scene, operator: httpx.Client) -> None:
     (slow,) = scene.send("work", 60.0)
     wait_until(lambda: operator.get("/running").json()["total"] == 1)
     (shown,) = operator.get("/running", params={"task": "tests.work"}).json()["running"]
@@ -102,7 +102,7 @@ def test_queues_tasks_and_dead_letters_can_be_seen_to(scene: Scene, operator: ht
     assert order(operator, "/dead/drop", queue="celery", ids=[letter["id"]]) == "1 message deleted"
 
 
-def test_bad_orders_are_refused_with_a_reason(visitor: httpx.Client, operator: httpx.Client) -> None:
+def test_invalid_requests_are_rejected_with_reason(visitor: httpx.Client, operator: httpx.Client) -> None:
     for path, content, told in (
         ("/pause", "{", "not valid JSON"),
         ("/pause", "[]", "queue"),
@@ -119,7 +119,7 @@ def test_bad_orders_are_refused_with_a_reason(visitor: httpx.Client, operator: h
 
 
 @pytest.mark.timing
-def test_it_answers_and_names_the_task_while_every_worker_is_blocked(
+def test_api_responds_and_names_task_while_worker_is_blocked(
     scene: Scene, visitor: httpx.Client, operator: httpx.Client
 ) -> None:
     gate = scene.folder / "gate"
@@ -142,9 +142,7 @@ def test_it_answers_and_names_the_task_while_every_worker_is_blocked(
     wait_until(lambda: not status(visitor)["processes"][0]["blocked_by"])
 
 
-def test_a_worker_that_starts_again_keeps_its_name_and_its_counts(
-    scene: Scene, worker: Worker, visitor: httpx.Client
-) -> None:
+def test_reloaded_worker_keeps_name_and_counters(scene: Scene, worker: Worker, visitor: httpx.Client) -> None:
     before = status(visitor)
     scene.send("add", 1, 2)
     wait_until(lambda: status(visitor)["totals"]["succeeded"] == before["totals"]["succeeded"] + 1)
@@ -156,7 +154,7 @@ def test_a_worker_that_starts_again_keeps_its_name_and_its_counts(
     assert worker.stop() == EXIT_OK
 
 
-def test_it_says_that_the_broker_is_away_and_counts_the_returns(open_scene: OpenScene) -> None:
+def test_readiness_reports_broker_outage_and_reconnects_are_counted(open_scene: OpenScene) -> None:
     scene = open_scene("redis", worker={"processes": 2})
     proxy, path = scene.proxy(), str(scene.folder / "http")
     worker = scene.worker(broker={"url": scene.through(proxy)}, http={"listen": f"unix:{path}"})
@@ -176,7 +174,7 @@ def test_it_says_that_the_broker_is_away_and_counts_the_returns(open_scene: Open
 
 @pytest.mark.full
 @pytest.mark.timeout(1_200)
-def test_after_a_million_requests_it_is_no_larger_and_tasks_have_gone_on(open_scene: OpenScene) -> None:
+def test_million_requests_leak_no_memory_and_tasks_keep_running(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True)
     path = str(scene.folder / "http")
     paths = ["/livez", "/readyz", "/nothing"] * 166 + ["/metrics", "/status"]

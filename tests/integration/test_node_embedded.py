@@ -1,4 +1,4 @@
-"""A node on the embedded broker, in a pool of native threads, steered by greenworker's own command line and client."""
+"""A node on the embedded broker with the ``threads`` pool, controlled through greenworker's CLI and client."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NODE = "plain@lab"
 SHOP = load_program("node_embedded/shop")
 
 
-def test_every_kind_of_command(tmp_path: Path) -> None:
+def test_node_answers_every_kind_of_control_command(tmp_path: Path) -> None:
     settings = load_settings(environ={"STATE_DIRECTORY": str(tmp_path / "state")})
     ini = {"worker": {"pool": "threads", "concurrency": 2}}
     with Worker(tmp_path, app="shop:app", files={"shop.py": SHOP}, ini=ini, arguments=["-n", NODE]) as worker:

@@ -1,4 +1,4 @@
-"""A project's own ``apply_async`` and ``send_task`` have their say in every message that its workers send."""
+"""A project's overrides of ``apply_async`` and ``send_task`` apply to every message that its workers send."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.worker import Worker, environment
 SHOP = load_program("overridden_sending/shop")
 
 
-def test_links_chains_retries_beat_and_bulk_go_through_them(tmp_path: Path) -> None:
+def test_overrides_apply_to_links_chains_retries_beat_and_bulk(tmp_path: Path) -> None:
     with Worker(tmp_path, app="shop:app", files={"shop.py": SHOP}, arguments=["-B"]) as worker:
         settings = load_settings(config_files=[tmp_path / "worker.ini"], environ=environment(tmp_path, {}))
         with App("client", settings=settings, set_as_current=False) as client:
-            # Sent by another project, which gives these messages no headers.
+            # Sent by another app, which adds no headers to these messages.
             link, last = client.signature("shop.note", ("link",), immutable=True), client.signature("shop.note")
             client.send_task("shop.note", ("first",), link=link, chain=[last])
             client.send_task("shop.retried")

@@ -38,8 +38,8 @@ def backlog(scene: Scene, task: str, count: int) -> list[Any]:
     return [scene.outcome(each) for each in scene.send(task, count=count)]
 
 
-def test_a_partner_with_a_small_capacity_is_not_flooded(scene: Scene, worker: Worker) -> None:
-    """Started at once, all but a few would fail."""
+def test_low_capacity_service_is_not_flooded(scene: Scene, worker: Worker) -> None:
+    """If all tasks started at once, nearly all would fail."""
     assert backlog(scene, "call_partner", 300).count(None) > 250
     worker.wait_for_line(r"Concurrency of task tests.call_partner lowered to \d+ at once: \d+ of \d+ runs failed")
     assert "(concurrency = auto)" in worker.output
@@ -68,6 +68,6 @@ def test_cpu_bound_subprocesses_run_about_one_per_core_and_waiting_ones_do_not(s
     assert max(scene.outcome(each) for each in ids) > 6 * cores
 
 
-def test_few_tasks_are_in_the_database_together(scene: Scene, worker: Worker) -> None:
-    """Started at once, most would read the same number."""
+def test_few_tasks_use_database_concurrently(scene: Scene, worker: Worker) -> None:
+    """If all tasks started at once, most would read the same number."""
     assert len(Counter(backlog(scene, "take_number", 100))) > 15

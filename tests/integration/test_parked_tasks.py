@@ -1,4 +1,4 @@
-"""Tasks with a distant ETA wait on the broker: they can be seen there, and given back to Celery's workers."""
+"""Tasks with a distant ETA are parked on the broker, where they can be inspected and handed back to Celery."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def command(scene: Scene, *arguments: str) -> CompletedProcess[str]:
 
 @pytest.mark.parametrize("broker", ["sqlite", "rabbitmq"])
 @pytest.mark.full
-def test_they_are_shown_on_the_other_brokers(open_scene: OpenScene, broker: str) -> None:
+def test_inspect_shows_parked_tasks_on_sqlite_and_rabbitmq(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker)
     (task_id,) = scene.send("add", 1, 2, countdown=DAY)
     with scene.worker():
@@ -33,7 +33,9 @@ def test_they_are_shown_on_the_other_brokers(open_scene: OpenScene, broker: str)
 
 
 @pytest.mark.parametrize("with_celery", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_on_redis_they_are_shown_and_survive_going_back_to_celery(open_scene: OpenScene, with_celery: bool) -> None:
+def test_parked_tasks_on_redis_are_listed_and_can_be_unparked_for_celery(
+    open_scene: OpenScene, with_celery: bool
+) -> None:
     layout = {"global_keyprefix": "shop:"}
     scene = open_scene("redis", broker=layout)
     sent = command(scene, "call", "tests.add", "--args", "[1]", "-k", '{"y": 2}', "--countdown", str(DAY))

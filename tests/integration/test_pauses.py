@@ -1,4 +1,4 @@
-"""What all nodes were told about queues and limits holds for those that start later, too, until they are told else."""
+"""Broadcast pauses and rate limits persist until changed, and also apply to nodes that start later."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 
 
-def test_a_pause_holds_for_nodes_that_start_later(open_scene: OpenScene) -> None:
+def test_pause_applies_to_nodes_that_start_later(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results=True, worker={"queues": "celery, ours"}, log={"format": "text"})
     scene.client.control.pause("celery")
     scene.client.control.rate_limit("tests.add", "1000/s")
@@ -21,11 +21,11 @@ def test_a_pause_holds_for_nodes_that_start_later(open_scene: OpenScene) -> None
         assert waits.get(timeout=20) == 3
         scene.client.control.pause("celery", reply=True)
         assert worker.stop() == 0
-    scene.client.control.resume("celery")  # while the node is away
+    scene.client.control.resume("celery")  # while the node is offline
     with scene.worker("new"):
         assert scene.run("add", 5, 6) == 11
         wait_until(lambda: scene.waiting() == 0)
-        # Celery's client keeps nothing on the broker: nodes tell each other.
+        # Celery's client stores nothing on the broker, so the new node gets the state from the running one.
         scene.celery.control.broadcast("pause", arguments={"queue": "celery"}, reply=True, limit=1, timeout=5)
         with scene.worker("newer") as newer:
             assert "Queue celery is not consumed: it was paused at" in newer.output

@@ -1,4 +1,4 @@
-"""CPU-bound tasks in a green pool: none that may still finish is switched out, and a shutdown still ends on time."""
+"""CPU-bound tasks in a green pool: a task that may still finish is never preempted, yet shutdown ends on time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BLOCK = 0.6  # seconds: long enough for the watchdog to send its signal more tha
 
 
 def open_gate(scene: Scene, running: int) -> None:
-    """Let the tasks compute once that many have started; returns when the first one does."""
+    """Wait for ``running`` tasks to start, release them, and return once the first one is computing."""
     wait_until(lambda: len(scene.ids("begin")) == running, what=f"{running} running tasks")
     (scene.folder / "gate").touch()
     wait_until(lambda: scene.ids("computing"), what="a task that computes")
@@ -28,7 +28,7 @@ def intact(scene: Scene) -> list[bool]:
 
 
 @green_pools
-def test_a_warm_shutdown_switches_no_task_out(pool: str, open_scene: OpenScene) -> None:
+def test_warm_shutdown_preempts_no_task(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", worker={"pool": pool, "concurrency": 10})
     gate = str(scene.folder / "gate")
     with scene.worker(arguments=TASKS) as worker:
@@ -42,7 +42,7 @@ def test_a_warm_shutdown_switches_no_task_out(pool: str, open_scene: OpenScene) 
 
 @green_pools
 def test_no_task_starts_after_the_signal_and_no_system_call_is_interrupted(pool: str, open_scene: OpenScene) -> None:
-    """The event loop is blocked when the signal comes, and the slot has its next tasks prefetched."""
+    """The signal arrives while the event loop is blocked and further tasks are prefetched."""
     scene = open_scene("sqlite", worker={"pool": pool, "concurrency": 1, "prefetch_multiplier": 10})
     scene.send("cpu.wait_in_c", 2.0, count=4)
     with scene.worker(arguments=TASKS) as worker:
@@ -52,7 +52,7 @@ def test_no_task_starts_after_the_signal_and_no_system_call_is_interrupted(pool:
 
 
 @green_pools
-def test_the_time_limit_of_a_neighbour_switches_no_task_out(pool: str, open_scene: OpenScene) -> None:
+def test_time_limit_of_one_task_preempts_no_other(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True, worker={"pool": pool, "concurrency": 10})
     gate = str(scene.folder / "gate")
     with scene.worker(arguments=TASKS):

@@ -1,6 +1,4 @@
-"""Signals to a worker's process: HUP restarts it, USR1 tells where its tasks are, and no other costs it anything, not
-even if its tasks ask for them.
-"""
+"""Signals to a worker: HUP restarts it, USR1 logs task stacks, and others are harmless even if tasks handle them."""
 
 from __future__ import annotations
 
@@ -58,8 +56,8 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
-def test_hup_restarts_with_new_code_and_settings_after_the_running_tasks(shop: Shop) -> None:
-    """Wrong ones keep the old worker running. It names itself, and keeps its name."""
+def test_hup_restarts_with_new_code_and_settings_after_running_tasks_finish(shop: Shop) -> None:
+    """Invalid code or settings keep the old worker running. The automatically chosen node name is kept."""
     with shop.worker(named=False) as worker:
         name = worker.wait_for_line(READY)
         assert shop.run("say") == ["old", worker.pid]
@@ -85,7 +83,7 @@ def test_hup_restarts_with_new_code_and_settings_after_the_running_tasks(shop: S
         worker.wait_for_line("Restarting with the current code and settings", 20.0)
         gate.touch()
         assert running.get(timeout=20) == "old"
-        for _ in range(3):  # while the new process starts, which must not cost it anything
+        for _ in range(3):  # while the new process starts, which must survive them
             worker.send(signal.SIGUSR2)
         worker.wait_for_line(READY, 20.0, count=2)
         assert worker.wait_for_line(READY, count=2) == name
@@ -96,12 +94,12 @@ def test_hup_restarts_with_new_code_and_settings_after_the_running_tasks(shop: S
 
 @pytest.mark.full
 @pytest.mark.parametrize("shop", ["gevent"], indirect=True)
-def test_hup_in_the_middle_of_a_restart_is_not_lost(shop: Shop) -> None:
+def test_hup_during_restart_is_not_lost(shop: Shop) -> None:
     with shop.worker() as worker:
         worker.send(signal.SIGHUP)
         worker.wait_for_line("Warm shutdown", 20.0)
         ends = worker.output.count("ready")
-        while worker.output.count("ready") == ends:  # at every moment of the next process' start
+        while worker.output.count("ready") == ends:  # throughout the new process's startup
             worker.send(signal.SIGHUP)
             time.sleep(0.01)
         worker.wait_for_line(READY, 20.0, count=3)
@@ -110,7 +108,7 @@ def test_hup_in_the_middle_of_a_restart_is_not_lost(shop: Shop) -> None:
 
 @pytest.mark.parametrize("shop", ["gevent"], indirect=True)
 def test_hup_of_a_closed_terminal_is_a_warm_shutdown(shop: Shop) -> None:
-    worker = shop.worker()  # not started: it writes the files
+    worker = shop.worker()  # never started; it only writes the files
     log = shop.folder / "log"
     pid, terminal = pty.fork()
     if pid == 0:
@@ -133,7 +131,7 @@ def test_hup_of_a_closed_terminal_is_a_warm_shutdown(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("shop", ["gevent"], indirect=True)
-def test_hup_that_nohup_ignores_stays_ignored(shop: Shop) -> None:
+def test_hup_stays_ignored_under_nohup(shop: Shop) -> None:
     worker = shop.worker()
     worker._command = ["nohup", *worker._command]
     with worker:
@@ -143,7 +141,7 @@ def test_hup_that_nohup_ignores_stays_ignored(shop: Shop) -> None:
         assert "SIGHUP" not in worker.output
 
 
-def test_usr1_logs_where_all_tasks_are_and_the_others_do_no_harm(shop: Shop) -> None:
+def test_usr1_logs_task_stacks_and_other_signals_are_ignored(shop: Shop) -> None:
     with shop.worker() as worker:
         gate = shop.folder / "gate"
         waiting = [shop.call("wait", str(gate)) for _ in range(3)]
@@ -171,7 +169,7 @@ def test_usr1_logs_where_all_tasks_are_and_the_others_do_no_harm(shop: Shop) -> 
         assert worker.stop() == EXIT_OK
 
 
-def test_alarms_reach_the_task_that_has_set_them_and_nobody_else(shop: Shop) -> None:
+def test_alarm_reaches_only_task_that_set_it(shop: Shop) -> None:
     with shop.worker() as worker:
         gate = shop.folder / "gate"
         neighbours = [shop.call("wait", str(gate)) for _ in range(10)]

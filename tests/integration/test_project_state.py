@@ -77,12 +77,12 @@ def check_like_prefork(project: Project) -> None:
     project.wait_for("link-first-1", "link-second-1", "link-next-1", "link-last-2")
 
 
-def test_tasks_see_what_they_see_under_prefork(project: Project) -> None:
+def test_tasks_see_same_state_as_under_prefork(project: Project) -> None:
     check_like_prefork(project)
 
 
 @pytest.mark.full
-def test_prefork_is_as_assumed(redis_url: str, tmp_path: Path) -> None:
+def test_prefork_meets_same_expectations(redis_url: str, tmp_path: Path) -> None:
     (tmp_path / "project.py").write_text(FILES["project.py"])
     worker = CeleryWorker(tmp_path, "project", {"BROKER": redis_url}, ["-c", "1"], pool="prefork")
     with worker, open_client(redis_url) as client:
@@ -91,7 +91,7 @@ def test_prefork_is_as_assumed(redis_url: str, tmp_path: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("pool", ["threads", "solo"])
-def test_pools_without_green_threads(pool: str, redis_url: str, tmp_path: Path) -> None:
+def test_threads_and_solo_pools_see_same_state(pool: str, redis_url: str, tmp_path: Path) -> None:
     worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=["-P", pool])
     with worker, open_client(redis_url) as client:
         project = Project(client, tmp_path, worker)
@@ -100,23 +100,23 @@ def test_pools_without_green_threads(pool: str, redis_url: str, tmp_path: Path) 
         assert ("Tasks will not see" in worker.output) == (pool != "solo")
 
 
-def test_each_task_has_its_own_copy(project: Project) -> None:
+def test_each_task_has_own_copy_of_startup_state(project: Project) -> None:
     project.run("meddle")
     assert project.run("look") == AT_STARTUP
 
 
-def test_connections_are_withheld_with_a_warning(project: Project) -> None:
+def test_startup_connections_are_hidden_from_tasks_with_warning(project: Project) -> None:
     assert project.run("connections") == [False, False]
     line = project.worker.wait_for_line("Tasks will not see")
     assert "see context variable session, project.local.connection, set at startup" in line
     assert "isolation = process" in line
 
 
-def test_the_default_concurrency_is_announced(project: Project) -> None:
+def test_default_concurrency_is_logged(project: Project) -> None:
     project.worker.wait_for_line(r"gevent, 1000 slots \(concurrency = auto\)")
 
 
-def test_caching_and_taking_turns_are_quiet(project: Project) -> None:
+def test_caching_and_sequential_writes_are_not_reported_as_overwrites(project: Project) -> None:
     before = project.overwritten()
     racing = [project.client.send_task("caches", [name]) for name in "ab"]
     project.wait_for("a-connecting", "b-connecting")
@@ -186,7 +186,7 @@ def test_a_hard_time_limit_kills_subprocesses_unless_they_are_detached(project: 
 
 
 @pytest.mark.full
-def test_ignore_result_of_the_task_wins_in_celery_5_5(redis_url: str, tmp_path: Path) -> None:
+def test_task_ignore_result_overrides_message_in_celery_5_5(redis_url: str, tmp_path: Path) -> None:
     path = os.pathsep.join(map(str, (celery_versions.packages("5.5"), tmp_path, REPOSITORY)))
     environ = {"BROKER": redis_url, "PYTHONPATH": path}
     worker = Worker(tmp_path, app="project", files=FILES, environ=environ, arguments=["-c", "1"])
@@ -214,7 +214,7 @@ def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: 
         assert overlap("remembers", "a", "b") == ["b", "b"], "they share the worker's process"
         assert overlap("remembers", "c", "d") == ["c", "d"]
         worker.wait_for_line("remembers moves to child processes: concurrent runs overwrite")
-        # The warning comes once for each variable, but every name that writes it must move.
+        # The warning is logged once per variable, but every task that writes it must move.
         for task in ("exports", "exports_too"):
             overlap(task, f"{task}-a", f"{task}-b")
             assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]

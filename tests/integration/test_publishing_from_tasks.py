@@ -79,7 +79,7 @@ def memory_alarm(server: RabbitMQ) -> Iterator[None]:
         pytest.param("celery", True, "eventlet", OUTAGE, marks=full),
     ],
 )
-def test_a_restart_of_redis_is_waited_out(
+def test_publish_survives_redis_restart(
     open_scene: OpenScene, tmp_path: Path, *, kind: str, acks_late: bool, pool: str, outage: float
 ) -> None:
     """Redis is the result backend, too."""
@@ -100,9 +100,7 @@ def test_a_restart_of_redis_is_waited_out(
     ("kind", "acks_late"),
     [pytest.param("celery", False, marks=pytest.mark.full), ("celery", True), pytest.param("app", True, marks=full)],
 )
-def test_an_unreachable_rabbitmq_is_waited_out(
-    open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool
-) -> None:
+def test_publish_survives_rabbitmq_outage(open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool) -> None:
     scene, gate = open_scene("rabbitmq", results="redis"), tmp_path / "gate"
     proxy = scene.proxy()
     with worker_of(scene, kind, scene.through(proxy), {"task_acks_late": acks_late}):
@@ -118,9 +116,7 @@ def test_an_unreachable_rabbitmq_is_waited_out(
         assert scene.dead_letters() == []
 
 
-def test_with_a_short_publish_timeout_a_call_fails_but_a_retry_is_not_given_up(
-    open_scene: OpenScene, tmp_path: Path
-) -> None:
+def test_short_publish_timeout_fails_calls_but_not_retries(open_scene: OpenScene, tmp_path: Path) -> None:
     scene, gate = open_scene("redis"), tmp_path / "gate"
     proxy = scene.proxy()
     with worker_of(scene, "celery", scene.through(proxy), broker={"publish_timeout": "300ms"}) as worker:
@@ -138,7 +134,7 @@ def test_with_a_short_publish_timeout_a_call_fails_but_a_retry_is_not_given_up(
         assert scene.ids("done") == [retried]
 
 
-def test_an_outage_is_waited_out_where_kombu_serves_the_broker(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: Path) -> None:
     """With another URL for writing, the project's own producer is used."""
     scene, gates = open_scene("rabbitmq"), {name: tmp_path / name for name in ("shop.parent", "shop.retry")}
     proxy = scene.proxy()
@@ -148,7 +144,7 @@ def test_an_outage_is_waited_out_where_kombu_serves_the_broker(open_scene: OpenS
         ids = [scene.celery.send_task(name, (str(gate),)).id for name, gate in gates.items()]
         wait_for(scene, "waiting", 2)
         proxy.refuse()
-        # In this order: kombu tries to connect forever, until the first publish leaves its retry policy behind.
+        # Order matters: kombu retries connecting forever, until the first publish has set its retry policy.
         gates["shop.parent"].touch()
         wait_until(lambda: proxy.accepted, 30, "the first try")
         gates["shop.retry"].touch()
@@ -169,7 +165,7 @@ def test_an_outage_is_waited_out_where_kombu_serves_the_broker(open_scene: OpenS
         pytest.param("rabbitmq", "celery", marks=full),
     ],
 )
-def test_cpu_bound_neighbours_do_not_use_up_the_timeout(
+def test_cpu_bound_tasks_do_not_use_up_publish_timeout(
     open_scene: OpenScene, tmp_path: Path, broker: str, kind: str
 ) -> None:
     """One iteration of the event loop takes 0.4 s, and opening a connection takes several."""
@@ -187,9 +183,9 @@ def test_cpu_bound_neighbours_do_not_use_up_the_timeout(
         assert len(set(scene.ids("child"))) == len(scene.ids("child")) == 180
 
 
-@pytest.mark.full  # the quick tier has the promise memory_alarm, and an alarm below
+@pytest.mark.full  # the quick tier has the guarantee memory_alarm, and an alarm test below
 @pytest.mark.parametrize("kind", ["celery", pytest.param("app", marks=full)])
-def test_a_memory_alarm_is_waited_out(open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path, kind: str) -> None:
+def test_publish_survives_memory_alarm(open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path, kind: str) -> None:
     scene, gate = open_scene("rabbitmq"), tmp_path / "gate"
     with worker_of(scene, kind):
         scene.send("shop.parent", str(gate), count=10)
@@ -219,7 +215,7 @@ def test_early_acked_retries_do_not_pile_up_in_the_worker(
         wait_for(scene, "done", count, 120)
 
 
-def test_a_message_whose_outcome_is_unknown_is_reported_as_such(
+def test_unconfirmed_message_is_reported_as_possibly_delivered(
     open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path
 ) -> None:
     scene, gate = open_scene("rabbitmq"), tmp_path / "gate"
@@ -232,7 +228,7 @@ def test_a_message_whose_outcome_is_unknown_is_reported_as_such(
     assert errors(scene)[0].startswith("not confirmed; it may still be delivered: the broker is not accepting")
 
 
-def test_a_nack_is_retried_and_holds_up_no_other_task(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_nack_is_retried_without_blocking_other_tasks(open_scene: OpenScene, tmp_path: Path) -> None:
     """A full queue nacks a message, as a quorum queue without a leader does."""
     limit = {"x-max-length": 1, "x-overflow": "reject-publish"}
     scene, gate = open_scene("rabbitmq", results="redis"), tmp_path / "gate"
@@ -266,7 +262,7 @@ def test_a_retry_that_cannot_be_encoded_fails_its_task(open_scene: OpenScene) ->
     assert "cannot be encoded" in str(error)
 
 
-def test_a_redelivered_replacement_is_not_taken_for_the_task_it_replaced(open_scene: OpenScene) -> None:
+def test_redelivered_replacement_is_not_mistaken_for_replaced_task(open_scene: OpenScene) -> None:
     """Both have the same id and no retries."""
     scene = open_scene("rabbitmq", results="redis")
     proxy = scene.proxy()

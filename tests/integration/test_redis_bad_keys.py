@@ -1,4 +1,4 @@
-"""Keys on Redis that hold what RedisSource cannot use: they cost no message, and other queues are served."""
+"""Redis keys with contents that RedisSource cannot use: no message is lost, and other queues are still consumed."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from greenworker.broker.redis.keys import PARKED, SESSIONS, UNACKED, UNACKED_IND
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
 
 
-def test_a_queue_that_cannot_be_bound_is_consumed(redis_url: str) -> None:
+def test_queue_is_consumed_although_binding_fails(redis_url: str) -> None:
     Keys(redis_url).redis.set("_kombu.binding.shop", "somebody's")
     with consuming(redis_url, [QueueSpec("q", exchange="shop")]) as consumer:
         publish(redis_url, [1])
         consumer.take(1)
 
 
-def test_what_is_no_message_is_delivered_as_a_malformed_one_and_can_be_given_back(redis_url: str) -> None:
+def test_garbage_is_delivered_as_malformed_message_and_can_be_requeued(redis_url: str) -> None:
     keys = Keys(redis_url)
     no_base64 = b'{"body": 5, "properties": {"body_encoding": "base64"}}'
     no_decimal = b'{"body": "", "headers": {"x": {"__type__": "decimal", "__value__": "12,50"}}, "properties": {}}'
@@ -33,7 +33,7 @@ def test_what_is_no_message_is_delivered_as_a_malformed_one_and_can_be_given_bac
     assert keys.waiting() == len(texts)
 
 
-def test_a_key_that_is_no_list_stops_neither_the_others_nor_the_source(
+def test_queue_key_of_wrong_type_does_not_stop_source_or_other_queues(
     redis_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     keys = Keys(redis_url)
@@ -47,8 +47,8 @@ def test_a_key_that_is_no_list_stops_neither_the_others_nor_the_source(
     assert caplog.text.count("Cannot consume from a queue's key in Redis: q: WRONGTYPE") == 1
 
 
-def test_what_cannot_go_back_to_its_queue_stays_in_unacked(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Given back, swept: a key of another kind must not cost a message."""
+def test_message_that_cannot_be_requeued_stays_in_unacked(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Neither a requeue nor a sweep may lose a message because its queue's key has the wrong type."""
     keys = Keys(redis_url)
     publish(redis_url, range(3))
     publish(redis_url, range(3, 5), QueueSpec("other"))
@@ -61,15 +61,17 @@ def test_what_cannot_go_back_to_its_queue_stays_in_unacked(redis_url: str, caplo
     assert "q is not a list" in caplog.text
     with consuming(redis_url, [QUEUE, QueueSpec("other")], lease_timeout=1.0) as heir:
         assert {delivery.queue for delivery in heir.take(2)} == {"other"}
-        heir.pump_for(2.5)  # looks again and again
+        heir.pump_for(2.5)  # long enough for several sweeps
         assert keys.unacked == 5
         keys.redis.delete("q")
-        keys.redis.zadd(SESSIONS, {consumer.source._session.id: 0})  # it is tried again after a while
+        keys.redis.zadd(SESSIONS, {consumer.source._session.id: 0})  # skip the retry delay
         heir.take(3)
         assert caplog.text.count("q is not a list") == 2, "once for each source"
 
 
-def test_a_parked_message_whose_queue_is_no_list_stays_parked(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_parked_message_stays_parked_while_queue_key_has_wrong_type(
+    redis_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     keys = Keys(redis_url)
     publisher = open_publisher(redis_url)
     publisher.publish([outgoing(1, delay=0.1), outgoing(2, QueueSpec("other"), delay=0.2)])
@@ -80,13 +82,13 @@ def test_a_parked_message_whose_queue_is_no_list_stays_parked(redis_url: str, ca
         assert keys.parked == 1
         keys.redis.delete("q")
         [member] = keys.redis.zrange(PARKED, 0, -1)
-        keys.redis.zadd(PARKED, {member: 0})  # it is tried again in a minute
+        keys.redis.zadd(PARKED, {member: 0})  # skip the retry delay of one minute
         consumer.pump_until(lambda: keys.waiting() == 1, timeout=8.0)
     assert caplog.text.count("q is not a list") == 1
 
 
 @pytest.mark.parametrize("key", [UNACKED, UNACKED_INDEX])
-def test_what_cannot_stand_in_unacked_stays_on_its_queue(
+def test_messages_stay_queued_while_unacked_key_has_wrong_type(
     key: str, redis_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     keys = Keys(redis_url)

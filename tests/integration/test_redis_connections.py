@@ -1,4 +1,4 @@
-"""How a Redis is reached: TLS, sockets, users, sentinels; what refuses us is told; what breaks is mended."""
+"""Connecting to Redis: TLS, sockets, users and sentinels, the error messages, and reconnecting."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _redis_is_here(request: pytest.FixtureRequest) -> None:
 
 
 def round_trip(url: str, options: ConnectionOptions | None = None) -> None:
-    """Publish, wake up, take, ack."""
+    """Publish a message to an idle consumer, which receives and acks it."""
     options = options or ConnectionOptions()
     with consuming(url, connecting=options) as consumer:
         consumer.pump_for(0.1)
@@ -68,7 +68,7 @@ def tls_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, 
         yield f"rediss://127.0.0.1:{port}/3", made
 
 
-def test_tls_is_verified(tls_server: tuple[str, amqp_certificates.Certificates], tmp_path: Path) -> None:
+def test_tls_certificate_is_verified(tls_server: tuple[str, amqp_certificates.Certificates], tmp_path: Path) -> None:
     url, made = tls_server
     round_trip(url, ConnectionOptions(tls_ca=str(made.ca)))
     round_trip(url, ConnectionOptions(tls_ca=str(made.ca), tls_cert=str(made.certificate), tls_key=str(made.key)))
@@ -82,12 +82,12 @@ def test_tls_is_verified(tls_server: tuple[str, amqp_certificates.Certificates],
         round_trip(f"{url}?{parameters}")
 
 
-def test_tls_to_a_port_without_it_is_told(redis_url: str) -> None:
+def test_tls_to_plain_port_is_reported(redis_url: str) -> None:
     with pytest.raises(BrokerError, match="TLS port"):
         open_redis_connection(redis_url.replace("redis://", "rediss://"), ConnectionOptions(connect_timeout=2.0))
 
 
-def test_ports_that_are_not_redis_are_told(
+def test_port_with_wrong_protocol_is_reported(
     rabbitmq: RabbitMQ, tls_server: tuple[str, amqp_certificates.Certificates]
 ) -> None:
     tls_port = urlsplit(tls_server[0]).port
@@ -106,7 +106,7 @@ def test_ports_that_are_not_redis_are_told(
     ("answer", "told"),
     [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "is not Redis"), (b"", "closed the connection immediately")],
 )
-def test_what_answers_otherwise_is_told(answer: bytes, told: str) -> None:
+def test_server_that_is_not_redis_is_reported(answer: bytes, told: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -115,7 +115,7 @@ def test_what_answers_otherwise_is_told(answer: bytes, told: str) -> None:
                 client.recv(1_000)
                 client.sendall(answer)
                 while answer and client.recv(1_000):
-                    pass  # hanging up could overtake the answer
+                    pass  # closing now could overtake the answer
 
         thread = threading.Thread(target=serve)
         thread.start()
@@ -127,7 +127,7 @@ def test_what_answers_otherwise_is_told(answer: bytes, told: str) -> None:
 # --- sockets, users, databases
 
 
-def test_a_unix_socket(tmp_path: Path) -> None:
+def test_connects_over_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "redis.sock"
     with RedisServer(tmp_path / "server", options={"unixsocket": str(path)}):
         round_trip(f"redis+socket://{path}?virtual_host=2")
@@ -135,7 +135,7 @@ def test_a_unix_socket(tmp_path: Path) -> None:
             open_redis_connection(f"redis+socket://{tmp_path}/nothing.sock", ConnectionOptions())
 
 
-def test_a_user_with_no_more_rights_than_are_asked_for(tmp_path: Path) -> None:
+def test_user_with_minimal_acl_works(tmp_path: Path) -> None:
     with RedisServer(tmp_path) as server:
         admin = client(server.url())
         admin.execute_command(
@@ -149,9 +149,7 @@ def test_a_user_with_no_more_rights_than_are_asked_for(tmp_path: Path) -> None:
         assert "worker:***@" in str(caught.value)
 
 
-def test_without_the_right_to_be_told_of_messages_it_looks_for_them(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_consumer_polls_if_acl_denies_notifications(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     with RedisServer(tmp_path) as server:
         admin = client(server.url())
@@ -164,17 +162,17 @@ def test_without_the_right_to_be_told_of_messages_it_looks_for_them(
     assert caplog.text.count("the user's ACL does not allow it") == 2
 
 
-def test_a_server_that_may_delete_queues_is_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_eviction_policy_that_can_delete_queues_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with RedisServer(tmp_path, options={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"}) as server:
         round_trip(server.url())
         assert "set its maxmemory-policy to noeviction instead of allkeys-lru" in caplog.text
         caplog.clear()
-        client(server.url()).config_set("maxmemory-policy", "volatile-lru")  # queues have no time to live
+        client(server.url()).config_set("maxmemory-policy", "volatile-lru")  # queues have no TTL
         round_trip(server.url())
         assert "maxmemory-policy" not in caplog.text
 
 
-def test_a_command_that_is_not_allowed_is_named(tmp_path: Path) -> None:
+def test_command_denied_by_acl_is_named(tmp_path: Path) -> None:
     with RedisServer(tmp_path) as server:
         client(server.url()).execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~*", "&*", "+@all", "-eval")
         url = f"redis://worker:secret@127.0.0.1:{server.port}/0"
@@ -182,7 +180,7 @@ def test_a_command_that_is_not_allowed_is_named(tmp_path: Path) -> None:
             Consumer(url)
 
 
-def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> None:
+def test_acl_denial_on_kombu_connection_is_reported(tmp_path: Path) -> None:
     with RedisServer(tmp_path) as server:
         client(server.url()).execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~*", "&*", "+@all", "-ping")
         with pytest.raises(BrokerError, match=r"worker:\*\*\*@.*ACL does not allow it.*'ping' command"):
@@ -199,13 +197,13 @@ def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> N
         (f"sentinel://127.0.0.1:1/0?master_name={MASTER_NAME}", "no sentinel knows a live master"),
     ],
 )
-def test_what_cannot_be_reached_is_told(url: str, told: str) -> None:
+def test_connection_failure_reports_cause(url: str, told: str) -> None:
     with pytest.raises(BrokerError, match=told):
         open_redis_connection(url, ConnectionOptions(connect_timeout=2.0))
 
 
 @pytest.mark.timing
-def test_a_silent_port_is_given_up_in_time() -> None:
+def test_connecting_to_silent_port_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()
         with pytest.raises(BrokerError, match="connect_timeout"):
@@ -215,12 +213,12 @@ def test_a_silent_port_is_given_up_in_time() -> None:
         assert time.monotonic() - began < 3.0
 
 
-def test_a_database_that_is_not_there_is_told(redis_url: str) -> None:
+def test_database_out_of_range_is_reported(redis_url: str) -> None:
     with pytest.raises(BrokerError, match="DB index is out of range"):
         open_redis_connection(redis_url.rpartition("/")[0] + "/99999", ConnectionOptions())
 
 
-# --- lines that break
+# --- disconnects
 
 
 @pytest.fixture
@@ -230,7 +228,7 @@ def proxied(redis_url: str) -> Iterator[tuple[Proxy, str]]:
         yield proxy, f"redis://127.0.0.1:{proxy.port}/{database}"
 
 
-def test_a_cut_line_is_mended_and_loses_and_doubles_nothing(
+def test_disconnects_cause_no_loss_or_duplicates(
     redis_url: str, proxied: tuple[Proxy, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     proxy, url = proxied
@@ -259,7 +257,7 @@ def test_a_cut_line_is_mended_and_loses_and_doubles_nothing(
     assert caplog.text.count("Lost the connection to redis") == caplog.text.count("Reconnected to ") > 0
 
 
-def test_who_is_interrupted_leaves_no_reply_to_the_next_caller(redis_url: str) -> None:
+def test_interrupted_call_leaves_no_reply_for_next_caller(redis_url: str) -> None:
     link = open_redis_connection(redis_url, ConnectionOptions())
     with pytest.raises(SystemExit):
         link.call([("ECHO", "for the first")], DEADLINE, meanwhile=sys.exit)
@@ -268,7 +266,7 @@ def test_who_is_interrupted_leaves_no_reply_to_the_next_caller(redis_url: str) -
 
 
 @pytest.mark.timing
-def test_an_idle_source_notices_a_cut_and_wakes_as_before(redis_url: str, proxied: tuple[Proxy, str]) -> None:
+def test_idle_source_reconnects_and_still_gets_wakeups(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     with consuming(url) as consumer:
         consumer.pump_for(0.3)
@@ -278,13 +276,13 @@ def test_an_idle_source_notices_a_cut_and_wakes_as_before(redis_url: str, proxie
         consumer.pump_for(0.3)
         publish(redis_url, [1])
         began = time.monotonic()
-        consumer.source.pump(1.0)  # ends when the bell rings
+        consumer.source.pump(1.0)  # returns on the wakeup
         consumer.source.pump(1.0)
         assert consumer.numbers == [1]
         assert time.monotonic() - began < 0.8
 
 
-def test_a_frozen_line_is_given_up_and_mended(redis_url: str, proxied: tuple[Proxy, str]) -> None:
+def test_frozen_connection_is_replaced(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     publish(redis_url, [1, 2])
     with consuming(url, prefetch=1, connecting=ConnectionOptions(heartbeat=1.0), lease_timeout=20.0) as consumer:
@@ -298,8 +296,8 @@ def test_a_frozen_line_is_given_up_and_mended(redis_url: str, proxied: tuple[Pro
         assert Keys(redis_url).unacked == 1
 
 
-def test_what_is_taken_after_its_line_was_given_up_is_delivered_all_the_same(redis_url: str) -> None:
-    """The network holds a take back, and brings it to Redis when the session goes on over another line."""
+def test_late_take_from_abandoned_connection_is_still_delivered(redis_url: str) -> None:
+    """The network delays a take, which reaches Redis after the session has moved to another connection."""
     with consuming(redis_url) as consumer:
         consumer.pump_for(0.1)
         publish(redis_url, [1])
@@ -313,7 +311,7 @@ def test_what_is_taken_after_its_line_was_given_up_is_delivered_all_the_same(red
 
 
 @pytest.mark.timing
-def test_a_line_that_cannot_be_mended_is_a_lost_connection(redis_url: str, proxied: tuple[Proxy, str]) -> None:
+def test_failure_to_reconnect_raises_connection_lost(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     publish(redis_url, [1])
     consumer = Consumer(url, lease_timeout=1.0)
@@ -332,20 +330,20 @@ def test_a_line_that_cannot_be_mended_is_a_lost_connection(redis_url: str, proxi
 # --- replicas and sentinels
 
 
-def test_a_replica_is_told_and_not_consumed_from(tmp_path: Path) -> None:
+def test_consuming_from_replica_is_refused(tmp_path: Path) -> None:
     with RedisServer(tmp_path / "master") as master:
         replica = RedisServer(tmp_path / "replica", options={"replicaof": ["127.0.0.1", str(master.port)]})
         with replica, pytest.raises(BrokerError, match="it is a read-only replica"):
             Consumer(replica.url())
 
 
-def test_a_master_that_becomes_a_replica_is_waited_for(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_consumer_waits_while_master_is_demoted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with RedisServer(tmp_path / "one") as one:
         publish(one.url(), range(3))
         admin = client(one.url())
         with consuming(one.url(), prefetch=2, lease_timeout=20.0) as consumer:
             [first, second] = consumer.take(2)
-            admin.replicaof("127.0.0.1", 1)  # nobody there: it keeps its data
+            admin.replicaof("127.0.0.1", 1)  # no such master, so it keeps its data
             first.ack()
             consumer.pump_for(1.5)
             assert consumer.got == []
@@ -361,13 +359,13 @@ def test_a_master_that_becomes_a_replica_is_waited_for(tmp_path: Path, caplog: p
     assert caplog.text.count("Reconnected to ") == 1
 
 
-def test_sentinels_lead_to_the_master_and_after_a_failover_to_the_next(tmp_path: Path) -> None:
+def test_sentinel_failover_moves_to_new_master(tmp_path: Path) -> None:
     master = RedisServer(tmp_path / "master")
     replica = RedisServer(tmp_path / "replica", options={"replicaof": ["127.0.0.1", str(master.port)]})
     sentinel = Sentinel(tmp_path / "sentinel", master)
     with master, replica, sentinel:
         wait_until(lambda: client(f"redis://127.0.0.1:{sentinel.port}").sentinel_master(MASTER_NAME)["num-slaves"] == 1)
-        # The first sentinel of the list is away.
+        # The first sentinel in the list is down.
         url = f"sentinel://127.0.0.1:1;127.0.0.1:{sentinel.port}/0?master_name={MASTER_NAME}"
         publisher = open_publisher(url, timeout=25.0)
         publisher.publish([outgoing(number) for number in range(10)])

@@ -1,4 +1,4 @@
-"""Idle consumers of a Redis queue wait in line: a message wakes one of them, and never waits for one that is stuck."""
+"""Idle consumers of a Redis queue form a waiting list: a message wakes one of them, and skips any that is stuck."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Fleet:
         self.redis = client(url)
 
     def add(self, queues: Sequence[QueueSpec] = (QUEUE,), **options: Any) -> Consumer:
-        """Start a consumer, and wait until it is in line."""
+        """Start a consumer, and wait until it is on the waiting list."""
         consumer = self.add_stuck(queues, **options)
         stopping = threading.Event()
 
@@ -52,7 +52,7 @@ class Fleet:
         return consumer
 
     def add_stuck(self, queues: Sequence[QueueSpec] = (QUEUE,), **options: Any) -> Consumer:
-        """Start a consumer that joins the line and then does nothing, as if a task blocked it."""
+        """Start a consumer that joins the waiting list and then does nothing, as if a task blocked it."""
         consumer = self._stack.enter_context(consuming(self.url, queues, lease_timeout=NEVER, **options))
         consumer.source.on_delivery = self._deliveries.put
         wait_until(lambda: self.is_in_line(consumer), step=lambda: consumer.source.pump(0.0))
@@ -74,7 +74,7 @@ def fleet_at(url: str) -> Iterator[Fleet]:
 
 
 @pytest.mark.parametrize("options", [{}, {"rename-command": ["CLIENT", ""]}], ids=["tracking", "no CLIENT"])
-def test_a_message_costs_no_more_among_40_consumers_than_among_2(
+def test_commands_per_message_do_not_grow_with_consumer_count(
     options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
@@ -92,7 +92,7 @@ def test_a_message_costs_no_more_among_40_consumers_than_among_2(
     assert costs[1] <= 1.5 * costs[0]
 
 
-def test_idle_consumers_take_turns(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_consumers_are_woken_round_robin(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
     with fleet_at(redis_url) as fleet:
         consumers = [fleet.add() for _ in range(3)]
@@ -102,9 +102,7 @@ def test_idle_consumers_take_turns(redis_url: str, monkeypatch: pytest.MonkeyPat
     assert Keys(redis_url).left() == {"q"}
 
 
-def test_nobody_waits_for_a_consumer_that_is_dead_full_or_stopped(
-    redis_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dead_full_and_stopped_consumers_are_skipped(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
     with fleet_at(redis_url) as fleet:
         stopped, full, dead, last = fleet.add_stuck(), fleet.add(prefetch=1), fleet.add_stuck(), fleet.add()
@@ -115,7 +113,7 @@ def test_nobody_waits_for_a_consumer_that_is_dead_full_or_stopped(
         assert [fleet.deliver().channel for _ in range(3)] == [full.source, last.source, last.source]
 
 
-def test_a_stuck_consumer_loses_its_place_to_the_one_behind_it(redis_url: str) -> None:
+def test_stuck_consumer_is_replaced_by_next_in_waiting_list(redis_url: str) -> None:
     with fleet_at(redis_url) as fleet:
         stuck, behind = fleet.add_stuck(), fleet.add()
         assert fleet.deliver().channel is behind.source
@@ -123,7 +121,7 @@ def test_a_stuck_consumer_loses_its_place_to_the_one_behind_it(redis_url: str) -
         stuck.pump_until(lambda: fleet.is_in_line(stuck))
 
 
-def test_a_turn_takes_few_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waking_consumer_takes_few_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
     with RedisServer(tmp_path) as server, fleet_at(server.new_database()) as fleet:
         consumers = [fleet.add() for _ in range(3)]
@@ -138,7 +136,7 @@ def test_a_turn_takes_few_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert sum(calls.values()) - calls["zcount"] <= 21 * 20, calls
 
 
-def test_consumers_take_turns_while_redis_is_out_of_memory(
+def test_round_robin_continues_while_redis_is_out_of_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)

@@ -1,4 +1,4 @@
-"""Celery's clients may name Redis' keys otherwise, by options of kombu's transport. A worker reads what they wrote."""
+"""kombu's transport options change the names of Redis keys. A worker with the same options reads those keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OPTIONS = {"global_keyprefix": "shop:", "sep": ":", "priority_steps": list(range
 SAME = {"global_keyprefix": "shop:", "sep": ":", "priority_steps": "0, 1, 2, 3, 4, 5, 6, 7, 8, 9"}
 
 
-def test_a_worker_with_the_options_of_its_clients(open_scene: OpenScene) -> None:
+def test_worker_uses_same_key_layout_as_its_clients(open_scene: OpenScene) -> None:
     scene = open_scene("redis", broker={**SAME, "lease_timeout": "1s"})
     celery = scene.new_celery(broker_transport_options=OPTIONS)
     sent = [celery.send_task("tests.work", [0.0], priority=priority).id for priority in (7, 0, 9, 4)]
@@ -43,7 +43,7 @@ def test_a_worker_with_the_options_of_its_clients(open_scene: OpenScene) -> None
     assert [key for key in keys if not key.startswith("shop:")] == []
 
 
-def test_lists_that_nobody_reads_are_told_of(open_scene: OpenScene) -> None:
+def test_lists_in_other_layouts_are_logged(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     for options in ({"global_keyprefix": "shop:"}, {"sep": ":"}, {"priority_steps": list(range(10))}):
         scene.new_celery(broker_transport_options=options).send_task("tests.work", [0.0], priority=5)
@@ -57,7 +57,7 @@ PROJECT = load_program("redis_layouts/project")
 
 
 @pytest.mark.full
-def test_a_celery_project_with_such_options(redis_url: str, tmp_path: Path) -> None:
+def test_celery_project_with_custom_key_layout(redis_url: str, tmp_path: Path) -> None:
     files = {"shop.py": fill(PROJECT, url=redis_url, options=OPTIONS)}
     with Worker(tmp_path, app="shop", files=files, arguments=["-c", "4"]) as worker:
         call = (

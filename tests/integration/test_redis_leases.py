@@ -1,4 +1,4 @@
-"""Whose a message on Redis is: leases, sources that died or stood still, what a sweep gives back and what not."""
+"""Ownership of messages on Redis: leases, dead and stalled sources, and what a sweep restores."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_two_sources_share_a_queue_and_each_message_is_delivered_once(redis_url:
         assert sorted(numbers) == list(range(500))
 
 
-def test_a_dead_sources_messages_go_to_others_after_its_lease_in_order(redis_url: str) -> None:
+def test_messages_of_dead_source_are_restored_in_order_after_lease(redis_url: str) -> None:
     publish(redis_url, range(300))
     dead = Consumer(redis_url, prefetch=150, lease_timeout=1.0)
     dead.pump_until(lambda: len(dead.got) == 150)
@@ -47,7 +47,7 @@ def test_a_dead_sources_messages_go_to_others_after_its_lease_in_order(redis_url
 
 
 @pytest.mark.timing
-def test_a_lease_is_kept_while_messages_are_held_and_for_celerys_eyes_too(redis_url: str) -> None:
+def test_lease_and_celery_unacked_index_are_renewed_while_messages_are_held(redis_url: str) -> None:
     publish(redis_url, [1, 2])
     keys = Keys(redis_url)
     with consuming(redis_url, lease_timeout=1.0) as holder, consuming(redis_url, lease_timeout=1.0) as other:
@@ -63,7 +63,7 @@ def test_a_lease_is_kept_while_messages_are_held_and_for_celerys_eyes_too(redis_
 
 
 @pytest.mark.timing
-def test_a_solo_task_keeps_its_message_however_long_it_takes_also_if_the_connection_breaks(redis_url: str) -> None:
+def test_long_solo_task_keeps_its_lease_across_disconnect(redis_url: str) -> None:
     """The task runs in the loop's thread, so the source is not pumped; the pool calls ``keep_alive`` meanwhile."""
     publish(redis_url, [1])
     keys = Keys(redis_url)
@@ -83,7 +83,7 @@ def test_a_solo_task_keeps_its_message_however_long_it_takes_also_if_the_connect
     assert keys.left() == set()
 
 
-def test_a_source_that_stood_still_too_long_learns_that_its_messages_are_anothers(redis_url: str) -> None:
+def test_stalled_source_detects_that_it_lost_its_messages(redis_url: str) -> None:
     publish(redis_url, range(3))
     late = Consumer(redis_url, lease_timeout=1.0)
     held = late.take(3)
@@ -102,7 +102,7 @@ def test_a_source_that_stood_still_too_long_learns_that_its_messages_are_another
     assert Keys(redis_url).left() == set()
 
 
-def test_after_a_standstill_nothing_is_handed_out_that_others_have(redis_url: str) -> None:
+def test_stalled_source_does_not_deliver_messages_taken_over_by_others(redis_url: str) -> None:
     publish(redis_url, range(BATCH + 1))
     late = Consumer(redis_url, prefetch=2 * BATCH, lease_timeout=1.0)
     late.source.pump(0.0)
@@ -118,7 +118,7 @@ def test_after_a_standstill_nothing_is_handed_out_that_others_have(redis_url: st
 
 
 def celery_entry(keys: Keys, number: int, age: float, **properties: Any) -> str:
-    """A message that a Celery worker took ``age`` seconds ago and that is in its hands."""
+    """Add an unacked message that a Celery worker took ``age`` seconds ago."""
     publisher = open_publisher(keys_url(keys))
     publisher.publish([outgoing(number, QueueSpec("handed-over"), **properties)])
     publisher.close()
@@ -134,7 +134,7 @@ def keys_url(keys: Keys) -> str:
     return f"redis://{arguments['host']}:{arguments['port']}/{arguments['db']}"
 
 
-def test_celerys_messages_go_back_only_after_celerys_timeout(redis_url: str) -> None:
+def test_celery_messages_are_restored_only_after_visibility_timeout(redis_url: str) -> None:
     keys = Keys(redis_url)
     fresh = celery_entry(keys, 1, age=50.0)
     celery_entry(keys, 2, age=3_700.0, priority=9)
@@ -150,8 +150,8 @@ def test_celerys_messages_go_back_only_after_celerys_timeout(redis_url: str) -> 
 
 
 @pytest.mark.parametrize("which", [DEAD, STALE])
-def test_a_sweep_leaves_alone_whose_consumer_came_back_meanwhile(which: str, redis_url: str) -> None:
-    """Between its look and its move: the lease was renewed, the message taken anew."""
+def test_sweep_skips_messages_whose_consumer_has_returned(which: str, redis_url: str) -> None:
+    """Between the sweep's read and its move, the lease was renewed or the message was taken again."""
     publish(redis_url, [1])
     with consuming(redis_url) as holder, consuming(redis_url) as other:
         [delivery] = holder.take(1)
@@ -162,7 +162,7 @@ def test_a_sweep_leaves_alone_whose_consumer_came_back_meanwhile(which: str, red
         assert Keys(redis_url).unacked == 1
 
 
-def test_what_cannot_go_back_does_not_keep_others_from_it(redis_url: str) -> None:
+def test_unrestorable_message_does_not_block_others(redis_url: str) -> None:
     keys = Keys(redis_url)
     blocked = QueueSpec("blocked")
     publish(redis_url, [1], blocked)
@@ -180,7 +180,7 @@ def test_what_cannot_go_back_does_not_keep_others_from_it(redis_url: str) -> Non
         assert sorted(heir.numbers) == [2, 3]
 
 
-def test_a_session_that_redis_has_forgotten_is_a_lost_connection(redis_url: str) -> None:
+def test_session_lost_by_redis_raises_connection_lost(redis_url: str) -> None:
     consumer = Consumer(redis_url)
     consumer.pump_for(0.1)
     Keys(redis_url).redis.delete(SESSIONS)

@@ -31,7 +31,7 @@ def _redis_is_here(request: pytest.FixtureRequest) -> None:
     skip_or_fail(request, missing())
 
 
-def test_lease_renewals_from_a_native_thread_shift_no_replies(tmp_path: Path) -> None:
+def test_lease_renewals_without_reply_do_not_misalign_replies(tmp_path: Path) -> None:
     with RedisServer(tmp_path, options={"rename-command": ["CLIENT", ""]}) as server:
         conn = open_redis_connection(server.url(), ConnectionOptions())
         conn.send_without_reply(COUNT(["n"]))  # an error: Redis does not know the script yet
@@ -51,7 +51,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_without_scripts_a_success_is_kept_and_all_else_is_replaced(tmp_path: Path, serializer: str) -> None:
+def test_without_scripts_success_is_final_and_other_states_are_replaced(tmp_path: Path, serializer: str) -> None:
     with RedisServer(tmp_path, options={"rename-command": ["EVALSHA", ""]}) as server:
         store = make_driver([server.url()], ConnectionOptions()).result_store(ResultsOptions(serializer=serializer))
         store.start()
@@ -66,7 +66,7 @@ def test_without_scripts_a_success_is_kept_and_all_else_is_replaced(tmp_path: Pa
 
 
 @pytest.mark.full
-def test_a_clustered_result_backend_takes_whole_batches(
+def test_clustered_result_backend_stores_whole_batches(
     cluster: list[RedisServer], redis_url: str, tmp_path: Path
 ) -> None:
     settings = json.dumps({"broker_url": redis_url, "result_backend": cluster[0].url()})
@@ -78,7 +78,7 @@ def test_a_clustered_result_backend_takes_whole_batches(
 
 
 @pytest.mark.full
-def test_a_cluster_without_a_hash_tag_says_what_to_set(cluster: list[RedisServer]) -> None:
+def test_cluster_without_hash_tag_suggests_fix(cluster: list[RedisServer]) -> None:
     advice, url = r"put a hash tag such as \{celery\} in global_keyprefix", cluster[1].url()
     with pytest.raises(BrokerError, match=advice):
         Consumer(url)

@@ -33,7 +33,7 @@ def test_priority_comes_before_the_strict_order_as_in_kombu(redis_url: str) -> N
 
 
 @pytest.mark.parametrize("priority", [0, 3, 9])
-def test_queues_take_turns_within_a_priority(redis_url: str, priority: int) -> None:
+def test_queues_alternate_within_a_priority(redis_url: str, priority: int) -> None:
     for queue in (FIRST, SECOND):
         publish(redis_url, range(10), queue, priority=priority)
     order = one_by_one(redis_url, 10, [QueueSpec("empty"), FIRST, SECOND], by_priority=True)

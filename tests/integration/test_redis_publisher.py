@@ -1,4 +1,4 @@
-"""RedisPublisher on a real Redis: replies, replacements, lost connections, a Redis that takes nothing."""
+"""RedisPublisher on a real Redis: confirmations, replacements, lost connections, and a Redis that refuses writes."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def publisher(redis_url: str) -> Iterator[RedisPublisher]:
 
 
 def proxied(url: str) -> tuple[Proxy, str]:
-    """A proxy before the server of ``url``, and the URL through it."""
+    """Return a proxy in front of the server at ``url``, and the URL that goes through it."""
     host, _, database = url.rpartition("/")
     proxy = Proxy(int(host.rpartition(":")[2]))
     return proxy, f"redis://127.0.0.1:{proxy.port}/{database}"
 
 
-def test_what_is_published_is_on_its_queue_when_publish_returns(redis_url: str, publisher: RedisPublisher) -> None:
+def test_messages_are_queued_when_publish_returns(redis_url: str, publisher: RedisPublisher) -> None:
     publisher.publish([outgoing(number) for number in range(1_234)])
     assert Keys(redis_url).waiting() == 1_234
     with consuming(redis_url, prefetch=2_000) as consumer:
@@ -44,7 +44,7 @@ def test_what_is_published_is_on_its_queue_when_publish_returns(redis_url: str, 
         consumer.ack_all()
 
 
-def test_the_notes_on_batches_do_not_gather(redis_url: str, publisher: RedisPublisher) -> None:
+def test_batch_markers_do_not_accumulate(redis_url: str, publisher: RedisPublisher) -> None:
     for number in range(50):
         publisher.publish([outgoing(number)])
     keys = Keys(redis_url)
@@ -84,14 +84,12 @@ def test_a_fanout_exchange_is_a_broadcast(redis_url: str, publisher: RedisPublis
     listener.close()
 
 
-def test_an_expiring_queue_expires(redis_url: str, publisher: RedisPublisher) -> None:
+def test_x_expires_sets_queue_ttl(redis_url: str, publisher: RedisPublisher) -> None:
     publisher.publish([outgoing(1, QueueSpec("brief", arguments={"x-expires": 60_000}))])
     assert 0 < Keys(redis_url).redis.pttl("brief") <= 60_000
 
 
-def test_headers_that_json_cannot_hold_are_refused_before_anything_is_sent(
-    redis_url: str, publisher: RedisPublisher
-) -> None:
+def test_unencodable_headers_are_rejected_before_anything_is_sent(redis_url: str, publisher: RedisPublisher) -> None:
     bad = envelope(2)
     bad = type(bad)(bad.body, bad.content_type, bad.content_encoding, {**bad.headers, "x": object()}, bad.properties)
     with pytest.raises(EncodeError, match="cannot be encoded as JSON"):
@@ -99,7 +97,7 @@ def test_headers_that_json_cannot_hold_are_refused_before_anything_is_sent(
     assert Keys(redis_url).waiting() == 0
 
 
-def test_a_replacement_takes_its_deliverys_place_in_one_step(redis_url: str, publisher: RedisPublisher) -> None:
+def test_replacement_swaps_delivery_atomically(redis_url: str, publisher: RedisPublisher) -> None:
     publish(redis_url, [1, 2])
     keys = Keys(redis_url)
     with consuming(redis_url) as consumer:
@@ -113,7 +111,7 @@ def test_a_replacement_takes_its_deliverys_place_in_one_step(redis_url: str, pub
     assert (keys.unacked, keys.waiting()) == (0, 0)
 
 
-def test_a_delivery_that_only_moves_is_on_its_new_queue_as_it_came(redis_url: str, publisher: RedisPublisher) -> None:
+def test_moved_delivery_reaches_new_queue_unchanged(redis_url: str, publisher: RedisPublisher) -> None:
     keys, strange, target = Keys(redis_url), QueueSpec('a "queue", "", "b"]}'), QueueSpec("other")
     publish(redis_url, [1, 2], strange)
     came = keys.redis.lrange(strange.name, 0, -1)
@@ -134,7 +132,7 @@ def test_a_delivery_that_only_moves_is_on_its_new_queue_as_it_came(redis_url: st
     assert keys.redis.lrange(target.name, 0, -1) == came[:1]
 
 
-def test_a_delivery_that_is_not_ours_any_more_is_not_replaced(redis_url: str, publisher: RedisPublisher) -> None:
+def test_delivery_with_expired_lease_is_not_replaced(redis_url: str, publisher: RedisPublisher) -> None:
     publish(redis_url, [1])
     dead = Consumer(redis_url, lease_timeout=1.0)
     [late] = dead.take(1)
@@ -147,8 +145,8 @@ def test_a_delivery_that_is_not_ours_any_more_is_not_replaced(redis_url: str, pu
         again.ack()
 
 
-def test_what_was_taken_from_us_and_is_not_replaced_takes_no_room(redis_url: str, publisher: RedisPublisher) -> None:
-    """A Celery worker puts back what it takes for forgotten; or the replacement went out, and its reply was lost."""
+def test_delivery_taken_over_by_others_frees_its_prefetch_slot(redis_url: str, publisher: RedisPublisher) -> None:
+    """Either a Celery worker restored it as abandoned, or the replacement was sent and its reply lost."""
     publish(redis_url, [1, 2])
     with consuming(redis_url, prefetch=1) as consumer:
         [delivery] = consumer.take(1)
@@ -158,9 +156,7 @@ def test_what_was_taken_from_us_and_is_not_replaced_takes_no_room(redis_url: str
         assert [number_of(each) for each in consumer.take(1, timeout=5.0)] == [2]
 
 
-def test_a_delivery_whose_replacement_cannot_be_put_on_its_queue_stays(
-    redis_url: str, publisher: RedisPublisher
-) -> None:
+def test_delivery_stays_unacked_if_replacement_cannot_be_queued(redis_url: str, publisher: RedisPublisher) -> None:
     publish(redis_url, [1])
     keys = Keys(redis_url)
     keys.redis.set("other", "somebody's")
@@ -175,7 +171,7 @@ def test_a_delivery_whose_replacement_cannot_be_put_on_its_queue_stays(
         assert (keys.unacked, keys.waiting("other")) == (0, 1)
 
 
-def test_a_delivery_acked_at_its_start_is_replaced_all_the_same(redis_url: str, publisher: RedisPublisher) -> None:
+def test_early_acked_delivery_is_still_replaced(redis_url: str, publisher: RedisPublisher) -> None:
     publish(redis_url, [1])
     with consuming(redis_url, prefetch=1) as consumer:
         [delivery] = consumer.take(1)
@@ -185,8 +181,8 @@ def test_a_delivery_acked_at_its_start_is_replaced_all_the_same(redis_url: str, 
         assert [number_of(each) for each in consumer.take(1)] == [11]
 
 
-def test_a_connection_that_breaks_in_mid_publish_neither_loses_nor_doubles(redis_url: str) -> None:
-    """Cut again and again while many publish: what was confirmed is there once, whatever became of the replies."""
+def test_disconnects_during_publish_cause_no_loss_or_duplicates(redis_url: str) -> None:
+    """Several threads publish through repeated disconnects. Each confirmed message is queued exactly once."""
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=20.0, connections=3)
     numbers = itertools.count()
@@ -216,8 +212,8 @@ def test_a_connection_that_breaks_in_mid_publish_neither_loses_nor_doubles(redis
         assert sorted(consumer.numbers) == sorted(confirmed) == list(range(len(confirmed)))
 
 
-def test_a_reply_that_is_lost_does_not_double_the_message(redis_url: str) -> None:
-    """The script is run, its reply never comes: the try after that must find the note."""
+def test_lost_reply_causes_no_duplicate(redis_url: str) -> None:
+    """The script runs but its reply is lost, so the retry must find the batch marker."""
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=10.0)
     publisher.publish([outgoing(0)])
@@ -225,7 +221,7 @@ def test_a_reply_that_is_lost_does_not_double_the_message(redis_url: str) -> Non
     keys = Keys(redis_url)
     with consuming(redis_url) as consumer:
         delivery = next(each for each in consumer.take(2) if number_of(each) == 1)
-        keys.redis.client_pause(1_500)  # Redis holds the script back, and runs it when nobody waits for it any more
+        keys.redis.client_pause(1_500)  # Redis delays the script until its caller has given up
         result: list[BaseException | None] = []
 
         def replace() -> None:
@@ -239,7 +235,7 @@ def test_a_reply_that_is_lost_does_not_double_the_message(redis_url: str) -> Non
         thread.start()
         wait_until(lambda: proxy.passed_on > before, what="the script is on its way")
         proxy.refuse()
-        # Half-closed: what was sent reaches Redis, what it answers reaches nobody.
+        # Half-closed: the request reaches Redis, but the reply is dropped.
         proxy.freeze()
         wait_until(lambda: keys.waiting("other") == 1)
         proxy.cut()
@@ -253,8 +249,8 @@ def test_a_reply_that_is_lost_does_not_double_the_message(redis_url: str) -> Non
     proxy.close()
 
 
-def test_a_try_that_comes_late_does_not_double_the_message(redis_url: str) -> None:
-    """The network holds the first try back, the second goes another way, and others follow it."""
+def test_delayed_first_attempt_causes_no_duplicate(redis_url: str) -> None:
+    """The network delays the first attempt. The retry and later messages use another connection."""
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, redis_url, timeout=3.0, connections=1)
     publisher.publish([outgoing(0)])
@@ -272,7 +268,7 @@ def test_a_try_that_comes_late_does_not_double_the_message(redis_url: str) -> No
 
 
 @pytest.mark.timing
-def test_after_its_timeout_publish_says_what_is_not_published(redis_url: str) -> None:
+def test_timeout_reports_unpublished_messages(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=1.0)
     publisher.publish([outgoing(0)])
@@ -294,7 +290,7 @@ def test_after_its_timeout_publish_says_what_is_not_published(redis_url: str) ->
 
 
 @pytest.mark.timing
-def test_a_frozen_redis_is_given_up_in_time(redis_url: str) -> None:
+def test_publish_to_frozen_redis_times_out(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=2.0)
     publisher.publish([outgoing(0)])
@@ -307,7 +303,7 @@ def test_a_frozen_redis_is_given_up_in_time(redis_url: str) -> None:
     proxy.close()
 
 
-def test_connections_are_bounded_and_a_caller_that_gets_none_is_told(redis_url: str) -> None:
+def test_connections_are_bounded_and_exhaustion_raises(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=1.0, connections=2)
     threads = [threading.Thread(target=publisher.publish, args=([outgoing(number)], 20.0)) for number in range(20)]
@@ -324,7 +320,7 @@ def test_connections_are_bounded_and_a_caller_that_gets_none_is_told(redis_url: 
     wait_until(lambda: publisher._pool._idle.qsize() == 0)
     with pytest.raises(PublishError, match="all 2 connections are busy"):
         publisher.publish([outgoing(100)])
-    proxy.cut()  # a frozen proxy has taken the connections, and goes on only with new ones
+    proxy.cut()  # the frozen proxy holds these connections, and resumes only with new ones
     proxy.resume()
     for thread in busy:
         thread.join(20.0)
@@ -332,7 +328,9 @@ def test_connections_are_bounded_and_a_caller_that_gets_none_is_told(redis_url: 
     proxy.close()
 
 
-def test_a_full_redis_is_waited_for_and_consuming_goes_on(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_publish_waits_for_full_redis_while_consuming_continues(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with RedisServer(tmp_path) as server:
         url = server.url()
         publish(url, range(50))
@@ -342,9 +340,9 @@ def test_a_full_redis_is_waited_for_and_consuming_goes_on(tmp_path: Path, caplog
         with pytest.raises(PublishError, match=r"is not accepting messages \(its memory is full"):
             publisher.publish([outgoing(1)], timeout=0.3)
         assert publisher.blocked is not None and "maxmemory" in publisher.blocked
-        with consuming(url, lease_timeout=3.0) as consumer:  # a session can begin, too
+        with consuming(url, lease_timeout=3.0) as consumer:  # a new session can start too
             consumer.take(25)[0].requeue()
-            consumer.pump_for(2.0)  # renewed, put back
+            consumer.pump_for(2.0)  # the lease is renewed and the message requeued
             consumer.ack_all()
             thread = threading.Thread(target=publisher.publish, args=([outgoing(2)],))
             thread.start()
@@ -360,7 +358,7 @@ def test_a_full_redis_is_waited_for_and_consuming_goes_on(tmp_path: Path, caplog
     assert "refuses" not in caplog.text, "consuming needs no memory"
 
 
-def test_a_read_only_redis_is_waited_for(tmp_path: Path) -> None:
+def test_publish_waits_for_read_only_redis(tmp_path: Path) -> None:
     with RedisServer(tmp_path / "master") as master, RedisServer(tmp_path / "other") as other:
         publisher = open_publisher(master.url(), timeout=20.0)
         publisher.publish([outgoing(1)])
@@ -377,14 +375,14 @@ def test_a_read_only_redis_is_waited_for(tmp_path: Path) -> None:
         publisher.close()
 
 
-def test_the_next_broker_of_a_list_is_used_when_the_first_is_away(redis_url: str) -> None:
+def test_publisher_fails_over_when_first_broker_is_down(redis_url: str) -> None:
     publisher = open_publisher("redis://127.0.0.1:1/0", redis_url)
     publisher.publish([outgoing(1)])
     assert Keys(redis_url).waiting() == 1
     publisher.close()
 
 
-def test_a_first_broker_that_has_become_a_replica_is_not_asked_again(tmp_path: Path, redis_url: str) -> None:
+def test_publisher_fails_over_when_first_broker_becomes_replica(tmp_path: Path, redis_url: str) -> None:
     with RedisServer(tmp_path) as server:
         publisher = open_publisher(server.url(), redis_url, connections=1)
         publisher.publish([outgoing(1)])
@@ -394,8 +392,8 @@ def test_a_first_broker_that_has_become_a_replica_is_not_asked_again(tmp_path: P
         publisher.close()
 
 
-def test_deliveries_are_replaced_on_the_server_that_they_came_from(tmp_path: Path, redis_url: str) -> None:
-    """The first server of the list was away, and the worker has moved to the second one."""
+def test_deliveries_are_replaced_on_server_they_came_from(tmp_path: Path, redis_url: str) -> None:
+    """The first server in the list was down, so the worker has failed over to the second."""
     with RedisServer(tmp_path) as server:
         publisher = open_publisher(server.url(), redis_url)
         publisher.publish([outgoing(0)])
@@ -409,7 +407,7 @@ def test_deliveries_are_replaced_on_the_server_that_they_came_from(tmp_path: Pat
         publisher.close()
 
 
-def test_a_wrong_password_is_told_at_once(tmp_path: Path) -> None:
+def test_wrong_password_fails_immediately(tmp_path: Path) -> None:
     with RedisServer(tmp_path, options={"requirepass": "secret-word"}) as server:
         publisher = open_publisher(f"redis://:wrong-word@127.0.0.1:{server.port}/0")
         with pytest.raises(PublishError, match="login refused: check the user and password") as caught:

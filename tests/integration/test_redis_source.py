@@ -24,7 +24,7 @@ from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_pu
 from tests.support.tiers import quick_only
 
 
-def test_a_message_arrives_as_it_was_sent_and_its_ack_counts(redis_url: str) -> None:
+def test_message_arrives_unchanged_and_is_acked(redis_url: str) -> None:
     queue = QueueSpec("q", exchange="shop", exchange_type="topic", routing_key="orders.#")
     sent = outgoing(1, queue, priority=5, reply_to="me")
     publisher = open_publisher(redis_url)
@@ -46,8 +46,8 @@ def test_a_message_arrives_as_it_was_sent_and_its_ack_counts(redis_url: str) -> 
     assert Keys(redis_url).left() == {"_kombu.binding.shop", "_kombu.binding_permanent.shop"}
 
 
-def test_unacked_has_the_message_untouched(redis_url: str) -> None:
-    """As kombu would put it there; cjson would turn [] into {} and 1.0 into 1."""
+def test_unacked_stores_message_verbatim(redis_url: str) -> None:
+    """kombu does the same. Re-encoding with cjson would turn [] into {} and 1.0 into 1."""
     raw = '{"body": "W10=", "content-type": "application/json", "content-encoding": "utf-8", "headers": {"x": [], '
     raw += '"y": 1.0, "task": "t"}, "properties": {"body_encoding": "base64", "delivery_tag": "k\\u00e9"}}'
     keys = Keys(redis_url)
@@ -62,8 +62,8 @@ def test_unacked_has_the_message_untouched(redis_url: str) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", quick_only(POOLS, "gevent"))
-def test_a_settlement_never_waits_for_the_next_delivery(pool: str, redis_url: str) -> None:
-    """Prefetch 1: the next message comes only after the ack. With any poll interval in between it would show."""
+def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, redis_url: str) -> None:
+    """With a prefetch of 1, each message arrives only after the previous ack, so any polling delay would show."""
     printed = run_patched(
         pool,
         load_program("redis_source/prompt_settlement"),
@@ -74,7 +74,7 @@ def test_a_settlement_never_waits_for_the_next_delivery(pool: str, redis_url: st
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", quick_only(POOLS, "gevent"))
-def test_an_idle_source_wakes_for_a_message_of_any_priority_and_asks_for_none(pool: str, redis_url: str) -> None:
+def test_idle_source_wakes_for_any_priority_without_polling(pool: str, redis_url: str) -> None:
     printed = run_patched(
         pool,
         load_program("redis_source/idle_source"),
@@ -85,7 +85,7 @@ def test_an_idle_source_wakes_for_a_message_of_any_priority_and_asks_for_none(po
     assert asked <= 8, "an idle source asks for leases and messages once a second at most, two scripts"
 
 
-def test_order_prefetch_and_what_is_given_back_at_the_end(redis_url: str) -> None:
+def test_source_keeps_order_respects_prefetch_and_requeues_on_close(redis_url: str) -> None:
     publish(redis_url, range(10))
     keys = Keys(redis_url)
     consumer = Consumer(redis_url, prefetch=4)
@@ -106,8 +106,8 @@ def test_order_prefetch_and_what_is_given_back_at_the_end(redis_url: str) -> Non
     assert keys.left() == {"q"}
 
 
-def test_the_next_messages_are_asked_for_before_the_last_ones_are_handed_out(redis_url: str) -> None:
-    """So Redis looks for them while the tasks run."""
+def test_next_batch_is_requested_before_current_one_is_delivered(redis_url: str) -> None:
+    """Redis then fetches the batch while the tasks run."""
     publish(redis_url, range(BATCH + 1))
     keys = Keys(redis_url)
     with consuming(redis_url, prefetch=2 * BATCH) as consumer:
@@ -121,7 +121,7 @@ def test_the_next_messages_are_asked_for_before_the_last_ones_are_handed_out(red
 
 
 @pytest.mark.parametrize("end", [RedisSource.stop, lambda source: source.cancel_queue("q")])
-def test_what_was_taken_and_not_handed_out_goes_back_when_consuming_ends(
+def test_undelivered_messages_are_requeued_when_consuming_stops(
     end: Callable[[RedisSource], None], redis_url: str
 ) -> None:
     publish(redis_url, range(BATCH + 1))
@@ -135,7 +135,7 @@ def test_what_was_taken_and_not_handed_out_goes_back_when_consuming_ends(
         assert consumer.source.unsettled == 0
 
 
-def test_a_requeued_message_comes_again_marked(redis_url: str) -> None:
+def test_requeued_message_is_marked_as_redelivered(redis_url: str) -> None:
     publish(redis_url, [1, 2], priority=6)
     with consuming(redis_url) as consumer:
         first, second = consumer.take(2)
@@ -150,7 +150,7 @@ def test_a_requeued_message_comes_again_marked(redis_url: str) -> None:
     assert Keys(redis_url).left() == set()
 
 
-def test_priorities_go_in_kombus_order(redis_url: str) -> None:
+def test_priorities_follow_kombu_order(redis_url: str) -> None:
     publisher = open_publisher(redis_url)
     publisher.publish([outgoing(priority, priority=priority) for priority in (9, 0, 3, 5, 6, 2)])
     publisher.close()
@@ -159,7 +159,7 @@ def test_priorities_go_in_kombus_order(redis_url: str) -> None:
         assert consumer.numbers == [0, 2, 3, 5, 6, 9]
 
 
-def test_queues_take_turns_by_weight(redis_url: str) -> None:
+def test_queues_are_served_by_weight(redis_url: str) -> None:
     specs = [QueueSpec("light"), QueueSpec("heavy", weight=3), QueueSpec("empty", weight=5)]
     for spec in specs[:2]:
         publish(redis_url, range(400), spec)
@@ -174,7 +174,7 @@ def test_queues_take_turns_by_weight(redis_url: str) -> None:
         assert 0.65 < share < 0.85, f"3 of 4 should be heavy's, got {share} from {start} on"
 
 
-def test_in_strict_order_the_first_queue_goes_first_and_never_waits_for_the_second(redis_url: str) -> None:
+def test_strict_order_serves_first_queue_first_even_if_second_is_full(redis_url: str) -> None:
     first, second = QueueSpec("first"), QueueSpec("second")
     publish(redis_url, range(20), second)
     publish(redis_url, range(5), first)
@@ -186,12 +186,12 @@ def test_in_strict_order_the_first_queue_goes_first_and_never_waits_for_the_seco
         assert delivery.queue == "first", "the second queue's window is full of unsettled messages"
 
 
-def test_queues_come_and_go(redis_url: str) -> None:
+def test_queues_can_be_added_and_cancelled(redis_url: str) -> None:
     with consuming(redis_url, [QUEUE]) as consumer:
         publish(redis_url, [1], QueueSpec("q2"))
         consumer.pump_for(0.2)
         assert consumer.got == []
-        consumer.source.add_queue(QueueSpec("q2"))  # a prefix of q's, too: Redis refuses overlapping ones
+        consumer.source.add_queue(QueueSpec("q2"))  # "q" is a prefix of it, and Redis refuses overlapping prefixes
         assert [delivery.queue for delivery in consumer.take(1)] == ["q2"]
         consumer.source.cancel_queue("q")
         publish(redis_url, [2])
@@ -201,7 +201,7 @@ def test_queues_come_and_go(redis_url: str) -> None:
         assert [delivery.queue for delivery in consumer.take(1)] == ["q2"]
 
 
-def test_acks_are_written_at_the_end_although_the_last_try_to_connect_has_failed(redis_url: str) -> None:
+def test_close_flushes_acks_after_failed_reconnect(redis_url: str) -> None:
     def fail() -> None:
         raise ConnectionError
 
@@ -214,7 +214,7 @@ def test_acks_are_written_at_the_end_although_the_last_try_to_connect_has_failed
     assert Keys(redis_url).left() == set()
 
 
-def test_acks_are_written_at_the_end_although_redis_has_just_refused_something(redis_url: str) -> None:
+def test_close_flushes_acks_after_refused_command(redis_url: str) -> None:
     publish(redis_url, [1])
     consumer = Consumer(redis_url)
     consumer.take(1)[0].ack()
@@ -224,7 +224,7 @@ def test_acks_are_written_at_the_end_although_redis_has_just_refused_something(r
 
 
 @pytest.mark.timing
-def test_parked_messages_come_when_they_are_due(redis_url: str) -> None:
+def test_parked_messages_are_delivered_when_due(redis_url: str) -> None:
     publisher = open_publisher(redis_url)
     keys = Keys(redis_url)
     with consuming(redis_url) as consumer:
@@ -239,7 +239,7 @@ def test_parked_messages_come_when_they_are_due(redis_url: str) -> None:
     assert keys.left() == {"greenworker:parked"}
 
 
-def test_a_lost_script_is_sent_again(redis_url: str) -> None:
+def test_flushed_script_is_reloaded(redis_url: str) -> None:
     with consuming(redis_url) as consumer:
         publish(redis_url, [1])
         [delivery] = consumer.take(1)
@@ -250,7 +250,7 @@ def test_a_lost_script_is_sent_again(redis_url: str) -> None:
         assert Keys(redis_url).unacked == 1
 
 
-def test_settlements_from_many_threads(redis_url: str) -> None:
+def test_concurrent_acks_settle_each_message_once(redis_url: str) -> None:
     publish(redis_url, range(2_000))
     with consuming(redis_url, prefetch=2_000) as consumer:
         consumer.pump_until(lambda: len(consumer.got) == 2_000)
@@ -275,7 +275,7 @@ def test_a_fanout_queue_is_refused(redis_url: str) -> None:
         Consumer(redis_url, [QueueSpec("f", exchange="all", exchange_type="fanout")])
 
 
-def test_nobody_leaves_open_files_behind(redis_url: str) -> None:
+def test_closed_source_leaks_no_file_descriptors(redis_url: str) -> None:
     def count() -> int:
         return len(list(Path("/proc/self/fd").iterdir()))
 

@@ -1,4 +1,4 @@
-"""The TLS and login options that Celery accepts for Redis reach the server, and none weakens more than it says."""
+"""The TLS and login options that Celery accepts for Redis are applied, and each disables only its own check."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""app.control with greenworker's own node at the other end, over the embedded broker, from outside and from a task."""
+"""``app.control`` against a greenworker node on the embedded broker, from a client and from inside a task."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_node_answers_on_the_embedded_broker(tmp_path: Path) -> None:
         assert (listed.returncode, listed.stdout.splitlines()[2].split()) == (0, [node, "pong"])
         assert run(tmp_path, "control", "pause", "celery", "-d", node, "--timeout", "20s").returncode == 0
         assert " celery (paused) " in run(tmp_path, "status", "-d", node, "--timeout", "20s").stdout
-        # A minute is what one node may need, and not what is waited for more of them: run() has 30 s.
+        # The one-minute timeout is for a slow node, and is not spent waiting for more nodes. run() allows 30 s.
         assert run(tmp_path, "inspect", "objgraph", "NoType").stdout.count(node) == 1
         worker.send(signal.SIGTSTP)
         wait_until(lambda: " not accepting tasks " in run(tmp_path, "status", "-d", node, "--timeout", "20s").stdout)

@@ -1,4 +1,4 @@
-"""Results in a real Redis: Celery's keys, SUCCESS final, waits that miss nothing."""
+"""Results in a real Redis: Celery's key format, SUCCESS as a final state, and waits that miss no result."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def make(redis_url: str) -> Iterator[Make]:
         yield make_one
 
 
-def test_the_key_the_document_the_expiry_and_the_message_are_celerys(make: Make, redis_url: str) -> None:
+def test_key_document_expiry_and_notification_match_celery(make: Make, redis_url: str) -> None:
     client = redis.Redis.from_url(redis_url)
     channel = client.pubsub(ignore_subscribe_messages=True)
     channel.subscribe("celery-task-meta-1")
@@ -44,12 +44,12 @@ def test_the_key_the_document_the_expiry_and_the_message_are_celerys(make: Make,
     channel.close()
 
 
-def test_results_may_be_kept_for_ever(make: Make, redis_url: str) -> None:
+def test_results_can_be_stored_without_expiry(make: Make, redis_url: str) -> None:
     stored(make(expires=None), meta("1"))
     assert redis.Redis.from_url(redis_url).ttl("celery-task-meta-1") == -1
 
 
-def test_what_was_stored_is_read_and_forgotten(make: Make) -> None:
+def test_result_can_be_read_and_forgotten(make: Make) -> None:
     results = make()
     before = meta("1", {"a": [1, "ü", None]}, parent_id="p")
     stored(results, before)
@@ -78,8 +78,8 @@ def test_success_is_final_whoever_stored_it(serializer: str, by: str, make: Make
 
 
 @pytest.mark.parametrize("serializer", ["json", "msgpack", "pickle", "yaml"])
-def test_whatever_else_was_stored_is_not_taken_for_success(serializer: str, make: Make) -> None:
-    """The script looks at the text of the document: a value that looks like a success must not fool it."""
+def test_other_states_are_not_mistaken_for_success(serializer: str, make: Make) -> None:
+    """The script inspects the document's text, so a value that looks like a success must not fool it."""
     results = make(serializer=serializer)
     values = ("SUCCESS", {"status": SUCCESS}, ["status", "SUCCESS"], "\nstatus: SUCCESS\n", "'status': 'SUCCESS'")
     for number, value in enumerate(values):
@@ -92,7 +92,7 @@ def test_whatever_else_was_stored_is_not_taken_for_success(serializer: str, make
 
 
 @pytest.mark.timing
-def test_a_wait_ends_with_the_message_and_states_on_the_way_do_not_end_it(make: Make) -> None:
+def test_wait_ends_on_notification_and_ignores_intermediate_states(make: Make) -> None:
     results, reader = make(), make()
     got: list[Any] = []
     thread = threading.Thread(target=lambda: got.append(reader.wait("1", 10).result))
@@ -106,7 +106,7 @@ def test_a_wait_ends_with_the_message_and_states_on_the_way_do_not_end_it(make: 
     assert time.monotonic() - begun < 4, "that was the poll, not the message"
 
 
-def test_a_wait_that_is_over_says_what_it_has_seen(make: Make) -> None:
+def test_wait_timeout_reports_last_state(make: Make) -> None:
     results = make()
     with pytest.raises(ResultTimeoutError, match="no record"):
         results.wait("1", 0.2)
@@ -117,8 +117,8 @@ def test_a_wait_that_is_over_says_what_it_has_seen(make: Make) -> None:
 
 
 @pytest.mark.timing
-def test_no_result_falls_between_the_look_and_the_subscription(make: Make) -> None:
-    """1,000 times a result is stored just as its wait begins; one that was missed would take a poll's time."""
+def test_result_stored_while_subscribing_is_not_missed(make: Make) -> None:
+    """Stores a result just as its wait begins, 1,000 times. A missed result would take a whole poll interval."""
     results, reader = make(buffer_limit=10_000), make()
     begun = time.monotonic()
     for number in range(1_000):
@@ -142,7 +142,7 @@ def test_no_result_falls_between_the_look_and_the_subscription(make: Make) -> No
     assert len(late) == 100 and max(late) < 4.5
 
 
-def test_one_record_of_the_wrong_type_is_given_up_and_the_others_are_stored(
+def test_key_of_wrong_type_is_skipped_and_other_results_are_stored(
     make: Make, redis_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     redis.Redis.from_url(redis_url).rpush("celery-task-meta-bad", "somebody's list")
@@ -155,7 +155,7 @@ def test_one_record_of_the_wrong_type_is_given_up_and_the_others_are_stored(
     assert "task bad" in caplog.text and "WRONGTYPE" in caplog.text
 
 
-def test_a_forgotten_listener_thread_ends(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_listener_thread_exits(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("greenworker.broker.redis.pubsub.IDLE_LIMIT", 0.3)
     results = make()
     with pytest.raises(ResultTimeoutError):
@@ -166,8 +166,8 @@ def test_a_forgotten_listener_thread_ends(make: Make, monkeypatch: pytest.Monkey
     assert results.wait("2", 10).result == "late"
 
 
-def test_the_writers_batch_is_one_pipeline(make: Make) -> None:
-    """1,000 results that wait together take few round trips."""
+def test_writer_pipelines_each_batch(make: Make) -> None:
+    """1,000 buffered results take only a few round trips."""
     results = make(buffer_limit=10_000)
     calls: list[int] = []
     call = results._pool.call

@@ -1,4 +1,4 @@
-"""The Redis that keeps results: how it is reached, over how few connections, what it refuses, what faults do."""
+"""The Redis result store's connections: how they are made and shared, refused commands, and faults."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def own(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisServer]
         yield server
 
 
-def test_waits_outlive_a_restart_of_redis(own: RedisServer, make: Make) -> None:
+def test_waits_survive_redis_restart(own: RedisServer, make: Make) -> None:
     results, reader = make(own.url()), make(own.url())
     app = App("reader", settings=Settings())
     app.use_results(reader)
@@ -66,7 +66,7 @@ def test_waits_outlive_a_restart_of_redis(own: RedisServer, make: Make) -> None:
     assert got == {str(number): number for number in range(5)}
 
 
-def test_a_redis_that_is_away_is_told_and_comes_back(
+def test_outage_is_reported_and_results_are_stored_afterwards(
     own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
     results = make(own.url())
@@ -83,7 +83,7 @@ def test_a_redis_that_is_away_is_told_and_comes_back(
     assert found is not None and found.result == "good"
 
 
-def test_a_worker_starts_while_redis_is_away(own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture) -> None:
+def test_store_starts_while_redis_is_down(own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture) -> None:
     own.kill()
     results = make(own.url())
     assert "Tasks still run" in caplog.text
@@ -93,7 +93,7 @@ def test_a_worker_starts_while_redis_is_away(own: RedisServer, make: Make, caplo
     assert called.wait(10)
 
 
-def test_a_connection_that_hangs_is_given_up(own: RedisServer, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_connection_is_replaced(own: RedisServer, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("greenworker.broker.redis.results.CALL_TIMEOUT", 0.5)
     with Proxy(own.port) as proxy:
         results = make(f"redis://127.0.0.1:{proxy.port}/0")
@@ -106,11 +106,11 @@ def test_a_connection_that_hangs_is_given_up(own: RedisServer, make: Make, monke
 
 
 @pytest.mark.timing
-def test_a_wait_ends_in_time_where_redis_hangs(own: RedisServer, make: Make) -> None:
-    """Whoever waits for a second holds up a web request for little more, whatever is wrong."""
+def test_wait_times_out_when_redis_hangs(own: RedisServer, make: Make) -> None:
+    """A one-second wait must not block a web request for much longer, whatever the fault."""
     with Proxy(own.port) as proxy:
         results = make(f"redis://127.0.0.1:{proxy.port}/0")
-        assert results.get("1") is None  # there is a connection
+        assert results.get("1") is None  # opens the connection
         proxy.freeze()
         begun = time.monotonic()
         with pytest.raises(ResultsAwayError):
@@ -119,7 +119,7 @@ def test_a_wait_ends_in_time_where_redis_hangs(own: RedisServer, make: Make) -> 
 
 
 def huge_between_two(results: RedisResults) -> ResultMeta:
-    """What becomes of a record that is too large; the deliveries of all three are told that theirs is stored."""
+    """Store an oversized result between two small ones, check that all three are confirmed, and return its record."""
     told: list[str] = []
     for task_id, size in (("one", 10), ("huge", 2_000_000), ("two", 10)):
         results.store(meta(task_id, "x" * size), lambda task_id=task_id: told.append(task_id))
@@ -130,8 +130,8 @@ def huge_between_two(results: RedisResults) -> ResultMeta:
     return found
 
 
-def test_a_record_that_is_too_large_becomes_a_small_failure(own: RedisServer, make: Make) -> None:
-    """Redis hangs up on the whole pipeline, which looks like an outage."""
+def test_oversized_result_is_stored_as_failure(own: RedisServer, make: Make) -> None:
+    """Redis closes the connection for the whole pipeline, which looks like an outage."""
     own.options["proto-max-bulk-len"] = "1mb"
     own.restart()
     results = make(own.url())
@@ -141,7 +141,9 @@ def test_a_record_that_is_too_large_becomes_a_small_failure(own: RedisServer, ma
     assert other is not None and other.status == SUCCESS
 
 
-def test_a_redis_without_memory_is_waited_for(own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture) -> None:
+def test_writer_waits_while_redis_is_out_of_memory(
+    own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture
+) -> None:
     client = redis.Redis.from_url(own.url())
     results, told = make(own.url()), []
     client.config_set("maxmemory", 1)
@@ -156,7 +158,7 @@ def test_a_redis_without_memory_is_waited_for(own: RedisServer, make: Make, capl
 
 
 @pytest.mark.parametrize("url", ["redis://:wrong@{place}/0", "redis://nobody:secret@{place}/0", "redis://{place}/0"])
-def test_a_login_that_is_refused_ends_the_start_and_names_the_setting(own: RedisServer, make: Make, url: str) -> None:
+def test_refused_login_fails_startup_and_names_setting(own: RedisServer, make: Make, url: str) -> None:
     redis.Redis.from_url(own.url()).config_set("requirepass", "right")
     with pytest.raises(ResultsError, match=r"\[results\] url|Authentication required") as caught:
         make(url.format(place=f"127.0.0.1:{own.port}"))
@@ -164,7 +166,7 @@ def test_a_login_that_is_refused_ends_the_start_and_names_the_setting(own: Redis
     assert "wrong" not in str(caught.value) and "secret" not in str(caught.value)
 
 
-def test_a_user_of_an_acl_with_few_rights_will_do(own: RedisServer, make: Make) -> None:
+def test_user_with_minimal_acl_works(own: RedisServer, make: Make) -> None:
     admin = redis.Redis.from_url(own.url())
     rights = ["+get", "+del", "+ping", "+setex", "+set", "+getrange", "+publish", "+subscribe", "+unsubscribe"]
     rights += ["+client|setname", "+evalsha", "+eval", "~celery-task-meta-*", "&celery-task-meta-*"]
@@ -176,10 +178,10 @@ def test_a_user_of_an_acl_with_few_rights_will_do(own: RedisServer, make: Make) 
     assert results.wait("2", 4).result == "late"
 
 
-def test_who_may_not_publish_stores_all_the_same(
+def test_results_are_stored_without_publish_permission(
     own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Since Redis 7, a new user may use no channels unless told."""
+    """Since Redis 7, a new user has access to no channels by default."""
     admin = redis.Redis.from_url(own.url())
     admin.execute_command("ACL", "SETUSER", "deaf", "on", ">secret", "resetchannels", "~*", "+@all", "-@dangerous")
     results = make(f"redis://deaf:secret@127.0.0.1:{own.port}/0")
@@ -206,7 +208,7 @@ def test_tls_and_unix_sockets(request: pytest.FixtureRequest, tmp_path: Path, ma
         over_socket.stop()
 
 
-def test_sentinels_name_the_server_and_a_failover_loses_no_result(own: RedisServer, tmp_path: Path, make: Make) -> None:
+def test_sentinel_failover_loses_no_result(own: RedisServer, tmp_path: Path, make: Make) -> None:
     replica = RedisServer(tmp_path / "replica", options={"replicaof": f"127.0.0.1 {own.port}".split()})
     sentinel = redis_server.Sentinel(tmp_path / "sentinel", own)
     with replica, sentinel:
@@ -228,9 +230,7 @@ def test_sentinels_name_the_server_and_a_failover_loses_no_result(own: RedisServ
 
 
 @pytest.mark.full
-def test_a_master_that_became_a_replica_is_left_for_the_one_that_its_address_leads_to(
-    own: RedisServer, tmp_path: Path, make: Make
-) -> None:
+def test_store_reconnects_when_master_becomes_replica(own: RedisServer, tmp_path: Path, make: Make) -> None:
     with RedisServer(tmp_path / "next") as following, Proxy(own.port) as proxy:
         results = make(f"redis://127.0.0.1:{proxy.port}/0")
         stored(results, meta("1", "before"))
@@ -250,7 +250,7 @@ def knows_a_replica(sentinel: RedisServer) -> bool:
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 def test_a_thousand_greenlets_share_ten_connections(pool: str, own: RedisServer) -> None:
-    """All of them store a result and wait for one at the same time; Redis says how many connections there are."""
+    """All greenlets store a result and wait for one at the same time. Redis reports the connection count."""
     run_patched(
         pool,
         load_program("results_redis_connections/shared_connections"),
@@ -258,8 +258,8 @@ def test_a_thousand_greenlets_share_ten_connections(pool: str, own: RedisServer)
     )
 
 
-def test_a_limit_thrown_into_a_call_leaves_no_reply_for_the_next_caller(own: RedisServer) -> None:
-    """The greenlet is thrown into while it waits for its reply: that connection must not be used again."""
+def test_time_limit_during_call_leaves_no_reply_for_next_caller(own: RedisServer) -> None:
+    """The greenlet is interrupted while it waits for a reply, so its connection must not be reused."""
     run_patched(
         "gevent",
         load_program("results_redis_connections/interrupted_call"),

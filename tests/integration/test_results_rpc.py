@@ -1,4 +1,4 @@
-"""Results sent over the broker: to the sender's queue, in any kind of process; no error where nobody waits."""
+"""The rpc:// backend: results reach the sender's queue in any kind of process, and a missing reader is no error."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def store_of(app: App) -> RpcResults:
     return store
 
 
-def test_results_come_to_the_sender_and_to_nobody_else(url: str, make_app: MakeApp) -> None:
+def test_results_reach_only_the_sender(url: str, make_app: MakeApp) -> None:
     worker, sender, other = (store_of(make_app(url)) for _ in range(3))
     address = sender.reply_to()
     assert other.reply_to() != address == sender.reply_to()
@@ -85,9 +85,7 @@ def test_results_come_to_the_sender_and_to_nobody_else(url: str, make_app: MakeA
     assert sender.get("1") is None
 
 
-def test_a_reply_queue_that_is_gone_and_a_task_without_one_are_no_errors(
-    url: str, make_app: MakeApp, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_missing_reply_queue_is_not_an_error(url: str, make_app: MakeApp, caplog: pytest.LogCaptureFixture) -> None:
     worker = store_of(make_app(url))
     told: list[str] = []
     worker.store(meta("1", "x", reply_to="nobody-has-this-queue"), lambda: told.append("gone"))
@@ -97,7 +95,7 @@ def test_a_reply_queue_that_is_gone_and_a_task_without_one_are_no_errors(
     assert not [each for each in caplog.records if each.levelname in {"ERROR", "WARNING"}]
 
 
-def test_on_redis_an_address_that_is_no_queue_does_not_keep_other_results_back(
+def test_redis_reply_key_of_wrong_type_does_not_block_other_results(
     redis_url: str, make_app: MakeApp, caplog: pytest.LogCaptureFixture
 ) -> None:
     client(redis_url).set("no-queue", "somebody's")
@@ -111,7 +109,7 @@ def test_on_redis_an_address_that_is_no_queue_does_not_keep_other_results_back(
     assert "The result of task 1 (SUCCESS" in caplog.text and "no-queue is not a list" in caplog.text
 
 
-def test_on_redis_what_nobody_fetches_expires(redis_url: str, make_app: MakeApp) -> None:
+def test_unread_redis_reply_queue_expires(redis_url: str, make_app: MakeApp) -> None:
     worker = store_of(make_app(redis_url, expires="1h"))
     worker.store(meta("1", "x", reply_to="nobody-has-this-queue"))
     assert worker.flush(10)
@@ -119,7 +117,7 @@ def test_on_redis_what_nobody_fetches_expires(redis_url: str, make_app: MakeApp)
 
 
 @pytest.mark.parametrize(("persistent", "mode"), [("no", 1), ("yes", 2)])
-def test_messages_are_celerys(rabbitmq_url: str, make_app: MakeApp, persistent: str, mode: int) -> None:
+def test_reply_messages_match_celery_format(rabbitmq_url: str, make_app: MakeApp, persistent: str, mode: int) -> None:
     worker = store_of(make_app(rabbitmq_url, persistent=persistent))
     with kombu.Connection(rabbitmq_url) as connection:
         queue = kombu.Queue("somebody", channel=connection.channel())
@@ -135,14 +133,14 @@ def test_messages_are_celerys(rabbitmq_url: str, make_app: MakeApp, persistent: 
         assert list(message.decode()) == keys
 
 
-def test_the_reply_queue_is_declared_as_celerys(rabbitmq: RabbitMQ, rabbitmq_url: str, make_app: MakeApp) -> None:
+def test_reply_queue_is_declared_as_in_celery(rabbitmq: RabbitMQ, rabbitmq_url: str, make_app: MakeApp) -> None:
     from celery import Celery
 
     app = make_app(rabbitmq_url, expires="1d")
     name = store_of(app).reply_to()
     theirs = Celery("c", broker=rabbitmq_url, backend="rpc://", set_as_current=False).backend.binding
     with kombu.Connection(rabbitmq_url) as connection:
-        # A declaration that differs would be refused by the broker.
+        # The broker would refuse a declaration with different arguments.
         queue = kombu.Queue(
             name, durable=theirs.durable, auto_delete=theirs.auto_delete, expires=theirs.expires, no_declare=False
         )
@@ -177,8 +175,8 @@ def test_a_thousand_waits_share_one_connection(rabbitmq: RabbitMQ, rabbitmq_url:
     quick_only(product(BROKERS, ["unpatched", "gevent", "eventlet"]), ("rabbitmq", "unpatched"), ("redis", "gevent")),
     indirect=["url"],
 )
-def test_any_kind_of_process_gets_its_results(kind: str, url: str, tmp_path: Path) -> None:
-    """A whole round: a worker process, and a client of each kind with many calls at once."""
+def test_patched_and_unpatched_clients_get_their_results(kind: str, url: str, tmp_path: Path) -> None:
+    """End to end: a worker process, and a client of each kind with many concurrent calls."""
     source = load_program("results_rpc/any_process")
     ini = {"broker": {"url": url}, "results": {"url": "rpc://"}}
     with Worker(tmp_path, app="tests.support.tasks:app", ini=ini):
@@ -186,7 +184,7 @@ def test_any_kind_of_process_gets_its_results(kind: str, url: str, tmp_path: Pat
     assert printed == "well\n"
 
 
-def test_results_come_again_after_the_connection_was_lost(
+def test_results_arrive_after_reconnect(
     rabbitmq: RabbitMQ, rabbitmq_url: str, make_app: MakeApp, caplog: pytest.LogCaptureFixture
 ) -> None:
     worker, sender = store_of(make_app(rabbitmq_url)), store_of(make_app(rabbitmq_url))
@@ -205,8 +203,8 @@ def test_sending_fails_where_no_reply_queue_can_be_declared(make_app: MakeApp, m
         app.send_task("shop.add", [1, 1])
 
 
-def test_who_waits_for_a_result_that_was_dropped_is_told(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Memory is bounded, by number and by size, and nobody waits for what will never come."""
+def test_reading_evicted_result_raises(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache is bounded by count and by size, and a reader must not wait for a result that was evicted."""
     monkeypatch.setattr(rpc, "MAX_CACHED_REPLIES", 50)
     monkeypatch.setattr(rpc, "MAX_CACHED_BYTES", 100_000)
     app = make_app("amqp://127.0.0.1:1//")
@@ -228,18 +226,18 @@ def test_who_waits_for_a_result_that_was_dropped_is_told(make_app: MakeApp, monk
     come("larger", "x" * 200_000)
     assert app.AsyncResult("larger").ready(), "the latest is kept, whatever its size"
     assert len(store_of(app)._cache) == 1
-    come("149", "again")  # a redelivery's
+    come("149", "again")  # from a redelivered task
     assert app.AsyncResult("149").get(timeout=1) == "again"
 
 
-def test_a_failure_that_was_told_keeps_nothing_of_who_was_told(make_app: MakeApp) -> None:
-    """What is raised has a traceback, with the frames of a web request and all that they hold."""
+def test_raised_failure_does_not_keep_caller_frames_alive(make_app: MakeApp) -> None:
+    """A raised exception has a traceback, which references a web request's frames and everything in them."""
     app = make_app("amqp://127.0.0.1:1//")
     document = json.dumps(encode_meta(meta("1", ValueError("x"), FAILURE, reply_to=None)))
     store_of(app)._on_reply("1", document, "application/json", "utf-8")
 
     def handle() -> weakref.ref[Any]:
-        request = threading.Event()  # anything that can be referred to
+        request = threading.Event()  # any object that supports weak references
         with pytest.raises(ValueError, match="x"):
             app.AsyncResult("1").get(timeout=1)
         return weakref.ref(request)
@@ -249,7 +247,7 @@ def test_a_failure_that_was_told_keeps_nothing_of_who_was_told(make_app: MakeApp
     assert request() is None
 
 
-def test_a_state_that_was_overtaken_changes_nothing(rabbitmq_url: str, make_app: MakeApp) -> None:
+def test_late_state_does_not_overwrite_success(rabbitmq_url: str, make_app: MakeApp) -> None:
     worker, sender = store_of(make_app(rabbitmq_url)), store_of(make_app(rabbitmq_url))
     address = sender.reply_to()
     for status, result in ((SUCCESS, "good"), (STARTED, None), (FAILURE, ValueError("late"))):
@@ -260,7 +258,7 @@ def test_a_state_that_was_overtaken_changes_nothing(rabbitmq_url: str, make_app:
     assert found is not None and (found.status, found.result) == (SUCCESS, "good")
 
 
-def test_what_is_no_result_is_told_and_does_not_end_the_wait(
+def test_invalid_reply_is_logged_and_wait_continues(
     rabbitmq_url: str, make_app: MakeApp, caplog: pytest.LogCaptureFixture
 ) -> None:
     worker, sender = store_of(make_app(rabbitmq_url)), store_of(make_app(rabbitmq_url))
@@ -275,7 +273,7 @@ def test_what_is_no_result_is_told_and_does_not_end_the_wait(
     assert caplog.text.count("reply queue is not a result") == 3
 
 
-def test_the_worker_reads_results_of_what_its_tasks_send(rabbitmq_url: str, tmp_path: Path, make_app: MakeApp) -> None:
+def test_task_can_read_result_of_its_subtask(rabbitmq_url: str, tmp_path: Path, make_app: MakeApp) -> None:
     files = {"nested.py": load_program("results_rpc/subtasks")}
     ini = {"broker": {"url": rabbitmq_url}, "results": {"url": "rpc://"}}
     app = make_app(rabbitmq_url)
@@ -285,7 +283,7 @@ def test_the_worker_reads_results_of_what_its_tasks_send(rabbitmq_url: str, tmp_
         assert time.monotonic() - begun < 10
 
 
-def test_rpc_needs_a_broker_that_others_can_send_over(make_app: MakeApp, tmp_path: Path) -> None:
+def test_rpc_is_rejected_on_embedded_broker(make_app: MakeApp, tmp_path: Path) -> None:
     app = make_app(f"sqlite:///{tmp_path}/broker.db")
     with pytest.raises(SettingsError, match="rpc:// needs RabbitMQ or Redis"):
         _ = app.results

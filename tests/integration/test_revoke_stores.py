@@ -1,4 +1,4 @@
-"""Where revokes are kept on each broker: all of them, for every reader, within bounds."""
+"""The revoke store of each broker: every reader gets all revokes, and their number is bounded."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def driver(request: pytest.FixtureRequest, tmp_path: Path) -> Driver:
     if request.param == "sqlite":
         (tmp_path / "state").mkdir()
         url = sqlite_url(tmp_path)
-        Consumer(database_path(url)).close()  # a worker makes the file
+        Consumer(database_path(url)).close()  # creates the file, as a worker does
     else:
         url = request.getfixturevalue(f"{request.param}_url")
     return make_driver([url], ConnectionOptions())
@@ -37,7 +37,7 @@ def store(driver: Driver) -> RevokeStore:
     return driver.revoke_store()
 
 
-def test_orders_about_queues_have_a_place_of_their_own(driver: Driver, store: RevokeStore) -> None:
+def test_control_state_is_stored_separately_from_revokes(driver: Driver, store: RevokeStore) -> None:
     orders = driver.revoke_store(CONTROL_STATE)
     orders.add(RevokedTasks(["paused a"]), TIMEOUT)
     store.add(RevokedTasks(["b"]), TIMEOUT)
@@ -45,7 +45,7 @@ def test_orders_about_queues_have_a_place_of_their_own(driver: Driver, store: Re
     assert (orders.read(TIMEOUT).ids, store.read(TIMEOUT).ids) == (("paused a", "resumed a"), ("b",))
 
 
-def test_every_reader_gets_all(store: RevokeStore) -> None:
+def test_every_reader_gets_all_revokes(store: RevokeStore) -> None:
     assert store.read(TIMEOUT) == RevokedTasks()
     store.add(RevokedTasks(["a", "b"], ["tenant=x"]), TIMEOUT)
     store.add(RevokedTasks(["ü"]), TIMEOUT)
@@ -62,7 +62,7 @@ def test_every_reader_gets_all(store: RevokeStore) -> None:
     assert found == [everything] * 6
 
 
-def test_beyond_the_limit_the_oldest_go(store: RevokeStore) -> None:
+def test_oldest_revokes_are_dropped_beyond_limit(store: RevokeStore) -> None:
     many = [f"{number:05}" for number in range(MAX_REVOKES)]
     store.add(RevokedTasks(["old"], ["old=1"]), TIMEOUT)
     store.add(RevokedTasks(many), TIMEOUT)
@@ -70,7 +70,7 @@ def test_beyond_the_limit_the_oldest_go(store: RevokeStore) -> None:
     assert (list(kept.ids), kept.stamps) == (many, ("old=1",))
 
 
-def test_a_reader_that_stands_still_is_not_waited_for_without_end(rabbitmq_url: str) -> None:
+def test_read_times_out_if_another_reader_holds_lock(rabbitmq_url: str) -> None:
     store = make_driver([rabbitmq_url], ConnectionOptions()).revoke_store()
     store.add(RevokedTasks(["a"]), TIMEOUT)
     with amqp_channel(rabbitmq_url) as channel:
@@ -80,7 +80,7 @@ def test_a_reader_that_stands_still_is_not_waited_for_without_end(rabbitmq_url: 
     assert store.read(TIMEOUT).ids == ("a",)
 
 
-def test_what_is_none_of_ours_is_passed_over(rabbitmq_url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_foreign_messages_are_skipped(rabbitmq_url: str, caplog: pytest.LogCaptureFixture) -> None:
     store = make_driver([rabbitmq_url], ConnectionOptions()).revoke_store()
     store.add(RevokedTasks(["a"]), TIMEOUT)
     with amqp_channel(rabbitmq_url) as channel:
@@ -91,13 +91,13 @@ def test_what_is_none_of_ours_is_passed_over(rabbitmq_url: str, caplog: pytest.L
     assert caplog.text.count("is not from greenworker") == 3
 
 
-def test_the_embedded_brokers_file_is_the_workers_to_make(tmp_path: Path) -> None:
+def test_only_worker_creates_embedded_broker_file(tmp_path: Path) -> None:
     store = make_driver([sqlite_url(tmp_path)], ConnectionOptions()).revoke_store()
     with pytest.raises(StateFolderError, match="only the worker creates it"):
         store.add(RevokedTasks(["a"]), TIMEOUT)
 
 
-def test_other_brokers_keep_none() -> None:
+def test_other_brokers_store_no_revokes() -> None:
     store = make_driver(["memory://"], ConnectionOptions()).revoke_store()
     store.add(RevokedTasks(["a"]), TIMEOUT)
     assert store.read(TIMEOUT) == RevokedTasks()

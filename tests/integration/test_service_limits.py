@@ -80,7 +80,7 @@ class Services(Scene):
         return self.lines(account, begins=False, **what)
 
     def pass_through(self) -> None:
-        """Wait for a task without limits, so that the worker has dealt with all that were sent before."""
+        """Run a task without limits, to be sure that the worker has handled all earlier messages."""
         account = uuid4().hex
         self.send("free.other", account, 0.3)
         self.ended(account, 1)
@@ -121,7 +121,7 @@ def scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 @pytest.mark.parametrize("task", ["plain", "other", "coded"])
-def test_the_section_s_retry_policy_overrides_the_code(scene: Services, task: str) -> None:
+def test_ini_retry_policy_overrides_code(scene: Services, task: str) -> None:
     account = f"retry-{task}"
     scene.down(account).touch()
     (task_id,) = scene.send(f"retry.{task}", account)
@@ -130,7 +130,7 @@ def test_the_section_s_retry_policy_overrides_the_code(scene: Services, task: st
     assert len(scene.starts(account)) == 3
 
 
-def test_the_section_s_time_limit_overrides_the_one_that_a_sender_copies_from_the_code(scene: Services) -> None:
+def test_ini_time_limit_overrides_limit_copied_by_sender(scene: Services) -> None:
     (task_id,) = scene.send("time.coded", "slow", 600, time_limit=600)
     scene.workers[0].wait_for_line(rf"(?i){task_id}.*time ?limit|time limit.*{task_id}")
 
@@ -164,7 +164,7 @@ def test_a_shared_rate_without_a_key_has_one_burst(scene: Services) -> None:
     assert len(scene.starts("burst")) == 3
 
 
-def test_a_key_s_backlog_waits_on_the_broker_and_delays_no_other_key(scene: Services) -> None:
+def test_backlog_of_one_key_waits_on_broker_and_delays_no_other_key(scene: Services) -> None:
     scene.send("rate.plain", "busy", count=2)
     *_, last = scene.send("rate.other", kwargs={"account": "busy"}, count=198)
     scene.send("rate.plain", "quiet")
@@ -175,7 +175,7 @@ def test_a_key_s_backlog_waits_on_the_broker_and_delays_no_other_key(scene: Serv
     assert (found["state"], found["limit"]) == ("SCHEDULED", "tests.rate.* per argument account")
 
 
-def test_a_breaker_holds_one_key_s_tasks_until_a_probe_succeeds(scene: Services) -> None:
+def test_breaker_holds_tasks_of_one_key_until_probe_succeeds(scene: Services) -> None:
     scene.down("dead").touch()
     scene.send("pause.plain", "dead", 0.02, count=60)
     scene.send("pause.plain", "alive", count=20)
@@ -320,7 +320,7 @@ def test_held_tasks_survive_a_kill_and_are_counted_returned_and_purged(
 @pytest.mark.full
 @pytest.mark.parametrize("broker", ["sqlite", "redis"])
 def test_an_older_worker_shares_the_store(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """The older one creates the store, and both keep one ``max_running`` while the newer one has a rate too."""
+    """The older worker creates the store. Both enforce one ``max_running``, and the newer one also a rate limit."""
     running = {"limit tests.running.*": {"max_running": "2 per argument account", "running_scope": "cluster"}}
     with open_services(tmp_path, request, broker, "app", **running) as scene:
         path = os.pathsep.join(map(str, (released(RELEASES[-1], tmp_path), REPOSITORY)))
@@ -338,7 +338,7 @@ def test_an_older_worker_shares_the_store(broker: str, tmp_path: Path, request: 
 
 @pytest.mark.full
 @pytest.mark.parametrize("flags", ["-P threads", "-P solo", "-P eventlet", "--processes 2"])
-def test_other_pools(flags: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_combined_limits_work_in_other_pools(flags: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with open_services(tmp_path, request, "redis", **SECTIONS) as scene:
         scene.start("worker", arguments=flags.split())
         test_all_limits_together_with_retries(scene)
@@ -348,7 +348,7 @@ def test_other_pools(flags: str, tmp_path: Path, request: pytest.FixtureRequest)
 @pytest.mark.full
 @pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
-def test_three_workers_keep_each_key_s_rate(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     limit = {"rate_limit": "20/s per argument account", "rate_scope": "cluster"}
     with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
         scene.start("one", "two", "three")
@@ -363,8 +363,10 @@ def test_three_workers_keep_each_key_s_rate(broker: str, tmp_path: Path, request
 @pytest.mark.full
 @pytest.mark.parametrize(("broker", "keys"), [("redis", 10_000), ("rabbitmq", 1_000)])
 @pytest.mark.timeout(1_800)
-def test_many_keys(broker: str, keys: int, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """Each key has a task that waits for its second start. Afterwards nothing is left of them."""
+def test_many_keys_are_limited_and_cleaned_up(
+    broker: str, keys: int, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    """Each key has a second task that waits for the rate limit. Afterwards no side queue is left."""
     limit = {"rate_limit": "2/m per argument account"}
     with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
         (worker,) = scene.start("worker", log={"level": "WARNING"})
@@ -386,7 +388,7 @@ def test_many_keys(broker: str, keys: int, tmp_path: Path, request: pytest.Fixtu
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-def test_a_hundred_thousand_tasks_of_one_key(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_huge_backlog_of_one_key_needs_little_memory(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     limit = {"rate_limit": "100/m per argument account"}
     with open_services(tmp_path, request, "redis", **{"limit tests.rate.*": limit}) as scene:
         scene.fill("tests.rate.plain", "busy", count=100_000)
@@ -405,7 +407,9 @@ def test_a_hundred_thousand_tasks_of_one_key(tmp_path: Path, request: pytest.Fix
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["auto", "process"])
-def test_a_dead_host_beside_a_healthy_one(isolation: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_breaker_for_dead_host_spares_healthy_one(
+    isolation: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     limit = {"pause_after": "20 failures in 1m per argument account"}
     with open_services(tmp_path, request, "redis", **{"limit tests.pause.*": limit}) as scene:
         scene.down("dead").touch()
@@ -425,7 +429,7 @@ def test_a_dead_host_beside_a_healthy_one(isolation: str, tmp_path: Path, reques
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["green", "process"])
-def test_a_rate_from_remote_control_holds_for_prefetched_tasks(
+def test_rate_limit_from_remote_control_applies_to_prefetched_tasks(
     isolation: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     with open_services(tmp_path, request, "redis", worker={"concurrency": 1, "prefetch_multiplier": 10}) as scene:
@@ -467,7 +471,7 @@ def test_check_config_names_the_file_the_line_and_the_task(tmp_path: Path) -> No
 
 
 @pytest.mark.full
-def test_without_a_store_max_running_in_celery_s_decorator_is_only_a_warning(tmp_path: Path) -> None:
+def test_max_running_in_celery_decorator_only_warns_without_store(tmp_path: Path) -> None:
     code, errors = check_config(tmp_path, "celery", RABBIT)
     assert code == EXIT_OK
     assert "Ignoring max_running of task tests.free.limited" in errors
@@ -475,9 +479,7 @@ def test_without_a_store_max_running_in_celery_s_decorator_is_only_a_warning(tmp
 
 
 @pytest.mark.full
-def test_a_reload_with_a_limit_that_does_not_fit_keeps_the_worker(
-    tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
+def test_reload_with_invalid_limit_keeps_worker_running(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with open_services(tmp_path, request, "sqlite") as scene:
         (worker,) = scene.start("worker")
         with (tmp_path / "worker.ini").open("a") as file:

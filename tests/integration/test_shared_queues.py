@@ -1,4 +1,4 @@
-"""greenworker and Celery on the same queues, mostly in Redis: clients, workers, priorities, what dead ones leave."""
+"""greenworker and Celery on the same queues, mostly in Redis: clients, workers, priorities, and killed workers."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker
 
 KINDS = ("celery", "greenworker")
-SUPPLY = 100  # tasks that wait at least, while workers are watched at their work
-LOST_ACKS = 8  # of one kill: four tasks that ran, and as many whose acks were on their way
+SUPPLY = 100  # the minimum backlog while workers are being observed
+LOST_ACKS = 8  # per kill: four running tasks, and as many with acks in flight
 
-# Seconds after which Celery's worker here takes over what another one has had; else an hour. Whole ones, and held
-# against times in whole seconds: a process that stands still for what a busy machine costs must not use it up.
+# Seconds after which Celery's worker restores another worker's messages (by default an hour). It is compared with
+# timestamps in whole seconds, and must be longer than any stall on a busy machine.
 VISIBILITY_TIMEOUT = 4
 TAKES_OVER = {
     "visibility_timeout": VISIBILITY_TIMEOUT,
     "unacked_restore_interval": 1,
     "unacked_restore_throttle": 1,
-    # A worker that is killed while it restores holds kombu's mutex until this is over; by default five minutes.
+    # A worker killed while restoring holds kombu's mutex until it expires, by default for five minutes.
     "unacked_mutex_expire": 5,
 }
 
 
 class Queue:
-    """The queue that clients and workers of both kinds share, and what the journal says of who ran what."""
+    """A queue shared by Celery's and greenworker's clients and workers, with a journal of which worker ran what."""
 
     def __init__(self, scene: Scene) -> None:
         self.scene = scene
         self.url = scene.url
-        self.held = 0  # how many have been sent by send_held
+        self.held = 0  # the number of tasks sent by send_held
 
     @property
     def keys(self) -> Keys:
-        """On Redis."""
+        """The broker's keys (Redis only)."""
         return Keys(self.url)
 
     def greenworker(self, name: str = "worker", broker: Mapping[str, object] | None = None, **worker: object) -> Worker:
@@ -61,20 +61,20 @@ class Queue:
         client.send_task(f"shop.{task}", args, **options)
 
     def send_held(self, count: int, seconds: float) -> None:
-        """Send ``count`` more numbered tasks of ``seconds`` each, by both clients in turn."""
+        """Send ``count`` more numbered tasks that take ``seconds`` each, alternating between the two clients."""
         for number in range(self.held, self.held + count):
             self.send("hold", number, seconds, by=KINDS[number % 2], priority=number % 10)
         self.held += count
 
     def numbers(self, event: str, who: str | None = None) -> list[int]:
-        """The numbers of the tasks that noted ``event``, in order, one for each time."""
+        """Return the task's number for each time that ``event`` was recorded, in order."""
         lines = self.scene.journal.lines()
         return [line["number"] for line in lines if line["event"] == event and who in {None, line["who"]}]
 
     def wait_for_work(self, count: int, seconds: float) -> None:
-        """Until each kind of worker has ended ``count`` more tasks of ``seconds``; sends more before they run short.
+        """Wait until each kind of worker has finished ``count`` more tasks of ``seconds``, topping up the backlog.
 
-        How many are needed is the machine's affair: one worker may work through hundreds while another one starts.
+        The number needed depends on the machine: one worker may run hundreds while the other one starts.
         """
         before = {who: len(self.numbers("end", who)) for who in KINDS}
 
@@ -91,8 +91,8 @@ def queue(request: pytest.FixtureRequest, open_scene: OpenScene) -> Queue:
     return Queue(open_scene(request.param, worker={"concurrency": 4}))
 
 
-def test_celerys_client_sends_and_greenworker_runs_by_kombus_priorities(queue: Queue) -> None:
-    """On Redis 0 goes first, and there are four steps."""
+def test_tasks_from_celery_client_run_in_kombu_priority_order(queue: Queue) -> None:
+    """On Redis, priority 0 is the highest, and there are four priority steps."""
     sent = [(priority, number) for number, priority in enumerate([9, 0, 5, 3, 6, 1, 8, 2, 7, 4] * 3)]
     for priority, number in sent:
         queue.send("note", number, priority=priority)
@@ -107,7 +107,7 @@ def test_celerys_client_sends_and_greenworker_runs_by_kombus_priorities(queue: Q
 @pytest.mark.parametrize(
     "pool", ["threads", pytest.param("gevent", marks=pytest.mark.full), pytest.param("solo", marks=pytest.mark.full)]
 )
-def test_our_client_sends_and_celerys_worker_runs(queue: Queue, pool: str) -> None:
+def test_celery_worker_runs_tasks_from_greenworker_client(queue: Queue, pool: str) -> None:
     with queue.celery_worker(pool):
         for number in range(30):
             queue.send("note", number, by="greenworker", priority=number % 10)
@@ -130,9 +130,9 @@ def test_both_kinds_of_workers_share_a_queue(queue: Queue) -> None:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
 def test_both_kinds_of_workers_killed_in_turn_lose_nothing(queue: Queue, pool: str) -> None:
-    """Each is killed three times at its work, and started anew; every task runs, and few of them twice."""
+    """Each kind is killed three times while busy, and restarted. Every task runs, and few run twice."""
     kills = 6
-    # Celery's green workers look for what a dead one had at every tenth empty poll alone, which may take a minute.
+    # Celery's green workers restore messages only on every tenth empty poll, which may take a minute.
     timeouts = {"lease_timeout": "1s", "visibility_timeout": "5s"}
     with contextlib.ExitStack() as workers:
         ours = workers.enter_context(queue.greenworker("one", timeouts))
@@ -153,10 +153,10 @@ def test_both_kinds_of_workers_killed_in_turn_lose_nothing(queue: Queue, pool: s
 
 
 def kill_between_pops(queue: Queue, worker: CeleryWorker) -> None:
-    """Kill a Celery worker at a moment in which no message is in its window: popped, and not in ``unacked`` yet.
+    """Kill a Celery worker while it holds no message that is popped but not yet in ``unacked``.
 
-    A message in there is lost with the process, whoever else consumes. So the worker is stopped first, and goes on if
-    one of the messages that were sent is nowhere.
+    Such a message would be lost with the process, whoever else consumes. So the worker is suspended first, and resumed
+    if any message is unaccounted for.
     """
 
     def killed() -> bool:
@@ -171,8 +171,8 @@ def kill_between_pops(queue: Queue, worker: CeleryWorker) -> None:
     wait_until(killed, 20.0, "a moment in which the Celery worker holds no message that is not in unacked")
 
 
-@pytest.mark.full  # the quick tier has the promise inherited_tasks
-def test_messages_of_a_killed_greenworker_go_back_to_a_greenworker(queue: Queue) -> None:
+@pytest.mark.full  # the quick tier has the guarantee inherited_tasks
+def test_messages_of_killed_greenworker_are_restored_by_another(queue: Queue) -> None:
     with queue.greenworker("one", {"lease_timeout": "2s"}) as one:
         for number in range(12):
             queue.send("hold", number, 0.5)
@@ -187,21 +187,21 @@ def test_messages_of_a_killed_greenworker_go_back_to_a_greenworker(queue: Queue)
     assert not [key for key in queue.keys.left() if not key.startswith("_kombu.")]
 
 
-@pytest.mark.full  # the quick tier has test_kombu_restores_what_we_took_and_reads_it
-def test_messages_of_a_killed_greenworker_go_back_to_celery_after_celerys_timeout(queue: Queue) -> None:
+@pytest.mark.full  # the quick tier has test_kombu_can_restore_and_read_our_unacked_messages
+def test_messages_of_killed_greenworker_are_restored_by_celery(queue: Queue) -> None:
     with queue.greenworker() as one:
         for number in range(6):
             queue.send("hold", number, 60)
         wait_until(lambda: len(queue.numbers("begin")) == 4 and queue.keys.unacked == 6)
         one.kill()
-    # Celery's worker would hold them for a minute, too: what it takes up is enough to see.
+    # The tasks take a minute on Celery's worker too, so only check that they start.
     with queue.celery_worker() as worker:
         wait_until(lambda: len(queue.numbers("begin", "celery")) == 4, VISIBILITY_TIMEOUT + 20.0, "Celery takes over")
         worker.kill()
 
 
-def test_what_a_greenworker_holds_is_not_celerys_to_restore(queue: Queue) -> None:
-    """It is renewed all the time, where Celery's own would run a second time."""
+def test_celery_does_not_restore_messages_held_by_live_greenworker(queue: Queue) -> None:
+    """Their timestamps are renewed continually. Under Celery alone, these tasks would run a second time."""
     with queue.greenworker("one", {"lease_timeout": "3s"}):
         for number in range(6):  # some run, some are prefetched
             queue.send("hold", number, VISIBILITY_TIMEOUT + 2.0, by="greenworker")
@@ -212,7 +212,7 @@ def test_what_a_greenworker_holds_is_not_celerys_to_restore(queue: Queue) -> Non
     assert Counter(queue.numbers("begin")) == dict.fromkeys(range(6), 1)
 
 
-def test_messages_of_a_killed_celery_worker_go_back_after_celerys_timeout_alone(queue: Queue) -> None:
+def test_messages_of_killed_celery_worker_are_restored_only_after_visibility_timeout(queue: Queue) -> None:
     with queue.celery_worker() as worker:
         for number in range(6):
             queue.send("hold", number, 60)
@@ -225,8 +225,8 @@ def test_messages_of_a_killed_celery_worker_go_back_after_celerys_timeout_alone(
         consumer.ack_all()
 
 
-def test_kombu_restores_what_we_took_and_reads_it(queue: Queue) -> None:
-    """Our entries in unacked are kombu's: its own sweep puts them back, marked, and its consumer reads them."""
+def test_kombu_can_restore_and_read_our_unacked_messages(queue: Queue) -> None:
+    """Our unacked entries have kombu's format: its sweep requeues them as redelivered, and its consumer reads them."""
     publish(queue.url, [1, 2], QueueSpec("a", exchange="x", exchange_type="topic", routing_key="a.#"), priority=6)
     dead = Consumer(queue.url, [QueueSpec("a")])
     dead.take(2)
@@ -244,7 +244,7 @@ def test_kombu_restores_what_we_took_and_reads_it(queue: Queue) -> None:
     assert queue.keys.unacked == 0
 
 
-def test_bindings_that_kombu_declares_are_ours_and_ours_are_kombus(queue: Queue) -> None:
+def test_bindings_are_shared_with_kombu(queue: Queue) -> None:
     exchange = kombu.Exchange("shop", type="topic")
     with kombu.Connection(queue.url) as connection:
         kombu.Queue("theirs", exchange, routing_key="orders.#", channel=connection.channel()).declare()
@@ -263,7 +263,7 @@ def test_bindings_that_kombu_declares_are_ours_and_ours_are_kombus(queue: Queue)
 @pytest.mark.parametrize("queue", ["rabbitmq"], indirect=True)
 @pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
 def test_both_kinds_of_workers_killed_in_turn_lose_nothing_on_rabbitmq(queue: Queue, pool: str) -> None:
-    """Each is killed three times at its work, and started anew; every task runs, and few of them twice."""
+    """Each kind is killed three times while busy, and restarted. Every task runs, and few run twice."""
     rounds = 3
     with contextlib.ExitStack() as workers:
         ours = workers.enter_context(queue.greenworker("one"))

@@ -1,4 +1,4 @@
-"""Signed messages between a real worker, an App and Celery's client: who has the key is heard, whatever the way."""
+"""Signed messages between a real worker, an App and Celery's client: only messages with a valid signature run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OLD, NEW, OTHER = "old-" * 8, "new-" * 8, "other-" * 8
 
 
 def wait_for(scene: Scene, *events: str) -> None:
-    """Until tasks have said all of this."""
+    """Wait until tasks have recorded all of ``events``."""
     wait_until(
         lambda: {line["event"] for line in scene.journal.lines()} >= set(events),
         20.0,
@@ -35,7 +35,7 @@ def wait_for(scene: Scene, *events: str) -> None:
 
 
 def app_with(scene: Scene, key: str) -> App:
-    """A client that signs with this key alone."""
+    """Return a client that signs with only this key."""
     return App(
         "client", settings=replace(scene.client.settings, security=SecuritySettings((key,))), set_as_current=False
     )
@@ -46,10 +46,10 @@ OTHERS = [pytest.param(broker, marks=pytest.mark.full) for broker in ("redis", "
 
 @pytest.fixture(scope="module", params=["rabbitmq", *OTHERS])
 def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Scene:
-    """A worker that trusts two keys, and whoever sends to it."""
+    """A scene with a worker that trusts two keys."""
     scene = open_module_scene(
         request.param,
-        worker={"deferred_limit": 0},  # what has an ETA waits on the broker
+        worker={"deferred_limit": 0},  # park every ETA task on the broker
         security={"keys": f"{NEW}, {OLD}"},
         beat={"enabled": "yes"},
         **{"beat tick": {"task": "tests.says", "schedule": "every 1s", "args": '["beat\'s tick"]'}},
@@ -59,7 +59,7 @@ def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Scene
 
 
 @pytest.mark.parametrize("key", [OLD, NEW])
-def test_whatever_a_worker_sends_on_is_signed_too(scene: Scene, key: str) -> None:
+def test_messages_published_by_worker_are_signed(scene: Scene, key: str) -> None:
     name = key[:3]
     with app_with(scene, key) as app:
         app.send_task("tests.says", (f"{name} retry",))
@@ -70,7 +70,7 @@ def test_whatever_a_worker_sends_on_is_signed_too(scene: Scene, key: str) -> Non
     wait_for(scene, f"{name} retry", f"{name} eta", f"{name} first", f"{name} linked", "beat's tick")
 
 
-def test_the_unsigned_and_the_altered_are_buried_unread(scene: Scene) -> None:
+def test_unsigned_and_wrongly_signed_messages_are_dead_lettered(scene: Scene) -> None:
     with app_with(scene, OTHER) as app:
         app.send_task("tests.says", ("other key",))
     scene.celery.send_task("tests.says", ("no key",))
@@ -82,15 +82,15 @@ def test_the_unsigned_and_the_altered_are_buried_unread(scene: Scene) -> None:
     assert not {"other key", "no key"} & {line["event"] for line in scene.journal.lines()}
 
 
-def test_nobody_without_a_key_has_a_worker_send_a_signed_task(scene: Scene) -> None:
+def test_election_cannot_make_worker_sign_a_task(scene: Scene) -> None:
     with app_with(scene, OTHER) as app:
         app.control.election("of an intruder", "task", app.signature("tests.says", ("elected",)))
     scene.workers[0].wait_for_line(r"Election of an intruder: not taking part because \[security\] keys is set", 20.0)
     assert "elected" not in {line["event"] for line in scene.journal.lines()}
 
 
-def test_a_signed_message_that_is_altered_is_buried(scene: Scene) -> None:
-    """Sent again as it was it runs: a signature says nothing of time."""
+def test_altered_message_is_dead_lettered(scene: Scene) -> None:
+    """An unaltered copy still runs, because signatures do not prevent replay."""
     with app_with(scene, NEW) as app:
         app.send_task("tests.says", ("from elsewhere",), queue="elsewhere")
     with kombu.Connection(scene.url) as connection, connection.channel() as channel:
@@ -110,7 +110,7 @@ def test_a_signed_message_that_is_altered_is_buried(scene: Scene) -> None:
 
 @contextlib.contextmanager
 def celery_signing() -> Iterator[None]:
-    """Celery's clients sign what they send in this block, as docs/deployment.md shows it."""
+    """Make Celery's clients sign their messages within this block, as described in docs/deployment.md."""
 
     def signs(body: Any, headers: Any, properties: Any, **rest: Any) -> None:
         sign_before_publish(body, headers, properties, NEW)
@@ -123,7 +123,7 @@ def celery_signing() -> Iterator[None]:
 
 
 def test_a_celery_client_can_sign(scene: Scene) -> None:
-    """Groups are signed message by message, and the worker signs what follows in a chain."""
+    """Each message of a group is signed by the client. The worker signs the later steps of a chain."""
     client = scene.celery
 
     def work(what: str) -> celery.Signature:
@@ -136,7 +136,7 @@ def test_a_celery_client_can_sign(scene: Scene) -> None:
     wait_for(scene, "é from Celery", "chain 1", "chain 2", "chain 3", "group 1", "group 2")
 
 
-def test_a_dead_letter_that_is_sent_again_is_heard(scene: Scene) -> None:
+def test_retried_dead_letter_has_valid_signature(scene: Scene) -> None:
     with app_with(scene, NEW) as app:
         app.send_task("tests.says", ("reject",))
     config = str(scene.folder / "worker.ini")

@@ -27,7 +27,7 @@ PATCH = {
     "threads": "",
 }
 
-# Prints when each message came: the body says when it was sent. A second greenlet counts, to show that others run.
+# Prints each message's latency, from the send time in its body. A second greenlet counts to show that it runs too.
 LATENCIES = load_program("sqlite_processes/latencies")
 
 
@@ -38,7 +38,7 @@ def spawn(pool: str, code: str, *args: object) -> subprocess.Popen[str]:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", list(PATCH))
-def test_an_idle_worker_is_woken_within_milliseconds_and_its_greenlets_run_on(pool: str, tmp_path: Path) -> None:
+def test_idle_worker_wakes_within_milliseconds_without_blocking_greenlets(pool: str, tmp_path: Path) -> None:
     path, count = tmp_path / "queue.db", 40
     worker = spawn(pool, LATENCIES, pool, path, count)
     assert worker.stdout is not None
@@ -46,7 +46,7 @@ def test_an_idle_worker_is_woken_within_milliseconds_and_its_greenlets_run_on(po
     publisher = SqlitePublisher(path)
     started = time.monotonic()
     for _ in range(count):
-        time.sleep(0.03)  # idle in between: that is what is measured
+        time.sleep(0.03)  # the test measures waking up from idle
         publisher.publish([outgoing(str(time.monotonic()))])
     found = json.loads(worker.stdout.readline())
     elapsed = time.monotonic() - started
@@ -58,17 +58,17 @@ def test_an_idle_worker_is_woken_within_milliseconds_and_its_greenlets_run_on(po
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_a_lock_held_elsewhere_stops_no_green_thread(pool: str, tmp_path: Path) -> None:
+def test_locked_database_does_not_block_green_threads(pool: str, tmp_path: Path) -> None:
     code = load_program("sqlite_processes/locked_database")
     process = spawn(pool, code, tmp_path / "queue.db")
     out, _ = process.communicate(timeout=30)
-    assert float(out) < 0.5  # a busy timeout in C would be the whole second
+    assert float(out) < 0.5  # a busy timeout in C would block for the whole second
 
 
 PIDBOX = load_program("sqlite_processes/pidbox")
 
 
-def test_remote_control_reaches_every_node_and_a_dead_nodes_queue_goes(tmp_path: Path) -> None:
+def test_remote_control_reaches_every_node_and_dead_node_queue_is_removed(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     nodes = []
     for pool, name in (("threads", "one"), ("gevent", "two")):
@@ -90,14 +90,14 @@ def test_remote_control_reaches_every_node_and_a_dead_nodes_queue_goes(tmp_path:
             return not store.has_queue("one.test.pidbox")
 
         wait_until(is_swept, 15.0, "the queue of the killed node is gone")
-        assert store.has_queue("two.test.pidbox")  # its consumer lives
+        assert store.has_queue("two.test.pidbox")  # its consumer is alive
         store.close()
     nodes[1].kill()
     nodes[1].wait(10)
 
 
-def test_the_rates_are_printed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """No bound on a shared machine; the figures are for people. What is asserted is that all went through."""
+def test_thousands_of_messages_are_published_and_acked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The rates are printed but not asserted, because the machine may be shared."""
     path, count = tmp_path / "queue.db", 5_000
     consumer = Consumer(path, prefetch=1_000)
     rates: dict[str, float] = {}
@@ -138,7 +138,7 @@ def test_the_rates_are_printed(tmp_path: Path, capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.full
-def test_a_million_ready_and_a_hundred_thousand_parked_do_not_slow_a_claim(tmp_path: Path) -> None:
+def test_claim_is_not_slowed_by_million_ready_and_many_parked_messages(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     store = QueueStore(path, create=True)
     with store.transaction() as tx:
@@ -169,7 +169,7 @@ def test_a_million_ready_and_a_hundred_thousand_parked_do_not_slow_a_claim(tmp_p
     assert large < small * 5, (small, large)
 
 
-def test_each_consumer_of_a_process_has_a_bell_of_its_own(tmp_path: Path) -> None:
+def test_each_consumer_has_own_wakeup_file(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     one, two, bells = Consumer(path), Consumer(path), path.with_name("queue.db.wake")
     assert len(list(bells.iterdir())) == 2

@@ -1,4 +1,4 @@
-"""Boot steps that were written for Celery, in a Celery project and moved by another import, on each broker."""
+"""Boot steps written for Celery, on each broker: in a Celery project, and in an App with only the imports changed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PROJECT = "tests.support.projects.steps_app:app"
 
 
 def post(scene: Scene, queue: str, *bodies: str) -> None:
-    """Send messages as another program does."""
+    """Publish raw messages, as another program would."""
     settings = scene.client.settings
     with open_any(settings.broker.url, connection_options(settings)) as connection:
         producer = Producer(connection)  # type: ignore[no-untyped-call]
@@ -37,7 +37,7 @@ def wait_noted(scene: Scene, event: str, count: int, key: str = "body") -> list[
 
 
 def wait_for_note(scene: Scene, event: str, value: Any, key: str = "body") -> None:
-    """Whatever comes before it: a message whose ack was cut off is delivered again."""
+    """Wait for ``value``, ignoring earlier ones: a message whose ack was lost is redelivered."""
     wait_until(lambda: value in noted(scene, event, key), 20, f"{event} {value}", scene.journal.lines)
 
 
@@ -61,8 +61,8 @@ def worker_of(scene: Scene, url: str) -> Worker:
     return scene.worker(environ=variables, broker={"url": url}, log={"format": "text"})
 
 
-def test_steps_written_for_celery(scene: Scene) -> None:
-    """A server that is away at the start, and again later; a handler that fails; a shutdown."""
+def test_celery_boot_steps_start_consume_and_stop(scene: Scene) -> None:
+    """Covers a server that is down at startup and again later, a failing handler, and shutdown."""
     with worker_of(scene, scene.url) as worker:
         assert noted(scene, "start", "number").count(2) == 1, "it has started again"
         worker.wait_for_line("Shaky.*could not start at line .*ConnectionResetError: the server is away")
@@ -81,8 +81,8 @@ def test_steps_written_for_celery(scene: Scene) -> None:
         assert noted(scene, "stop", "step")[-2:] == ["letters", "alive"]
 
 
-def test_connections_cut_while_steps_start(scene: Scene) -> None:
-    """At the start and after a reconnect; each time the worker runs all the same."""
+def test_worker_survives_disconnect_while_steps_start(scene: Scene) -> None:
+    """Both at startup and after a reconnect."""
     if scene.url.startswith("sqlite"):
         pytest.skip("a file has no connection to cut")
     proxy, wanted = scene.proxy(), scene.folder / "cut"

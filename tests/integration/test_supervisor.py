@@ -1,4 +1,4 @@
-"""``[worker] processes``: several workers by one command, and what a supervisor does when they end or are renewed."""
+"""``[worker] processes``: one command runs several workers, and the supervisor restarts and recycles them."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def supervisor(scene: Scene) -> Iterator[Worker]:
 
 
 def children(worker: Worker) -> list[int]:
-    """The ids of the processes that it has started."""
+    """Return the PIDs of the supervisor's children."""
     return list(map(int, Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split()))
 
 
-def test_workers_share_slots_and_names_and_are_renewed_without_losing_a_task(scene: Scene, supervisor: Worker) -> None:
+def test_workers_share_slots_and_names_and_are_reloaded_without_losing_tasks(scene: Scene, supervisor: Worker) -> None:
     names = set(scene.client.control.inspect().ping())
     stats = scene.client.control.inspect().stats()
     assert sorted(each["pool"]["max-concurrency"] for each in stats.values()) == [2, 3]
@@ -72,7 +72,7 @@ def test_workers_share_slots_and_names_and_are_renewed_without_losing_a_task(sce
     assert supervisor.stop() == EXIT_OK
 
 
-def test_remote_control_ends_them_all_and_a_signal_to_one_does_not(scene: Scene, supervisor: Worker) -> None:
+def test_remote_shutdown_stops_all_workers_but_sigterm_only_one(scene: Scene, supervisor: Worker) -> None:
     os.kill(children(supervisor)[0], signal.SIGTERM)
     supervisor.wait_for_line(r"exited \(exit code 0\). Restarting", 30.0)
     supervisor.wait_for_line(r"@\S+ ready$", 30.0, count=3)
@@ -81,7 +81,7 @@ def test_remote_control_ends_them_all_and_a_signal_to_one_does_not(scene: Scene,
     assert supervisor.wait() == EXIT_OK
 
 
-def test_a_first_task_that_exits_its_process_is_no_failed_start(scene: Scene) -> None:
+def test_first_task_exiting_its_process_is_not_a_failed_start(scene: Scene) -> None:
     scene.send("exit_process", 1)
     with scene.worker(worker={"processes": 1}, task={"acks_late": "no"}) as supervisor:
         supervisor.wait_for_line(r"exited \(exit code 1\). Restarting", 30.0)
@@ -97,7 +97,7 @@ def test_max_memory_below_a_fresh_process_recycles_nothing(scene: Scene) -> None
         assert supervisor.output.count("a fresh worker process uses") == 1
 
 
-def test_workers_that_cannot_start_end_the_supervisor(tmp_path: Path) -> None:
+def test_supervisor_exits_if_workers_cannot_start(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("import nowhere\n")
     done = run(tmp_path, "worker", "-A", "broken:app", "--processes", "2")
     assert done.returncode == EXIT_SOFTWARE, done

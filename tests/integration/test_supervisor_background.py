@@ -10,7 +10,7 @@ from tests.support.scene import OpenScene
 
 
 @pytest.mark.full
-def test_it_stops_on_sigquit_as_a_worker_does(open_scene: OpenScene) -> None:
+def test_supervisor_stops_on_sigquit_inherited_as_ignored(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite")
     before = signal.signal(signal.SIGQUIT, signal.SIG_IGN)
     try:

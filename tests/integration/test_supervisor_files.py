@@ -11,7 +11,7 @@ from tests.support.scene import OpenScene
 
 @pytest.mark.full
 @pytest.mark.parametrize(("name", "expanded"), [("w@%%h", "w@%h"), ("w", f"w@{socket.gethostname()}")])
-def test_the_pid_file_has_the_name_of_the_node(open_scene: OpenScene, name: str, expanded: str) -> None:
+def test_pid_file_name_expands_node_name(open_scene: OpenScene, name: str, expanded: str) -> None:
     scene = open_scene("sqlite")
     with scene.worker(arguments=["-n", name, "--processes", "1", f"--pidfile={scene.folder}/%p.pid"]):
         assert [file.name for file in scene.folder.glob("*.pid")] == [f"{expanded}.pid"]

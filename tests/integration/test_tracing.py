@@ -1,4 +1,4 @@
-"""OpenTelemetry sees one trace from a call to all that follows it, and Sentry each error with its task."""
+"""OpenTelemetry gets one trace from a call to everything that follows it, and Sentry gets each error with its task."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 
-# Looked for and not imported: Sentry imports gevent, which other tests of this process expect not to be there.
+# Not imported: Sentry imports gevent, which other tests in this process expect to be absent.
 pytestmark = pytest.mark.skipif(
     not find_spec("sentry_sdk") or not find_spec("opentelemetry.sdk"), reason="they are not installed"
 )
@@ -25,7 +25,7 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
 
 
 def spans(scene: Scene, task_id: str, count: int) -> list[str]:
-    """The ``count`` spans of the trace that began with this task, each behind its parent."""
+    """Wait for ``count`` spans in the trace that this task began, and return each as "parent > name"."""
 
     def found() -> list[dict[str, Any]]:
         lines = [line for line in scene.journal.lines() if line["event"] == "span"]
@@ -37,7 +37,7 @@ def spans(scene: Scene, task_id: str, count: int) -> list[str]:
     return sorted(f"{names.get(line['parent'], '')} > {line['name']}" for line in found())
 
 
-def test_a_trace_goes_on_to_what_a_task_calls_and_to_what_is_linked_to_that(scene: Scene) -> None:
+def test_trace_continues_into_subtasks_and_their_links(scene: Scene) -> None:
     [task_id] = scene.send("calls")
     assert spans(scene, task_id, 5) == [
         " > run/tests.calls",
@@ -48,7 +48,7 @@ def test_a_trace_goes_on_to_what_a_task_calls_and_to_what_is_linked_to_that(scen
     ]
 
 
-def test_a_trace_goes_on_to_retries(scene: Scene) -> None:
+def test_trace_continues_into_retries(scene: Scene) -> None:
     [task_id] = scene.send("retries")
     assert spans(scene, task_id, 3) == [
         " > run/tests.retries",
@@ -62,7 +62,7 @@ def test_a_trace_goes_on_to_retries(scene: Scene) -> None:
     assert (last["attributes"]["celery.state"], last["attributes"]["celery.retries"]) == ("SUCCESS", 1)
 
 
-def test_errors_tell_in_which_task_they_were_though_others_run_beside_it(scene: Scene) -> None:
+def test_errors_of_concurrent_tasks_are_tagged_with_their_own_task(scene: Scene) -> None:
     [expected, *ids] = scene.send_each("fails", [(number,) for number in (-1, 1, 2, 3)])
     lines = scene.wait_notes(7, expected, *ids)
     errors = {line["id"]: (line["types"], line["tags"]) for line in lines if line["event"] == "error"}

@@ -1,4 +1,4 @@
-"""Two projects of one user that set nothing, and so share the embedded broker: real workers, clients and commands."""
+"""Two unconfigured projects of one user share the embedded broker, with real workers, clients and commands."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 from tests.support.programs import load_program
 from tests.support.worker import Worker, environment
 
-# As two people write it who follow the same tutorial. The file itself tells who has run a task.
+# What two people would write after the same tutorial. Each result names the project that ran the task.
 TASKS = load_program("two_projects/tasks")
 
 
 class Project:
-    """A folder with tasks.py. All of them have the same state folder."""
+    """A folder with a tasks.py. All projects share one state directory."""
 
     def __init__(self, home: Path, name: str) -> None:
         self.folder = home / name
@@ -28,7 +28,7 @@ class Project:
         self.worker = Worker(self.folder, app="tasks:app", files=files, environ=self._environ, named=False)
 
     def python(self, program: str) -> list[str]:
-        """What a program prints that runs in the project's folder."""
+        """Run ``program`` in the project's folder, and return its output lines."""
         return self._run("-c", f"from tasks import *\n{program}").stdout.splitlines()
 
     def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -36,7 +36,7 @@ class Project:
         return self._run("-m", "greenworker", "call", *arguments, "--wait", "--timeout", "20s")
 
     def result(self, task_id: str) -> object:
-        """What came of a task that was sent before."""
+        """Return the result of a task that was sent earlier."""
         [printed] = self.python(f"import json; print(json.dumps(app.AsyncResult({task_id!r}).get(timeout=20)))")
         return json.loads(printed)
 
@@ -54,7 +54,7 @@ class Project:
 
 @pytest.fixture
 def projects(tmp_path: Path) -> Iterator[tuple[Project, Project, Project]]:
-    """Two, and a folder without tasks."""
+    """Two projects, and a folder without tasks."""
     made = Project(tmp_path, "one"), Project(tmp_path, "two"), Project(tmp_path, "neither")
     yield made
     for project in made:
@@ -64,7 +64,7 @@ def projects(tmp_path: Path) -> Iterator[tuple[Project, Project, Project]]:
 SEND = "print(add.delay(1, 2).id)"
 
 
-def test_each_projects_tasks_reach_its_own_worker(projects: tuple[Project, Project, Project]) -> None:
+def test_tasks_of_each_project_reach_its_own_worker(projects: tuple[Project, Project, Project]) -> None:
     one, two, neither = projects
     one.worker.start()
     [early] = two.python(SEND)  # no worker of this project has ever run
@@ -75,7 +75,7 @@ def test_each_projects_tasks_reach_its_own_worker(projects: tuple[Project, Proje
 
     assert one.worker.stop() == 0
     [waiting] = one.python(SEND)
-    assert two.result(two.python(SEND)[0]) == ["two", 3]  # which was sent after it
+    assert two.result(two.python(SEND)[0]) == ["two", 3]  # sent after the waiting task
     one.worker.start()
     assert one.result(waiting) == ["one", 3]
 

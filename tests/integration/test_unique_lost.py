@@ -27,7 +27,7 @@ from tests.support.worker import run
 
 @pytest.fixture(params=BROKERS)
 def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LimitScene]:
-    """Without workers."""
+    """A scene without workers."""
     with open_limit_scene(str(request.param), tmp_path, request, workers=0) as scene:
         store = limit_store(scene.client.settings, create=True)
         assert store is not None
@@ -57,8 +57,8 @@ def test_purge_revoke_and_expiry_release_the_lock(scene: LimitScene, caplog: pyt
     wait_until(lambda: not once.delay("d").duplicate, 5.0, "it has expired")
 
 
-def test_what_a_worker_has_had_for_long_is_found_there(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """The store trusts no old news: the worker may have been killed since."""
+def test_stale_lock_location_is_confirmed_by_asking_worker(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """An old location is not trusted, because the worker may have been killed since."""
     with open_limit_scene("sqlite", tmp_path, request, workers=1) as scene:
         once, store = scene.app.tasks["limits.once"], scene.app.limits
         first = once.apply_async(("a",), countdown=30)
@@ -71,7 +71,7 @@ def test_what_a_worker_has_had_for_long_is_found_there(request: pytest.FixtureRe
 
         waits = once.apply_async(("b",), queue="elsewhere")
         settings = scene.client.settings
-        with open_any(settings.broker.url, connection_options(settings)) as connection:  # as Celery's clients revoke
+        with open_any(settings.broker.url, connection_options(settings)) as connection:  # revoke as Celery's clients do
             send_command(connection, Broadcast("revoke", {"task_id": waits.id}))
         wait_until(lambda: not once.apply_async(("b",), queue="elsewhere").duplicate, 10.0, "the worker has told it")
 
@@ -83,7 +83,7 @@ def lock_of(scene: LimitScene, what: str) -> str:
 
 
 def state_of(store: LimitStore, lock: str) -> tuple[str, bool]:
-    """Where the task is that has the lock, and whether that is new."""
+    """Return the state of the task that holds the lock, and whether that information is recent."""
     [answer] = store.acquire([PermitClaim(lock, "", 1.0, permits=0)])
     assert answer.location is not None
     return answer.location.state, answer.location.age < 60.0
@@ -95,8 +95,8 @@ def purged_by_others(scene: Scene, count: int) -> None:
         assert connection.default_channel.queue_purge("celery") == count
 
 
-def test_celerys_workers_free_no_locks(open_scene: OpenScene, tmp_path: Path) -> None:
-    """As older ones of greenworker do not for a new client: what they still have is not sent again, and the rest is."""
+def test_lock_of_task_run_by_celery_worker_is_stale_once_task_ends(open_scene: OpenScene, tmp_path: Path) -> None:
+    """Celery's workers, like older greenworkers, release no locks. Only a task that they still hold is a duplicate."""
     scene = open_scene("rabbitmq", results="redis")
     gate = tmp_path / "gate"
     held = scene.client.task(name="shop.held", unique="by args for 1h")(lambda gate: None)
@@ -126,7 +126,7 @@ def test_a_delayed_task_keeps_its_lock_although_its_queue_is_empty(scene: LimitS
     assert once.delay("a").id == first.id
 
 
-def test_a_sender_that_waits_out_an_outage_keeps_its_lock(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sender_keeps_its_lock_while_waiting_for_broker(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
     """A task may wait for much longer than publish_timeout, and the queue is empty all that time."""
     app, once = scene.app, scene.app.tasks["limits.once"]
     app.use_settings(replace(app.settings, broker=replace(app.settings.broker, publish_timeout=5.0)))
@@ -154,7 +154,7 @@ def test_a_killed_sender_loses_its_lock(scene: LimitScene, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
-def test_a_lock_that_names_no_project_counts_for_all(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_without_project_applies_to_all_projects(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
     """Earlier versions took such locks on the broker that the projects of a machine share."""
     once = scene.app.tasks["limits.once"]
     first = once.delay("a")

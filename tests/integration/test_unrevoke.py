@@ -1,4 +1,4 @@
-"""A revoke can be undone, for all nodes and for good, and made again."""
+"""A revoke can be undone permanently on all nodes, and the task can be revoked again."""
 
 from __future__ import annotations
 

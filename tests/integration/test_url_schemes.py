@@ -1,5 +1,6 @@
-"""A whole worker on every URL scheme that greenworker has a driver for: it runs tasks, stores their results, publishes
-their links and answers a ping. All servers require a password, and TLS certificates are verified.
+"""A full worker on every URL scheme that has a driver: it runs tasks, stores results, sends links and answers pings.
+
+All servers require a password, and TLS certificates are verified.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ PASSWORD, SENTINEL_PASSWORD = "for-redis", "for-sentinels"
 
 @dataclass(frozen=True)
 class Target:
-    """A broker and a result store, as greenworker's settings name them, and as Celery's do."""
+    """A broker and a result store, as both greenworker settings and Celery settings."""
 
     url: str
     results: str
@@ -51,7 +52,7 @@ def certificates(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 
 
 def amqp_target(scheme: str, server: RabbitMQ, certificates: Certificates) -> Target:
-    """A new virtual host."""
+    """Create a virtual host, and return its target."""
     url = server.new_vhost().replace("amqp://", f"{scheme}://")
     if scheme != "amqps":
         return Target(url, "rpc://", {"broker_url": url, "result_backend": "rpc://"})
@@ -107,7 +108,7 @@ def target(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
             yield redis_target(scheme, folder, request.getfixturevalue("certificates"), servers)
 
 
-def test_no_scheme_is_left_out() -> None:
+def test_every_driver_scheme_is_tested() -> None:
     schemes = {scheme for broker in BROKERS if broker is not KOMBU for scheme in broker.schemes}
     assert schemes <= {*AMQP, *REDIS, "sqlite"}
 
@@ -115,7 +116,7 @@ def test_no_scheme_is_left_out() -> None:
 @pytest.mark.parametrize(
     "target", quick_only([*AMQP, *REDIS, "sqlite"], "amqps", "redis+socket", "sentinel+tls"), indirect=True
 )
-def test_an_app(target: Target, open_scene: OpenScene) -> None:
+def test_app_works_with_scheme(target: Target, open_scene: OpenScene) -> None:
     scene = open_scene(url=target.url, results=target.results, broker=target.tls)
     with scene.worker() as worker:
         assert scene.run("add", 1, 2) == 3
@@ -125,7 +126,7 @@ def test_an_app(target: Target, open_scene: OpenScene) -> None:
 
 
 def check_project(worker: Worker, target: Target) -> None:
-    """Celery's own client gets the result of a chain, whose second task the worker has published, and a pong."""
+    """Check that Celery's client gets a ping reply, and the result of a chain whose second task the worker sends."""
     client = celery_client(**target.celery, broker_pool_limit=3)
     with worker, client:
         chain = client.signature("shop.add", (1, 2)) | client.signature("shop.add", (4,))
@@ -136,7 +137,7 @@ def check_project(worker: Worker, target: Target) -> None:
 
 
 @pytest.mark.parametrize("target", quick_only([*AMQP, *REDIS], "pyamqp", "amqps", "rediss", "sentinel"), indirect=True)
-def test_a_celery_project_with_its_own_settings(target: Target, tmp_path: Path) -> None:
+def test_celery_project_works_with_its_own_settings(target: Target, tmp_path: Path) -> None:
     environ = {"BROKER": target.celery["broker_url"], "SETTINGS": json.dumps(target.celery)}
     worker = Worker(tmp_path, app=PROJECT, environ=environ)
     check_project(worker, target)
@@ -144,7 +145,7 @@ def test_a_celery_project_with_its_own_settings(target: Target, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("target", ["sentinel"], indirect=True)
-def test_sentinels_with_an_option_that_needs_kombus_transport(target: Target, tmp_path: Path) -> None:
+def test_sentinel_with_unsupported_option_falls_back_to_kombu(target: Target, tmp_path: Path) -> None:
     options = {**target.celery["broker_transport_options"], "unacked_key": "in-progress"}
     settings = {**target.celery, "broker_transport_options": options}
     worker = Worker(tmp_path, app=PROJECT, environ={"BROKER": settings["broker_url"], "SETTINGS": json.dumps(settings)})
@@ -153,7 +154,7 @@ def test_sentinels_with_an_option_that_needs_kombus_transport(target: Target, tm
 
 
 @pytest.mark.parametrize("target", quick_only(["amqps", *REDIS[1:]], "sentinel+tls"), indirect=True)
-def test_a_celery_project_with_urls_from_the_ini_file(target: Target, tmp_path: Path) -> None:
+def test_celery_project_works_with_urls_from_ini_file(target: Target, tmp_path: Path) -> None:
     ini = {"broker": {"url": target.url, **target.tls}, "results": {"url": target.results}}
     worker = Worker(tmp_path, app=PROJECT, ini=ini, environ={"BROKER": "memory://"})
     check_project(worker, target)

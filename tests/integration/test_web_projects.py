@@ -41,7 +41,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 
 
 def django_environ(server: Postgres, url: str, driver: str = "", **database: object) -> dict[str, str]:
-    """``url``: of broker and results. ``database``: settings of all databases."""
+    """Return the project's environment. ``url`` is broker and result backend; ``database`` sets every database."""
     return {
         "PYTHONPATH": f"{DJANGO}{os.pathsep}{REPOSITORY}",
         "DJANGO_SETTINGS_MODULE": "mysite.settings",
@@ -61,7 +61,7 @@ def make_worker(
 
 
 def most_connections(worker: Worker, server: Postgres, results: ResultSet) -> int:
-    """Wait for the results. Returns the most connections that the worker was seen to have, in 40 looks."""
+    """Wait for the results, and return the worker's peak number of database connections over 40 samples."""
     process, most = psutil.Process(worker.pid), 0
     for result in results.results[:: len(results) // 40]:
         result.get(timeout=300.0)
@@ -88,11 +88,11 @@ def send(client: Celery, name: str, count: int, **options: object) -> ResultSet:
 def test_django_tasks_share_connections(
     count: int, database: dict[str, Any], server: Postgres, redis_url: str, tmp_path: Path
 ) -> None:
-    """Each uses the ORM, waits for a page, and uses the ORM again. More run at once than may have connections.
+    """Each task uses the ORM, waits for a page, and uses the ORM again. There are more tasks than connections.
 
-    Others have left transactions open before: these are rolled back, and take nobody's place. One has met its time
-    limit in the middle of a query, and could go on. The worker has the names of app, broker and results store from an
-    INI file that was made of the project's settings.
+    Earlier tasks leave transactions open, which are rolled back and hold no connection. Another hits its time limit
+    during a query, and continues. The worker gets the app, broker and result backend from an INI file generated from
+    the project's settings.
     """
     server.execute("TRUNCATE shop_order")
     client = celery_client(redis_url, redis_url)
@@ -118,7 +118,7 @@ def test_django_tasks_share_connections(
     ],
 )
 def test_django_connection_pool(pool: str, database: dict[str, Any], server: Postgres) -> None:
-    """See the scenarios in that program."""
+    """The scenarios are in tests/support/projects/django_scenes.py."""
     scenes = subprocess.run(
         [sys.executable, REPOSITORY / "tests/support/projects/django_scenes.py", pool],
         env={**os.environ, **django_environ(server, "memory://", **database), "RESULT_URL": "cache+memory://"},
@@ -133,7 +133,7 @@ def test_django_connection_pool(pool: str, database: dict[str, Any], server: Pos
 def test_flask_tasks_have_sessions_of_their_own(
     app: str, request: pytest.FixtureRequest, server: Postgres, redis_url: str, tmp_path: Path
 ) -> None:
-    """A hundred tasks share the five connections of SQLAlchemy's pool. What a task has not committed is rolled back."""
+    """A hundred tasks share the five connections of SQLAlchemy's pool. Uncommitted changes are rolled back."""
     missing = importlib.util.find_spec("flask_sqlalchemy") is None
     skip_or_fail(request, "no Flask-SQLAlchemy here (pip install flask-sqlalchemy)" if missing else None)
     server.execute("DROP TABLE IF EXISTS item")

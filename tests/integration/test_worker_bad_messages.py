@@ -1,6 +1,6 @@
-"""Bad messages: each kind is told with what came and what was expected, costs no message, and the worker goes on.
+"""Bad messages: each is reported with what came and what was expected, none is lost, and the worker keeps running.
 
-Messages are published with plain kombu, as whatever a client got wrong, and the dead-letter queues are read with it.
+The tests publish them with plain kombu, as a faulty client would, and read the dead-letter queues with it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MEGABYTE = 1_000_000
 
 @dataclass
 class Bad:
-    """A message that no task can be made of: what is published, and what the reason must say of it."""
+    """An invalid task message: what is published, and the expected dead-letter reason."""
 
     reason: str  # a regular expression
     body: Any = "[[], {}, {}]"
@@ -41,12 +41,12 @@ class Bad:
 
 
 def saying(**headers: Any) -> dict[str, Any]:
-    """Headers of protocol 2, with these changed."""
+    """Return protocol 2 headers with these overrides."""
     return {"id": "an-id", "task": "tests.add", "lang": "py", **headers}
 
 
 def first_protocol(**fields: Any) -> str:
-    """A body of protocol 1."""
+    """Return a protocol 1 body."""
     return json.dumps({"task": "tests.add", "id": "an-id", "args": [1], "kwargs": {}, **fields})
 
 
@@ -139,7 +139,7 @@ def publish(url: str, bad: Bad, queue: str = "celery", **headers: Any) -> None:
 
 
 def goes_on(scene: Scene) -> bool:
-    """Whether the worker still runs tasks."""
+    """Return whether the worker still runs tasks."""
     return bool(scene.run("add", 1, 1) == 2)
 
 
@@ -155,7 +155,7 @@ def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
 
 
 def test_bad_messages_go_to_the_dead_letter_queue(scene: Scene) -> None:
-    """With their reason, and untouched; a good one among them runs."""
+    """They arrive unchanged and with a reason. Valid messages in between still run."""
     for number, (name, bad) in enumerate(BAD.items()):
         publish(scene.url, bad, case=name)
         if number % 10 == 0:
@@ -172,7 +172,7 @@ def test_bad_messages_go_to_the_dead_letter_queue(scene: Scene) -> None:
     assert goes_on(scene)
 
 
-def test_whoever_waits_for_a_malformed_message_is_told(scene: Scene) -> None:
+def test_malformed_message_stores_failure_for_its_caller(scene: Scene) -> None:
     publish(scene.url, Bad("", '["abc", {}, {}]', saying(id="waited-for")))
     with pytest.raises(MalformedMessage, match="args: expected a list, got 'abc'"):
         scene.client.AsyncResult("waited-for").get(timeout=20)
@@ -180,8 +180,8 @@ def test_whoever_waits_for_a_malformed_message_is_told(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("scene", ["redis"], indirect=True)
-def test_what_is_none_of_kombus_messages(scene: Scene) -> None:
-    """Redis takes anything. What is not even a message goes to the dead-letter queue as it is."""
+def test_garbage_in_redis_queue_is_dead_lettered(scene: Scene) -> None:
+    """Redis accepts any data. Data that is not even a kombu message is dead-lettered unchanged."""
     garbage = [b"[" * 5_000, b"\xff\xfe", b'{"body": 7, "headers": {}, "properties": {}}', b"{}"]
     with redis.Redis.from_url(scene.url) as client:
         client.rpush("celery", *garbage)
@@ -212,8 +212,8 @@ def test_a_dead_letter_is_logged(scene: Scene) -> None:
     assert "ERROR" in line
 
 
-def test_dead_letters_switched_off_are_told_and_dropped(scene: Scene) -> None:
-    """That is the operator's word for that queue."""
+def test_bad_message_is_logged_and_dropped_if_dead_letters_are_disabled(scene: Scene) -> None:
+    """The queue has ``dead_letter = no``."""
     publish(scene.url, Bad("", "{careless", saying()), queue="careless")
     line = scene.workers[0].wait_for_line(
         r"Dropping message from queue careless \(malformed\) .*dead_letter.*: .*careless"
@@ -222,15 +222,15 @@ def test_dead_letters_switched_off_are_told_and_dropped(scene: Scene) -> None:
     assert goes_on(scene)
 
 
-def test_arguments_that_the_function_does_not_take(scene: Scene) -> None:
-    """The message is in order; it is the call that fails, and the client is told."""
+def test_wrong_arguments_fail_task_with_type_error(scene: Scene) -> None:
+    """The message is valid. The call fails, and the client gets the error."""
     result = scene.call("add", 1, 2, 3, kwargs={"q": 4})
     with pytest.raises(TypeError, match=r"add\(\)"):
         result.get(15)
 
 
 @pytest.mark.parametrize("how", ["return", "raise"])
-def test_what_cannot_be_encoded_is_told_in_its_place(scene: Scene, how: str) -> None:
+def test_unencodable_result_or_exception_is_stored_as_failure(scene: Scene, how: str) -> None:
     result = scene.call("unencodable", how)
     stored = result.get(15, propagate=False)
     assert result.state == FAILURE
@@ -246,8 +246,8 @@ def test_what_cannot_be_encoded_is_told_in_its_place(scene: Scene, how: str) -> 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "sqlite"])
 @pytest.mark.full
-def test_a_body_of_100_megabytes(broker: str, open_scene: OpenScene) -> None:
-    """Up to the limit it runs, above it goes to the dead-letter queue, whole."""
+def test_max_body_bytes_applies_to_bodies_of_100_megabytes(broker: str, open_scene: OpenScene) -> None:
+    """A body within the limit runs. A larger one is dead-lettered in full."""
     worker = {"max_body_bytes": "100MiB", "concurrency": 2}
     scene = open_scene(broker, worker=worker)
     with scene.worker(broker={"publish_timeout": "30s"}) as running:
@@ -266,7 +266,7 @@ def test_a_body_of_100_megabytes(broker: str, open_scene: OpenScene) -> None:
     assert not scene.notes("110")
 
 
-def test_a_queue_that_vanishes_is_made_again(open_scene: OpenScene) -> None:
+def test_deleted_queue_is_redeclared(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq", worker={"queues": "celery, other"})
     with scene.worker() as worker:
         with kombu.Connection(scene.url) as connection:

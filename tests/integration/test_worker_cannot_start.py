@@ -1,4 +1,4 @@
-"""A worker that cannot start, or not yet: what is wrong is told, and the exit code says whether to try again."""
+"""A worker that cannot start reports the cause, and its exit code says whether to try again."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.worker import Worker, run, write_ini
 # --- the broker at start ----------------------------------------------------------------------------------------------
 
 
-def test_a_broker_that_is_not_there_yet_is_waited_for(rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
+def test_worker_waits_for_broker_at_startup(rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
     port = free_port()
     scene = open_scene("rabbitmq")
     url = rabbitmq.url_of(scene.url.rpartition("/")[2], port)
@@ -52,9 +52,7 @@ def test_a_worker_that_waits_for_its_broker_can_be_stopped(tmp_path: Path) -> No
     ],
     ids=["wrong password", "wrong virtual host"],
 )
-def test_a_login_that_is_refused_ends_the_start(
-    change: tuple[str, str], told: str, rabbitmq_url: str, tmp_path: Path
-) -> None:
+def test_refused_login_aborts_startup(change: tuple[str, str], told: str, rabbitmq_url: str, tmp_path: Path) -> None:
     write_ini(tmp_path / "worker.ini", {"broker": {"url": rabbitmq_url.replace(*change)}})
     done = run(tmp_path, "worker", "-A", TASKS, "-C", "worker.ini")
     assert done.returncode == EXIT_UNAVAILABLE == 69
@@ -65,7 +63,7 @@ def test_a_login_that_is_refused_ends_the_start(
 
 
 @pytest.mark.parametrize("section", ["broker", "results"])
-def test_a_file_that_cannot_be_made_ends_the_start(section: str, tmp_path: Path) -> None:
+def test_uncreatable_sqlite_file_aborts_startup(section: str, tmp_path: Path) -> None:
     ini = {"broker": {"url": f"sqlite:///{tmp_path}/broker.db"}, section: {"url": "sqlite:////proc/nothing/here.db"}}
     write_ini(tmp_path / "worker.ini", ini)
     done = run(tmp_path, "worker", "-A", TASKS, "-C", "worker.ini")
@@ -97,8 +95,10 @@ def test_a_file_that_cannot_be_made_ends_the_start(section: str, tmp_path: Path)
     ],
     ids=["no module", "no App", "import error", "exits"],
 )
-def test_an_app_that_cannot_be_had(app: str, source: str, exit_code: int, told: str, tmp_path: Path) -> None:
-    """systemd tries again after a fault of the app's own code (70), and not after a wrong name (78)."""
+def test_unloadable_app_is_reported_with_exit_code(
+    app: str, source: str, exit_code: int, told: str, tmp_path: Path
+) -> None:
+    """systemd restarts the worker after an error in the app's code (70), but not after a wrong name (78)."""
     (tmp_path / "shop.py").write_text(source)
     done = run(tmp_path, "worker", "-A", app)
     assert done.returncode == exit_code
@@ -107,13 +107,13 @@ def test_an_app_that_cannot_be_had(app: str, source: str, exit_code: int, told: 
     assert not (tmp_path / "state" / "broker.db").exists(), "nothing is made before the app is there"
 
 
-def test_no_app_is_told(tmp_path: Path) -> None:
+def test_missing_app_setting_is_reported(tmp_path: Path) -> None:
     done = run(tmp_path, "worker")
     assert done.returncode == EXIT_CONFIG
     assert "[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing" in done.stderr
 
 
-def test_all_mistakes_in_the_settings_are_told_at_once(tmp_path: Path) -> None:
+def test_all_settings_errors_are_reported_at_once(tmp_path: Path) -> None:
     (tmp_path / "worker.ini").write_text(
         "[worker]\nconcurency = 5\nshutdown_timeout = soon\n\n"
         "[broker]\nurl = amqp://shop:s3cret@host//\npasword = s3cret\n"
@@ -142,7 +142,7 @@ def test_all_mistakes_in_the_settings_are_told_at_once(tmp_path: Path) -> None:
         ([], r"usage: greenworker COMMAND"),
     ],
 )
-def test_a_command_line_that_is_wrong(arguments: list[str], told: str, tmp_path: Path) -> None:
+def test_invalid_command_line_exits_with_usage_error(arguments: list[str], told: str, tmp_path: Path) -> None:
     done = run(tmp_path, *arguments)
     assert done.returncode == EXIT_USAGE == 64
     assert re.search(told, done.stderr + done.stdout)

@@ -1,4 +1,4 @@
-"""What a real worker prints: whose line it is, in text and JSON; nothing where it is silenced; never a password."""
+"""A real worker's log, in text and JSON: lines name their task, can be silenced, and never contain a password."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ COROUTINES = {"from a coroutine", "from an asyncio task", "from a native thread"
 
 
 def said_in_tasks(output: str, log_format: str) -> Iterable[tuple[str, str | None, str | None]]:
-    """What the tasks' own logger said: message, id and name of the task."""
+    """Yield the message, task id and task name of each line from the tasks' logger."""
     for line in output.splitlines():
         if log_format == "json" and line.startswith("{"):
             record = json.loads(line)
@@ -39,8 +39,8 @@ def said_in_tasks(output: str, log_format: str) -> Iterable[tuple[str, str | Non
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_every_line_from_inside_a_task_tells_which(pool: str, log_format: str, open_scene: OpenScene) -> None:
-    """From the task, and from whatever it spawned, by whichever way; of two tasks at once too."""
+def test_every_line_logged_in_task_names_that_task(pool: str, log_format: str, open_scene: OpenScene) -> None:
+    """Also for lines from anything that the task spawns, and with two tasks running at once."""
     scene = open_scene(results=True, worker={"pool": pool, "concurrency": 4}, log={"format": log_format})
     with scene.worker() as worker:
         results = [scene.call(name) for name in ("logs", "logs", "async_logs")]
@@ -57,10 +57,10 @@ def test_every_line_from_inside_a_task_tells_which(pool: str, log_format: str, o
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_coroutines_and_tasks_log_at_once(pool: str, open_scene: OpenScene) -> None:
-    """Coroutines log from a native thread: its lines and the greenlets' must neither stop each other nor mix.
+def test_coroutines_and_green_tasks_can_log_concurrently(pool: str, open_scene: OpenScene) -> None:
+    """Coroutines log from a native thread. Their lines and those of greenlets must neither deadlock nor interleave.
 
-    Through the worker's handler, and through one that the app has made.
+    This covers the worker's handler and one that the app has created.
     """
     log = {"format": "json", "tasks": "DEBUG"}
     scene = open_scene(results=True, worker={"pool": pool, "concurrency": 4}, log=log)
@@ -76,8 +76,8 @@ def test_coroutines_and_tasks_log_at_once(pool: str, open_scene: OpenScene) -> N
     assert sorted(own.read_text().splitlines()) == expected
 
 
-def test_received_and_done_lines(open_scene: OpenScene) -> None:
-    """One line each; at their own level, so that they can be silenced, and failures cannot."""
+def test_received_and_succeeded_lines_have_their_own_level(open_scene: OpenScene) -> None:
+    """Each is logged once. They can be silenced without silencing failures."""
     for level, expected in (("INFO", 1), ("DEBUG", 0)):
         scene = open_scene(results=True, log={"format": "text", "tasks": level})
         with scene.worker() as worker:
@@ -111,8 +111,8 @@ format = ini %(levelname)s %(message)s
 """
 
 
-def test_no_configuration_of_the_app_hides_errors_by_accident(open_scene: OpenScene) -> None:
-    """At import, in a receiver, and in a task; the last one takes all handlers away."""
+def test_app_logging_config_does_not_hide_errors(open_scene: OpenScene) -> None:
+    """The app configures logging at import, in a receiver and in a task. The last one removes all handlers."""
     scene = open_scene(log={"format": "text"})
     (scene.folder / "shop.py").write_text(SILENCING)
     (scene.folder / "logging.ini").write_text(LOGGING_INI)
@@ -130,7 +130,7 @@ def test_no_configuration_of_the_app_hides_errors_by_accident(open_scene: OpenSc
 
 
 def test_a_password_is_never_printed(open_scene: OpenScene) -> None:
-    """Not in the banner, nor in errors at connecting and publishing, at debug level, of brokers there or not."""
+    """Not in the banner, nor in connection or publish errors at debug level, whether or not the broker is up."""
     scene = open_scene("rabbitmq", log={"level": "DEBUG"})
     password = "guest:guest@"
     wrong = scene.url.replace(password, f"guest:{PASSWORD}@")
@@ -144,7 +144,7 @@ def test_a_password_is_never_printed(open_scene: OpenScene) -> None:
     assert password not in worker.output
 
 
-def test_a_password_on_the_command_line_is_warned_of(open_scene: OpenScene) -> None:
+def test_password_on_command_line_causes_warning(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq", log={"format": "text"})
     with scene.worker(arguments=["-b", scene.url]) as worker:
         worker.wait_for_line(
@@ -154,7 +154,7 @@ def test_a_password_on_the_command_line_is_warned_of(open_scene: OpenScene) -> N
     assert "guest:guest" not in worker.output
 
 
-def test_no_warning_for_what_is_no_secret(open_scene: OpenScene) -> None:
+def test_url_without_password_on_command_line_causes_no_warning(open_scene: OpenScene) -> None:
     scene = open_scene()
     with scene.worker(arguments=["-b", scene.url]) as worker:
         assert worker.stop() == 0

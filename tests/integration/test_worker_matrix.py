@@ -1,4 +1,4 @@
-"""Every pool on every broker: each cell runs tasks, with the loop that the cell is due; and what each pool can do."""
+"""Every pool on every broker runs tasks with the expected loop, and has the capabilities that it declares."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ QUICK_CELLS = (
 )
 
 
-# With one slot and a prefetch of 1 the next message comes with the ack of the one before. The shortest wait that
-# anything in between could be bound by, if it polled: Celery's loop waits 0.1 s, ours (evloop.LONGEST_WAIT,
-# upkeep.UPKEEP_INTERVAL, the replacer) a second.
+# With one slot and a prefetch of 1, each message arrives after the previous ack. SHORTEST_POLL is the shortest delay
+# that polling anywhere in between would add: Celery's loop waits 0.1 s, and ours (the event loop, upkeep and the
+# replacer) wait a second.
 ONE_AT_A_TIME = {"concurrency": 1, "prefetch_multiplier": 1}
 SHORTEST_POLL = 0.1
 
 
 def check_cell(scene: Scene, cell: list[str]) -> None:
-    """The worker runs tasks of all kinds, and none waits for a poll. ``cell`` gets its loop, which is printed."""
+    """Check that the worker runs all kinds of tasks without polling delays. Record its loop in ``cell``."""
     cell[2] = "FAILED"
     loop = "asynloop" if cell[0] in {"threads", "solo"} and cell[1] != "sqlite" else "synloop"
     ids = scene.send_each("add", [(number,) for number in range(30)])
@@ -44,7 +44,7 @@ def check_cell(scene: Scene, cell: list[str]) -> None:
     notes = scene.wait_notes(34, *ids)
     assert Counter(note["task"] for note in notes) == {"tests.add": 31, "tests.flaky": 2, "tests.async_add": 1}
     assert f"loop     {loop}" in scene.workers[0].output
-    # Half of these are empty, the others end when the loop is back in its wait.
+    # Half of these are empty. The others finish while the loop is waiting again.
     many = scene.send("add", 1, count=100) + scene.send("work", 0.002, count=100)
     at = [note["at"] for note in scene.wait_notes(300, *many, timeout=60.0)]
     each = (at[-1] - at[0]) / len(many)
@@ -53,7 +53,9 @@ def check_cell(scene: Scene, cell: list[str]) -> None:
 
 
 @pytest.mark.parametrize(("pool", "broker"), quick_only(product(POOLS, SERVERS), *QUICK_CELLS))
-def test_cell(pool: str, broker: str, open_scene: OpenScene, request: pytest.FixtureRequest) -> None:
+def test_pool_runs_tasks_on_broker(
+    pool: str, broker: str, open_scene: OpenScene, request: pytest.FixtureRequest
+) -> None:
     cell = [pool, broker, f"not run: {broker} is not here"]
     request.node.user_properties.append(("matrix", cell))
     scene = open_scene(broker, worker={"pool": pool, **ONE_AT_A_TIME})
@@ -64,7 +66,7 @@ def test_cell(pool: str, broker: str, open_scene: OpenScene, request: pytest.Fix
 
 @pytest.fixture(scope="module", params=POOLS)
 def embedded(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[str, Scene]]:
-    """Each pool on the embedded broker, with one worker for all that follows."""
+    """Each pool on the embedded broker, with one worker shared by the following tests."""
     worker = {"pool": request.param, "shutdown_timeout": "300ms", **ONE_AT_A_TIME}
     with open_module_scene(results=True, worker=worker) as scene:
         scene.start("worker")
@@ -72,20 +74,20 @@ def embedded(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> It
 
 
 def skip_without(pool: str, capability: str) -> None:
-    """Skip what the pool's row in the capability table says it cannot do, naming the row."""
+    """Skip the test if the capability table says that the pool lacks ``capability``."""
     assert capability in {field.name for field in fields(CAPABILITIES[pool])}
     if not getattr(CAPABILITIES[pool], capability):
         pytest.skip(f"pool/base.CAPABILITIES[{pool!r}]: {capability}=False")
 
 
-def test_cell_on_the_embedded_broker(embedded: tuple[str, Scene], request: pytest.FixtureRequest) -> None:
+def test_pool_runs_tasks_on_embedded_broker(embedded: tuple[str, Scene], request: pytest.FixtureRequest) -> None:
     pool, scene = embedded
     cell = [pool, "sqlite", ""]
     request.node.user_properties.append(("matrix", cell))
     check_cell(scene, cell)
 
 
-def test_limits(embedded: tuple[str, Scene]) -> None:
+def test_pool_enforces_time_limits(embedded: tuple[str, Scene]) -> None:
     pool, scene = embedded
     skip_without(pool, "limits")
     hard, soft = scene.call("hard"), scene.call("soft")
@@ -93,7 +95,7 @@ def test_limits(embedded: tuple[str, Scene]) -> None:
     assert soft.get(timeout=10) == "cleaned up"
 
 
-def test_put_back(embedded: tuple[str, Scene]) -> None:
+def test_pool_requeues_running_task_at_shutdown(embedded: tuple[str, Scene]) -> None:
     pool, scene = embedded
     skip_without(pool, "terminate")
     [worker] = scene.workers

@@ -23,7 +23,7 @@ def left_once_asleep(scene: Scene, count: int) -> int:
     """Wait until ``count`` tasks are asleep, and return how many messages then stay on the broker."""
     marks = Marks(scene)
     wait_until(lambda: marks.lines().count("asleep") == count, 60.0, f"{count} tasks are asleep", lambda: marks.count)
-    time.sleep(0.5)  # time to take too many
+    time.sleep(0.5)  # time enough to prefetch too many
     return scene.waiting()
 
 

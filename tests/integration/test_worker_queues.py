@@ -1,6 +1,6 @@
-"""In which order, and how soon, messages of several queues are started: by a real worker, from a filled broker.
+"""The order and latency with which a real worker starts messages from several full queues.
 
-Tasks leave the name of their queue in a journal, so that its lines are the order in which they started.
+Each task writes the name of its queue to a journal, so the journal shows the start order.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Told = Callable[[str], None]
 
 @pytest.fixture
 def told(capsys: pytest.CaptureFixture[str]) -> Told:
-    """Prints a figure past pytest's capture."""
+    """A function that prints a measurement, bypassing pytest's capture."""
 
     def tell(text: str) -> None:
         with capsys.disabled():
@@ -52,14 +52,14 @@ def marks(scene: Scene) -> Marks:
 
 
 def fill(scene: Scene, count: int, *queues: str) -> None:
-    """``count`` tasks in each queue that leave its name."""
+    """Send ``count`` tasks to each queue. They record the queue's name."""
     for queue in queues:
         scene.send("mark", queue, count=count, queue=queue)
 
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
-def test_weights(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:
-    """1,000 wait in each of two queues weighted 3 to 1: 750 to 250 of the first 1,000, and nearly so all along."""
+def test_queues_are_served_by_weight(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:
+    """With weights of 3 to 1, the first 1,000 starts split 750 to 250, and stay near that ratio throughout."""
     waiting = 1_000
     fill(scene, waiting, "light", "heavy")
     how = {"queues": "light, heavy", "queue_order": "weighted", "pool": pool, **SLOTS_AND_PREFETCH}
@@ -72,11 +72,11 @@ def test_weights(pool: str, scene: Scene, marks: Marks, broker: str, told: Told)
     worst = max(abs(count - 0.75 * number) for number, count in enumerate(heavies, 1))
     told(f"{broker}, {pool}: {heavies[-1]} to {1_000 - heavies[-1]}, at most {worst:.0f} off on the way")
     assert abs(heavies[-1] - 750) <= PREFETCH
-    assert worst <= 3 * PREFETCH  # a broker that stands still costs the others' prefetch, and it is made up for
+    assert worst <= 3 * PREFETCH  # a broker stall lets the other queue's prefetch through, which evens out later
 
 
-def test_strict_order(scene: Scene, marks: Marks) -> None:
-    """Each queue is empty before the next one in the list begins, but for what was fetched in advance."""
+def test_strict_order_drains_queues_one_by_one(scene: Scene, marks: Marks) -> None:
+    """Each queue is drained before the next one in the list starts, except for prefetched messages."""
     waiting = 300
     fill(scene, waiting, "three", "two", "one")
     with scene.worker(worker={"queues": "one, two, three", "queue_order": "strict", **SLOTS_AND_PREFETCH}) as worker:
@@ -85,14 +85,14 @@ def test_strict_order(scene: Scene, marks: Marks) -> None:
     starts = marks.lines()
     for index, name in enumerate(["one", "two", "three"]):
         assert starts.count(name) == waiting
-        # Twice: a broker that stands still for longer than anybody waits for it lets a prefetch of the others through.
+        # Twice, because a long broker stall lets one more prefetch from the other queues through.
         assert starts.index(name) >= index * waiting - 2 * PREFETCH, f"{name} began too early"
         assert starts[: (index + 1) * waiting + 2 * PREFETCH].count(name) == waiting, f"{name} was held up"
 
 
-@pytest.mark.parametrize("broker", ["sqlite"])  # RabbitMQ's: test_celery_client_priority
-def test_priorities_in_a_queue(scene: Scene, marks: Marks) -> None:
-    """A higher number starts first, whatever was sent first."""
+@pytest.mark.parametrize("broker", ["sqlite"])  # for RabbitMQ, see test_celery_client_priority
+def test_higher_priority_starts_first(scene: Scene, marks: Marks) -> None:
+    """A higher number is a higher priority. The sending order does not matter."""
     waiting, priorities = 100, [3, 9, 0, 6]
     for priority in priorities:
         scene.send("mark", str(priority), count=waiting, priority=priority)
@@ -116,13 +116,13 @@ def test_priorities_in_a_queue(scene: Scene, marks: Marks) -> None:
     ids=["only two", "all but one", "both"],
 )
 @pytest.mark.parametrize("broker", ["sqlite"])
-def test_queues_of_the_command_line(arguments: list[str], taken: set[str], scene: Scene) -> None:
-    """-Q takes these instead of those of the INI file, -X leaves some out; what is not taken stays where it is."""
+def test_command_line_selects_queues(arguments: list[str], taken: set[str], scene: Scene) -> None:
+    """-Q replaces the queues of the INI file, and -X excludes some. Messages in other queues stay there."""
     check_taken(scene, arguments, taken)
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq"])
-def test_queues_of_the_command_line_on_rabbitmq(scene: Scene) -> None:
+def test_command_line_selects_queues_on_rabbitmq(scene: Scene) -> None:
     check_taken(scene, ["-Q", "one,two", "-X", "two"], {"one"})
 
 
@@ -141,10 +141,10 @@ def check_taken(scene: Scene, arguments: list[str], taken: set[str]) -> None:
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
-def test_an_idle_worker_is_woken_and_otherwise_sleeps(
+def test_idle_worker_wakes_promptly_without_polling(
     pool: str, scene: Scene, marks: Marks, broker: str, told: Told
 ) -> None:
-    """From the call to the start of the task; a poll once a second would make half a second of the median."""
+    """Measures from the call to the task's start. Polling once a second would make the median half a second."""
     count = 30
     with scene.worker(worker={"pool": pool, "concurrency": SLOTS}) as worker:
         for number in range(count):
@@ -164,8 +164,8 @@ def test_an_idle_worker_is_woken_and_otherwise_sleeps(
 @pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.parametrize("pool", POOLS)
-def test_an_idle_worker_costs_nothing(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:
-    """Under 2% of a core. CPU time, which a busy neighbour does not add to."""
+def test_idle_worker_uses_almost_no_cpu(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:
+    """Under 2% of a core. This measures CPU time, which other processes do not affect."""
     with scene.worker(worker={"pool": pool}) as worker:
         scene.send("mark", "x", count=100)
         wait_until(lambda: marks.count == 100, 15.0, "all have run")
@@ -178,6 +178,6 @@ def test_an_idle_worker_costs_nothing(pool: str, scene: Scene, marks: Marks, bro
 
 
 def cpu_seconds(pid: int) -> float:
-    """What the process has used so far."""
+    """Return the CPU time that the process has used so far."""
     times = psutil.Process(pid).cpu_times()
     return float(times.user + times.system)

@@ -1,4 +1,4 @@
-"""Database connections go back after every task: 1,000 greenlets share 10 connections of a real PostgreSQL."""
+"""Database connections are released after every task: 1,000 greenlets share 10 connections to a real PostgreSQL."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ ENDS = {
 }
 
 
-# Releases that fail and hang, and one that counts, in front of a task that reads the count.
+# Release hooks that fail, hang and count their calls, and a task that returns the count.
 RELEASING = load_program("worker_release/releasing")
 
 
@@ -52,7 +52,7 @@ def database(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 
 @pytest.fixture
 def orders(database: Postgres) -> Postgres:
-    """With an empty table."""
+    """The database, with an empty orders table."""
     database.execute("DROP TABLE IF EXISTS orders")
     database.execute("CREATE TABLE orders (id serial PRIMARY KEY, number integer NOT NULL)")
     database.execute("GRANT ALL ON orders, orders_id_seq TO shop")
@@ -76,12 +76,12 @@ def client(folder: Path) -> App:
 
 @pytest.mark.parametrize("kind", ["django", *(pytest.param(kind, marks=pytest.mark.full) for kind in IN_FULL)])
 def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres, tmp_path: Path) -> None:
-    """All run at once, each uses the ORM twice, all succeed; the server refused nobody."""
+    """All run at once, use the ORM twice and succeed. The server refuses no connection."""
     with make_worker(tmp_path, orders, GREENLETS, (RELEASES | ASYNC_RELEASES)[kind]), client(tmp_path) as app:
         sent = app.bulk((f"database.{kind}", (number,)) for number in range(GREENLETS))
         assert [result.get(50.0) for result in sent] == [1] * GREENLETS
     assert orders.execute("SELECT count(*) FROM orders") == [(GREENLETS,)]
-    assert "connection slots" not in orders.log  # what it says when it refuses one
+    assert "connection slots" not in orders.log  # PostgreSQL logs this when it refuses a connection
 
 
 @pytest.mark.parametrize("kind", ["django", pytest.param("async_django", marks=pytest.mark.full)])
@@ -98,8 +98,8 @@ def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: 
 
 
 @pytest.mark.full
-def test_without_the_setting_the_first_ten_keep_them(orders: Postgres, tmp_path: Path) -> None:
-    """What the test above would see if nothing were given back."""
+def test_without_release_setting_first_tasks_keep_all_connections(orders: Postgres, tmp_path: Path) -> None:
+    """The control for the tests above: this happens if connections are not released."""
     count = CONNECTIONS + 5
     with make_worker(tmp_path, orders, count, "", pool_timeout=1.0), client(tmp_path) as app:
         sent = app.bulk(("database.sqlalchemy", (number,)) for number in range(count))
@@ -109,10 +109,10 @@ def test_without_the_setting_the_first_ten_keep_them(orders: Postgres, tmp_path:
 
 
 @pytest.mark.parametrize("kind", quick_only(RELEASES | ASYNC_RELEASES, "django", "async_sqlalchemy", "sqlalchemy"))
-def test_however_a_task_ends(kind: str, orders: Postgres, tmp_path: Path) -> None:
-    """More in a row than there are connections, in a transaction each: every one gets one, and leaves none in use.
+def test_connection_is_released_however_task_ends(kind: str, orders: Postgres, tmp_path: Path) -> None:
+    """More consecutive tasks than connections each open a transaction. All get a connection, and none leaks it.
 
-    Nor does the last task commit what those before have left.
+    The last task does not commit what the earlier ones left behind.
     """
     task, release = ("ends", RELEASES[kind]) if kind in RELEASES else ("async_ends", ASYNC_RELEASES[kind])
     with make_worker(tmp_path, orders, 1, release, pool_timeout=2.0), client(tmp_path) as app:
@@ -130,8 +130,8 @@ def test_however_a_task_ends(kind: str, orders: Postgres, tmp_path: Path) -> Non
     assert orders.execute("SELECT number FROM orders") == [(1,)]
 
 
-def test_a_release_that_fails_or_hangs_costs_nothing(tmp_path: Path) -> None:
-    """It is logged; the task keeps its outcome, its message is acked, the slot serves the next one."""
+def test_failing_or_hanging_release_hook_is_harmless(tmp_path: Path) -> None:
+    """It is logged. The task keeps its outcome, its message is acked, and the slot runs the next task."""
     release = "releasing:fail, releasing:hang, releasing:count"
     ini = {"worker": {"concurrency": 1, "release": release}}
     with (
@@ -144,8 +144,8 @@ def test_a_release_that_fails_or_hangs_costs_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_a_task_that_is_put_back_gives_back_first(pool: str, tmp_path: Path) -> None:
-    """At a cold shutdown, in the task's slot and context."""
+def test_release_hooks_run_before_task_is_requeued(pool: str, tmp_path: Path) -> None:
+    """At a cold shutdown, they run in the task's slot and context."""
     journal = Journal(tmp_path / "journal")
     ini = {"worker": {"pool": pool, "concurrency": 1, "release": "releasing:noted"}}
     files = {"releasing.py": RELEASING}

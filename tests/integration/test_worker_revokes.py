@@ -1,4 +1,4 @@
-"""Revoked tasks never run, wherever they are when they are revoked, and whichever worker they come to."""
+"""Revoked tasks never run, whatever their state when revoked, and whichever worker receives them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
 
 
 def reason(result: AsyncResult) -> str:
-    """Why a task was revoked. Raises if it was not."""
+    """Return why the task was revoked. Raises if it was not."""
     with pytest.raises(TaskRevokedError) as caught:
         result.get(timeout=15)
     return str(caught.value)
@@ -38,7 +38,7 @@ def test_revoked_tasks_never_run(scene: Scene) -> None:
         assert reason(scene.call("tidy", task_id="to come")) == "revoked"
         assert worker.stop() == 0
 
-    # Another node learns from the broker what the first one and a client have put there.
+    # Another node reads the revokes that the first node and a client have stored on the broker.
     scene.client.control.revoke("of a client")
     scene.client.control.revoke_by_stamped_headers({"tenant": "x"})
     with scene.worker("other"):

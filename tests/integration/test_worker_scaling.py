@@ -1,4 +1,4 @@
-"""A real worker that is given more than it has slots for: autoscaling, and the agents that measure and throttle."""
+"""A real worker with more tasks than slots: autoscaling, and the agents that measure and throttle."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ AGENT = "tests.support.worker_parts:QuickBacklog"
 
 
 class Watched:
-    """A worker that writes down its state; ``states`` are the lines that it has written so far."""
+    """A worker that records its state in a file. ``states`` are the records so far."""
 
     def __init__(self, scene: Scene, agent: Mapping[str, object], **worker: object) -> None:
         self._file = scene.folder / "states"
@@ -33,7 +33,7 @@ class Watched:
 
     @property
     def state(self) -> dict[str, Any]:
-        """The latest one; the first is waited for."""
+        """The latest state. Waits for the first one."""
         wait_until(lambda: self.states, 5.0, "the worker to write down its state")
         return self.states[-1]
 
@@ -41,7 +41,7 @@ class Watched:
 @pytest.mark.parametrize(
     "broker", ["rabbitmq", *(pytest.param(broker, marks=pytest.mark.full) for broker in ("redis", "sqlite"))]
 )
-def test_a_burst_brings_slots_and_is_seen_as_a_backlog(broker: str, open_scene: OpenScene) -> None:
+def test_burst_grows_pool_and_is_measured_as_backlog(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker)
     watched = Watched(scene, {"class": AGENT}, autoscale="200,5")
     with watched.worker as worker:
@@ -63,7 +63,7 @@ def test_a_burst_brings_slots_and_is_seen_as_a_backlog(broker: str, open_scene: 
 @pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("broker", BROKERS)
-def test_from_10_to_500_slots_within_two_seconds_and_back_without_cutting_a_task(
+def test_pool_grows_to_500_slots_within_two_seconds_and_shrinks_without_interrupting_tasks(
     broker: str, open_scene: OpenScene, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scene = open_scene(broker)
@@ -88,10 +88,8 @@ def test_from_10_to_500_slots_within_two_seconds_and_back_without_cutting_a_task
 @pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.timeout(400)
-def test_throttle_keeps_the_loop_punctual_at_little_cost(
-    open_scene: OpenScene, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Nine tasks in ten wait, one computes for 20 ms. A worker without and one with it, each with a backlog."""
+def test_throttle_keeps_loop_lag_low_at_little_cost(open_scene: OpenScene, capsys: pytest.CaptureFixture[str]) -> None:
+    """Nine in ten tasks wait, and one computes for 20 ms. Compares backlogged workers with and without throttle."""
     free = measure_mix(open_scene("rabbitmq"), {})
     throttled = measure_mix(open_scene("rabbitmq"), {"class": "throttle"})
     with capsys.disabled():
@@ -102,7 +100,7 @@ def test_throttle_keeps_the_loop_punctual_at_little_cost(
 
 
 class Measured(NamedTuple):
-    """One minute of a worker that had settled: tasks a second, lag in seconds (``lag_probe``)."""
+    """One minute of a worker in steady state: tasks per second, and lag in seconds (``lag_probe``)."""
 
     rate: float
     p50: float

@@ -1,4 +1,4 @@
-"""Shutdown of a real worker: what runs ends or goes back, what waits goes back at once, and the process always ends."""
+"""Shutdown of a real worker: running tasks finish or are requeued, waiting ones are requeued, and it always exits."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def begun(scene: Scene, count: int) -> None:
 
 
 def stop_then_open(worker: Worker, gate: Path) -> int:
-    """Exit code of a worker whose held tasks end when it has been told to stop, not before."""
+    """Send SIGTERM, release the held tasks once the worker has received it, and return the exit code."""
     worker.send(signal.SIGTERM)
     worker.wait_for_line("Received SIGTERM")
     gate.touch()
@@ -48,13 +48,13 @@ def stop_then_open(worker: Worker, gate: Path) -> int:
 
 
 def timed_stop(worker: Worker, signum: signal.Signals = signal.SIGTERM) -> tuple[int, float]:
-    """Exit code, and the seconds it took."""
+    """Stop the worker, and return its exit code and the seconds that took."""
     began = time.monotonic()
     return worker.stop(signum), time.monotonic() - began
 
 
 @pytest.mark.parametrize(("pool", "broker"), CELLS)
-def test_warm_shutdown_finishes_what_runs_and_gives_the_rest_back_at_once(
+def test_warm_shutdown_finishes_running_tasks_and_requeues_others_at_once(
     pool: str, broker: str, open_scene: OpenScene, tmp_path: Path
 ) -> None:
     there = open_scene(broker, worker=worker_settings(pool))
@@ -73,7 +73,7 @@ def test_warm_shutdown_finishes_what_runs_and_gives_the_rest_back_at_once(
     assert there.waiting() == 7, "running tasks were acked, nothing else was"
 
 
-def test_solo_finishes_its_task_then_gives_the_rest_back(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_solo_finishes_its_task_then_requeues_others(open_scene: OpenScene, tmp_path: Path) -> None:
     there = open_scene("sqlite", worker=worker_settings("solo"))
     gate = tmp_path / "gate"
     with there.worker() as worker:
@@ -83,24 +83,26 @@ def test_solo_finishes_its_task_then_gives_the_rest_back(open_scene: OpenScene, 
     assert (len(there.ids("end")), there.waiting()) == (1, 3)
 
 
-def test_what_comes_in_the_last_turn_is_not_parked_twice(open_scene: OpenScene, tmp_path: Path) -> None:
-    """solo: the loop stands still while the last task runs, so that all of them come when it has ended."""
+def test_eta_messages_received_in_last_iteration_are_not_parked_twice(open_scene: OpenScene, tmp_path: Path) -> None:
+    """With solo, the loop is blocked while the last task runs, so all the messages arrive when it finishes."""
     there = open_scene("rabbitmq", worker=worker_settings("solo", prefetch_multiplier=100))
     gate = tmp_path / "gate"
-    there.send("work", 0.0, countdown=7200)  # parked by the client, whose topology the worker finds
+    there.send("work", 0.0, countdown=7200)  # parked by the client, so the worker finds its delay topology
     with there.worker() as worker:
         there.send("held", str(gate))
         begun(there, 1)
         messages = [there.client.message("tests.work", (0.0,), {}, {"countdown": 7200}) for _ in range(20)]
         outgoing = [dataclasses.replace(there.client.outgoing(message), delay=0.0) for message in messages]
-        there.client.publisher.publish(outgoing)  # as Celery's clients do where the queue is a classic one
+        there.client.publisher.publish(outgoing)  # as Celery's clients do for a classic queue
         assert stop_then_open(worker, gate) == EXIT_OK
     assert there.waiting() + there.waiting("celery_delayed_12") == 21
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize(("pool", "broker"), GREEN_CELLS)
-def test_what_outlives_the_timeout_is_cancelled_and_put_back(pool: str, broker: str, open_scene: OpenScene) -> None:
+def test_tasks_exceeding_shutdown_timeout_are_cancelled_and_requeued(
+    pool: str, broker: str, open_scene: OpenScene
+) -> None:
     there = open_scene(broker, worker=worker_settings(pool, shutdown_timeout="0.5s"))
     with there.worker() as worker:
         ids = there.send("tidy", 30.0, count=2)
@@ -128,7 +130,9 @@ def test_what_outlives_the_timeout_is_cancelled_and_put_back(pool: str, broker: 
     ],
     ids=lambda value: "+".join(each.name for each in value) if isinstance(value, tuple) else None,
 )
-def test_signals(signals: tuple[signal.Signals, ...], cold: bool, open_scene: OpenScene, tmp_path: Path) -> None:
+def test_signal_sequence_selects_warm_or_cold_shutdown(
+    signals: tuple[signal.Signals, ...], cold: bool, open_scene: OpenScene, tmp_path: Path
+) -> None:
     there = open_scene("sqlite", worker=worker_settings("gevent"))
     gate = tmp_path / "gate"
     with there.worker() as worker:
@@ -147,8 +151,8 @@ def test_signals(signals: tuple[signal.Signals, ...], cold: bool, open_scene: Op
 @pytest.mark.parametrize(
     "pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=pytest.mark.full)]
 )
-def test_task_that_swallows_its_interruption(pool: str, open_scene: OpenScene) -> None:
-    """threads: row ``put_back=False`` of the capability table: not interrupted, but its message goes back."""
+def test_task_that_swallows_its_interruption_is_requeued(pool: str, open_scene: OpenScene) -> None:
+    """The ``threads`` pool cannot interrupt a task (see the capability table), but still requeues its message."""
     there = open_scene("sqlite", worker=worker_settings(pool, shutdown_timeout="0.5s"))
     with there.worker() as worker:
         there.send("stubborn", count=2)
@@ -160,8 +164,8 @@ def test_task_that_swallows_its_interruption(pool: str, open_scene: OpenScene) -
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads", pytest.param("solo", marks=full)])
-def test_task_that_never_yields(pool: str, open_scene: OpenScene) -> None:
-    """solo: nothing but the guardian's native thread can run."""
+def test_task_that_never_yields_does_not_prevent_shutdown(pool: str, open_scene: OpenScene) -> None:
+    """With solo, only the guardian's native thread can run."""
     there = open_scene("sqlite", worker=worker_settings(pool, shutdown_timeout="0.5s"), broker={"lease_timeout": "2s"})
     with there.worker() as worker:
         there.send("spin")
@@ -181,8 +185,8 @@ def test_task_that_never_yields(pool: str, open_scene: OpenScene) -> None:
 @pytest.mark.parametrize(
     ("pool", "broker"), [("gevent", "rabbitmq"), pytest.param("threads", "sqlite", marks=pytest.mark.full)]
 )
-def test_quiet_and_on_again(pool: str, broker: str, open_scene: OpenScene, tmp_path: Path) -> None:
-    """TSTP: what runs goes on, what waits goes back, nothing new comes. CONT: work again."""
+def test_tstp_stops_consuming_and_cont_resumes(pool: str, broker: str, open_scene: OpenScene, tmp_path: Path) -> None:
+    """After TSTP, running tasks continue, waiting ones are requeued, and no new ones start until CONT."""
     there = open_scene(broker, worker=worker_settings(pool))
     gate = tmp_path / "gate"
     with there.worker() as worker:
@@ -205,8 +209,8 @@ def test_quiet_and_on_again(pool: str, broker: str, open_scene: OpenScene, tmp_p
     assert len(there.ids("begin")) == 7
 
 
-def test_quiet_that_is_over_when_the_loop_hears_of_it(open_scene: OpenScene, tmp_path: Path) -> None:
-    """solo: a task that outlasts both signals. Whoever reads the log last must not take the worker for quiet."""
+def test_quiet_mode_cancelled_before_loop_handles_it_is_not_logged(open_scene: OpenScene, tmp_path: Path) -> None:
+    """With solo, a task outlasts both signals. The log must not end by saying that the worker is quiet."""
     there = open_scene("sqlite", worker=worker_settings("solo"))
     gate = tmp_path / "gate"
     with there.worker() as worker:
@@ -235,7 +239,7 @@ def test_thread_left_by_a_task_does_not_keep_the_process(open_scene: OpenScene) 
 
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
-def test_early_acked_task_that_is_interrupted_is_said_to_be_lost(pool: str, open_scene: OpenScene) -> None:
+def test_interrupted_early_acked_task_is_reported_as_lost(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("sqlite", results=True, worker=worker_settings(pool, shutdown_timeout="0.3s"))
     with there.worker() as worker:
         (task_id,) = there.send("early", 30.0)
@@ -253,7 +257,7 @@ def test_early_acked_task_that_is_interrupted_is_said_to_be_lost(pool: str, open
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
-def test_while_connecting_to_a_dead_broker(pool: str, open_scene: OpenScene) -> None:
+def test_shutdown_while_connecting_to_dead_broker_is_prompt(pool: str, open_scene: OpenScene) -> None:
     url = f"amqp://guest:guest@127.0.0.1:{free_port()}//"
     worker = open_scene(url=url, worker=worker_settings(pool)).worker()
     worker.launch()
@@ -267,7 +271,7 @@ def test_while_connecting_to_a_dead_broker(pool: str, open_scene: OpenScene) -> 
 
 
 @pytest.mark.parametrize("pool", FULL_BUT_GEVENT)
-def test_while_reconnecting_running_tasks_still_end(pool: str, open_scene: OpenScene) -> None:
+def test_shutdown_while_reconnecting_finishes_running_tasks(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("rabbitmq", worker=worker_settings(pool))
     proxy = there.proxy()
     with there.worker(broker={"url": there.through(proxy)}) as worker:
@@ -283,7 +287,7 @@ def test_while_reconnecting_running_tasks_still_end(pool: str, open_scene: OpenS
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", FULL_BUT_GEVENT)
-def test_on_a_frozen_connection(pool: str, open_scene: OpenScene) -> None:
+def test_shutdown_on_frozen_connection_ends_in_time(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("rabbitmq", worker=worker_settings(pool, shutdown_timeout="1s"))
     proxy = there.proxy()
     with there.worker(broker={"url": there.through(proxy)}) as worker:
@@ -295,7 +299,7 @@ def test_on_a_frozen_connection(pool: str, open_scene: OpenScene) -> None:
     assert took < STOP_TIMEOUT + 2.0
 
 
-# --- at any moment of the start -----------------------------------------------------------------------------------
+# --- during startup -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timing
@@ -304,16 +308,16 @@ def test_on_a_frozen_connection(pool: str, open_scene: OpenScene) -> None:
     [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.full), pytest.param(signal.SIGQUIT, marks=full)],
 )
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full)])
-def test_signal_while_it_starts(pool: str, signum: signal.Signals, open_scene: OpenScene) -> None:
+def test_signal_at_any_point_of_startup_stops_worker(pool: str, signum: signal.Signals, open_scene: OpenScene) -> None:
     there = open_scene(worker=worker_settings(pool))
-    # Before the handlers are there it is the signal's default; with INT, before our first line, whatever the
-    # interpreter makes of its KeyboardInterrupt.
+    # Until the handlers are installed, the signal has its default action. For INT before our first line runs, the
+    # interpreter decides what becomes of the KeyboardInterrupt.
     expected = {EXIT_OK, -signum} | ({1, 130} if signum is signal.SIGINT else set())
 
     def stopped_after(delay: float) -> None:
         worker = there.worker(f"after-{delay}")
         worker.launch()
-        time.sleep(delay)  # the moment is what is tested: there is no event to wait for
+        time.sleep(delay)  # the timing is what is tested, so there is no event to wait for
         try:
             code, took = timed_stop(worker, signum)
         finally:

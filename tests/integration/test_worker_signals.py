@@ -1,6 +1,6 @@
-"""Receivers that raise, on a real worker: they are logged, and cost neither task nor message nor worker.
+"""Signal receivers that raise, on a real worker: they are logged, and harm no task, message or worker.
 
-What each signal carries is compared with a real Celery worker's in tests/conformance/test_celery_signals.py.
+tests/conformance/test_celery_signals.py compares each signal's arguments with those of a real Celery worker.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ONCE_A_RUN = ("task_received", "task_prerun", "task_postrun")
         pytest.param("solo", marks=pytest.mark.full),
     ],
 )
-def test_receivers_that_raise_stop_nothing(pool: str, tmp_path: Path) -> None:
+def test_receivers_that_raise_are_logged_and_ignored(pool: str, tmp_path: Path) -> None:
     overrides = {("broker", "url"): f"sqlite:///{tmp_path}/state/broker.db"}
     with App("client", settings=load_settings(overrides=overrides, environ={})) as client:
         worker = Worker(
@@ -48,7 +48,7 @@ def test_receivers_that_raise_stop_nothing(pool: str, tmp_path: Path) -> None:
     assert "could not be settled" not in output
 
 
-def test_a_receiver_that_waits_keeps_no_signal_from_being_heard(tmp_path: Path) -> None:
+def test_blocking_receiver_does_not_prevent_cold_shutdown(tmp_path: Path) -> None:
     tasks = load_program("worker_signals/blocking_receiver")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}
     overrides = {("broker", "url"): f"sqlite:///{tmp_path}/state/broker.db"}

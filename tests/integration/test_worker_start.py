@@ -1,4 +1,4 @@
-"""The start of a worker: how long it takes, beside Celery's in the same run, and how many files it may open."""
+"""Worker startup: its CPU time compared with Celery's, and the open file limit."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ app = Celery("start", broker={url!r})
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_worker_takes_less_than_celerys_to_start_and_end(
+def test_start_and_stop_take_less_cpu_time_than_with_celery(
     tmp_path: Path, open_scene: OpenScene, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Processor time, for neighbours on the machine lengthen all else; of several rounds the least disturbed one.
+    """Compares CPU time, which depends least on other processes, and takes the best of several rounds.
 
-    Celery's starts with the flags that make it fastest: it waits for no other node.
+    Celery's worker gets the flags that make it fastest, so it waits for no other node.
     """
     scene = open_scene("rabbitmq", app=LIGHT)
     (tmp_path / "start_celery.py").write_text(CELERY_APP.format(url=scene.url))
@@ -47,8 +47,8 @@ def test_a_worker_takes_less_than_celerys_to_start_and_end(
     assert ours < theirs
 
 
-def test_a_worker_may_open_as_many_files_as_the_hard_limit_allows(tmp_path: Path) -> None:
-    """A thousand tasks with a connection or two need more than this one, so it warns."""
+def test_open_file_limit_is_raised_to_hard_limit(tmp_path: Path) -> None:
+    """This hard limit is too low for a thousand tasks with a connection or two each, so the worker warns."""
     files = {"shop.py": "from greenworker import App\napp = App('shop')\n"}
     worker = Worker(tmp_path, app="shop:app", files=files)
     worker._command[:0] = ["prlimit", "--nofile=256:1500"]
@@ -57,7 +57,7 @@ def test_a_worker_may_open_as_many_files_as_the_hard_limit_allows(tmp_path: Path
 
 
 def cost(worker: Callable[[], AbstractContextManager[object]]) -> tuple[float, float]:
-    """Start a worker and end it; returns the seconds until it was ready, and its processor time."""
+    """Start and stop a worker. Return the seconds until it was ready, and its CPU time."""
     before, began = processor_time(), time.monotonic()
     with worker():
         ready = time.monotonic() - began
@@ -65,6 +65,6 @@ def cost(worker: Callable[[], AbstractContextManager[object]]) -> tuple[float, f
 
 
 def processor_time() -> float:
-    """Of all child processes that have ended."""
+    """Return the CPU time of all child processes that have exited."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime

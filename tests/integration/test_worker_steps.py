@@ -1,4 +1,4 @@
-"""Boot steps of the user's own on a real worker: where they stand, when they start again, and what is no step."""
+"""Custom boot steps on a real worker: their order, their restarts, and invalid step settings."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.support.scene import TASKS, OpenScene
 from tests.support.worker import Worker
 
 
-def test_steps_of_the_users_own(open_scene: OpenScene) -> None:
-    """In their places, those of the Consumer blueprint again with each connection; debug lines have the order."""
+def test_custom_steps_start_in_order_and_restart_on_reconnect(open_scene: OpenScene) -> None:
+    """Only steps of the Consumer blueprint restart with each connection. The debug log shows the order."""
     parts = "tests.support.worker_parts"
     scene = open_scene(
         "rabbitmq",
@@ -33,7 +33,7 @@ def test_steps_of_the_users_own(open_scene: OpenScene) -> None:
 
 
 def assert_boot_order(worker: Worker) -> None:
-    """What is logged at debug: the order, in which the user's own stand beside ours, and each step's time."""
+    """Check the debug log for the order of built-in and custom steps, and for each step's start time."""
     order = {
         "Worker": ["timer", "queues", "before_pool", "pool", "consumer"],
         "Consumer": ["connection", "tasks", "after_tasks", "last", "evloop"],
@@ -47,7 +47,7 @@ def assert_boot_order(worker: Worker) -> None:
             worker.wait_for_line(rf"{blueprint} blueprint: {step} started in \d+\.\d ms")
 
 
-def test_a_step_that_is_none_is_told(tmp_path: Path) -> None:
+def test_invalid_step_setting_is_reported(tmp_path: Path) -> None:
     ini = {
         "worker": {"steps": "tests.support.tasks:ShopError"},
         "consumer": {"steps": "nowhere:Step"},

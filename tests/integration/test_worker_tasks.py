@@ -1,7 +1,6 @@
-"""What a real worker does with what tasks do: retries, rejections, coroutines, exits, states, strategies.
+"""How a real worker handles what tasks do: retries, rejections, coroutines, exits, states and strategies.
 
-One worker a cell serves all tests of that cell, one after another: each test also shows that those before it left the
-worker whole.
+One worker per pool and broker serves all tests in turn, so each test also shows that the earlier ones left it intact.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import OpenScene, Scene
 from tests.support.tasks import SLOTS, ShopError
 
-PROMPT = 0.1  # seconds that a limit may be late for code that yields
+PROMPT = 0.1  # seconds by which a limit may be late for code that yields
 OF_ALL_NOTES = ("id", "task", "retries", "at")
 EXITS = ("SystemExit", "KeyboardInterrupt", "GreenletExit", "GeneratorExit", "CancelledError")
 
@@ -33,7 +32,7 @@ EXITS = ("SystemExit", "KeyboardInterrupt", "GreenletExit", "GeneratorExit", "Ca
 # --- plain runs -------------------------------------------------------------------------------------------------------
 
 
-def test_results_come_back(cell: Scene) -> None:
+def test_get_returns_result(cell: Scene) -> None:
     assert cell.run("add", 2, 3) == 5
     result = cell.call("add", "ü", "🦊")
     assert result.get(15) == "ü🦊"
@@ -59,8 +58,8 @@ def test_forget_removes_the_result(cell: Scene) -> None:
     assert (result.state, cell.client.AsyncResult(result.id).state) == (PENDING, PENDING)
 
 
-def test_a_direct_call_is_plain(cell: Scene) -> None:
-    """In a process without a worker it needs no broker; in a task it makes no message."""
+def test_direct_call_runs_inline(cell: Scene) -> None:
+    """Outside a worker it needs no broker, and inside a task it sends no message."""
     assert tasks.inner(5) == [5, True, None, 0]
     assert cell.run("calls") == [[5, True, None, 0], True, False]
 
@@ -93,18 +92,18 @@ ARGUMENTS_OF_LAST_TRY = {
 }
 
 
-def test_a_retry_gets_the_arguments_that_came(cell: Scene) -> None:
-    """And not what the try before has left of them."""
+def test_retry_gets_original_arguments(cell: Scene) -> None:
+    """Changes that the previous attempt made to them are discarded."""
     results = {how: cell.call("empties", how, [1, 2], kwargs={"more": {"items": [3]}}) for how in ARGUMENTS_OF_LAST_TRY}
     assert {how: result.get(15) for how, result in results.items()} == ARGUMENTS_OF_LAST_TRY
 
 
-def test_an_eager_retry_gets_them_too() -> None:
+def test_eager_retry_gets_original_arguments() -> None:
     for how, expected in ARGUMENTS_OF_LAST_TRY.items():
         assert tasks.empties.apply((how, [1, 2]), {"more": {"items": [3]}}).get() == expected
 
 
-def test_while_it_waits_its_state_is_retry(cell: Scene) -> None:
+def test_state_is_retry_while_waiting_for_retry(cell: Scene) -> None:
     result = cell.call("waits")
     wait_until(lambda: result.state == RETRY, 15.0, "state RETRY")
     assert isinstance(result.result, ShopError)
@@ -113,14 +112,14 @@ def test_while_it_waits_its_state_is_retry(cell: Scene) -> None:
     assert not result.ready()
 
 
-def test_retries_used_up_raise_the_reason(cell: Scene) -> None:
+def test_exhausted_retries_raise_last_exception(cell: Scene) -> None:
     result = cell.call("flaky", 99)
     with pytest.raises(ShopError, match="try 3"):
         result.get(15)
     assert [note["retries"] for note in cell.notes(result)] == [0, 1, 2, 3]
 
 
-def test_retries_used_up_without_a_reason(cell: Scene) -> None:
+def test_exhausted_retries_without_exception_raise_max_retries_exceeded(cell: Scene) -> None:
     result = cell.call("gives_up")
     with pytest.raises(MaxRetriesExceededError, match=r"tests\.gives_up"):
         result.get(15)
@@ -144,11 +143,11 @@ def test_backoff_doubles_and_jitter_shortens(cell: Scene) -> None:
 
 
 def pauses(notes: list[dict[str, Any]]) -> list[float]:
-    """Seconds between one run and the next."""
+    """Return the seconds between consecutive runs."""
     return [later["at"] - sooner["at"] for sooner, later in itertools.pairwise(notes)]
 
 
-# --- what tasks ask for -----------------------------------------------------------------------------------------------
+# --- reject, ignore, expiry -------------------------------------------------------------------------------------------
 
 
 def test_reject_goes_to_the_dead_letter_queue(cell: Scene) -> None:
@@ -176,12 +175,12 @@ def test_ignore_leaves_no_result(cell: Scene) -> None:
     result = cell.call("ignores")
     cell.wait_notes(1, result)
     cell.workers[0].wait_for_line(rf"tests\.ignores\[{result.id}\] asked to be ignored")
-    cell.run("add", 1)  # its result is written after any of the one before
+    cell.run("add", 1)  # results are written in order, so an earlier one would be stored by now
     assert result.state == PENDING
     assert len(cell.notes(result)) == 1
 
 
-def test_expired_is_not_run(cell: Scene) -> None:
+def test_expired_task_is_not_run(cell: Scene) -> None:
     result = cell.call("add", 1, expires=datetime.now(UTC) - timedelta(seconds=1))
     with pytest.raises(TaskRevokedError, match="expired"):
         result.get(15)
@@ -201,15 +200,15 @@ def test_coroutines_run(cell: Scene) -> None:
     assert "in async_fail" in (failed.traceback or "")
 
 
-def test_coroutines_and_others_publish_and_store_states_at_once(cell: Scene) -> None:
-    """The connections, locks and stores of the worker are green, the threads that coroutines run on are not."""
+def test_coroutines_and_green_tasks_publish_and_store_states_concurrently(cell: Scene) -> None:
+    """The worker's connections, locks and stores are green, but coroutines run on native threads."""
     parents = [cell.call(name, number) for number in range(1, 31) for name in ("async_publishes", "publishes")]
     children = [cell.client.AsyncResult(task_id) for parent in parents for task_id in parent.get(15)]
     cell.wait_notes(30 * 2 + sum(range(31)), *children)
 
 
 @pytest.mark.parametrize("kind", EXITS)
-def test_exits_in_tasks_cost_no_slot(cell: Scene, kind: str) -> None:
+def test_exit_exceptions_in_tasks_leak_no_slot(cell: Scene, kind: str) -> None:
     results = [cell.call("exits", kind) for _ in range(2 * SLOTS + 1)]
     for result in results:
         stored = result.get(15, propagate=False)
@@ -219,7 +218,7 @@ def test_exits_in_tasks_cost_no_slot(cell: Scene, kind: str) -> None:
     assert [result.get(15) for result in meeting] == ["met"] * SLOTS, "not all slots are left"
 
 
-def test_exits_in_coroutines_cost_neither_the_loop_nor_the_neighbours(cell: Scene) -> None:
+def test_exit_exceptions_in_coroutines_harm_neither_loop_nor_other_tasks(cell: Scene) -> None:
     neighbours = [cell.call("slowly", 0.7) for _ in range(2)]
     for kind in EXITS:
         results = [cell.call("async_exits", kind) for _ in range(3)]
@@ -229,7 +228,7 @@ def test_exits_in_coroutines_cost_neither_the_loop_nor_the_neighbours(cell: Scen
     assert cell.run("async_add", 1, 2) == 3
 
 
-def test_what_cannot_be_printed_or_stored_is_told_and_run_once(cell: Scene) -> None:
+def test_unprintable_outcome_is_reported_without_rerunning_task(cell: Scene) -> None:
     cell.dead_letters()
     returned, raised, retried = (cell.call("unprintable", how) for how in ("return", "raise", "retry"))
     with pytest.raises(UnstorableResultError, match=r"Unprintable.* cannot be encoded as json"):
@@ -248,7 +247,7 @@ def test_what_cannot_be_printed_or_stored_is_told_and_run_once(cell: Scene) -> N
 # --- states -----------------------------------------------------------------------------------------------------------
 
 
-def test_started_and_states_of_the_tasks_own(cell: Scene) -> None:
+def test_started_and_custom_states_are_stored(cell: Scene) -> None:
     gate = cell.folder / "gate"
     result = cell.call("tracked", str(gate))
     wait_until(lambda: result.state == STARTED, 15.0, "state STARTED")
@@ -264,7 +263,7 @@ def test_started_and_states_of_the_tasks_own(cell: Scene) -> None:
 
 
 @pytest.mark.timing
-def test_rate_limit_holds_up_nobody_else(cell: Scene) -> None:
+def test_rate_limit_does_not_delay_other_tasks(cell: Scene) -> None:
     limited = [cell.call("limited") for _ in range(15)]
     others = [cell.call("add", number) for number in range(10)]
     for result in others:
@@ -274,10 +273,10 @@ def test_rate_limit_holds_up_nobody_else(cell: Scene) -> None:
     assert max(note["at"] for note in cell.notes(*others)) < starts[-1], "they had to wait for all of the limited ones"
 
 
-# --- parts of the user's own ------------------------------------------------------------------------------------------
+# --- custom strategies and requests -----------------------------------------------------------------------------------
 
 
-def test_strategy_and_request_of_a_task(cell: Scene) -> None:
+def test_custom_strategy_and_request_are_used(cell: Scene) -> None:
     """The task names its own ``Strategy`` and ``Request``."""
     cell.dead_letters()
     result = cell.call("special", headers={"tenant": "acme"})
@@ -307,7 +306,7 @@ TOLD = {
 }
 
 
-def test_a_request_is_told_as_celerys_is(cell: Scene) -> None:
+def test_custom_request_gets_same_callbacks_as_in_celery(cell: Scene) -> None:
     for how, expected in TOLD.items():
         result = cell.call("seen", how)
         notes = cell.wait_notes(len(expected) + 1, result)
@@ -315,7 +314,7 @@ def test_a_request_is_told_as_celerys_is(cell: Scene) -> None:
         assert told == [("accepted", True), *expected], how
 
 
-def test_a_strategy_in_celerys_form(cell: Scene) -> None:
+def test_celery_style_strategy_works(cell: Scene) -> None:
     cell.dead_letters()
     demo = cell.call("seen", "never", headers={"tenant": "demo"})
     assert [(note["payload"], note["event"]) for note in cell.wait_notes(1, demo)] == [(["never"], "demo")]
@@ -327,13 +326,13 @@ def test_a_strategy_in_celerys_form(cell: Scene) -> None:
 
 
 def unacked(rabbitmq: RabbitMQ, vhost: str) -> int:
-    """Messages of all queues of ``vhost`` that were delivered and not acked yet."""
+    """Return the number of unacked messages in all queues of ``vhost``."""
     counts = f'rabbit_amqqueue:info_all(<<"{vhost}">>, [messages_unacknowledged])'
     return int(rabbitmq.evaluate(f"lists:sum([N || [{{messages_unacknowledged, N}}] <- {counts}])."))
 
 
 def test_acks_late_runs_again_and_acks_early_does_not(rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
-    """A process that is killed takes those with it that it acked when they started, and no others."""
+    """A killed process loses the tasks that it acked at their start, and no others."""
     scene = open_scene("rabbitmq")
     gate = scene.folder / "gate"
     with scene.worker() as worker:

@@ -1,4 +1,4 @@
-"""Time limits on a real worker: each is felt when it is due, whatever the task waits in."""
+"""Time limits on a real worker fire on time, whatever the task is waiting for."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from greenworker.errors import SoftTimeLimitExceeded, TimeLimitExceeded
 from tests.support.hard_tasks import WAITS
 from tests.support.scene import Scene
 
-PROMPT = 0.1  # seconds that a limit may be late for code that yields
-ROUNDS = 7  # runs whose median is judged: a shared machine may make a single one late
+PROMPT = 0.1  # seconds by which a limit may be late for code that yields
+ROUNDS = 7  # the median of these runs is checked, because a shared machine may delay a single one
 
 
 def lateness(notes: list[dict[str, Any]], limit: float) -> float:
-    """The median of how long after ``limit`` the tasks felt it."""
+    """Return the median time from ``limit`` until the tasks were interrupted."""
     late = [note["after"] - limit for note in notes]
-    assert max(late) > -0.02, f"before it was due: {notes}"  # some bodies begin a while after their limits have
+    assert max(late) > -0.02, f"before it was due: {notes}"  # some bodies start a while after their timers
     return statistics.median(late)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("task", ["soft", "async_soft"])
-def test_soft_limit(cell: Scene, task: str) -> None:
+def test_soft_limit_fires_on_time_and_can_be_caught(cell: Scene, task: str) -> None:
     caught = [cell.call(task) for _ in range(ROUNDS)]
     assert {result.get(15) for result in caught} == {"cleaned up"}
     assert lateness(cell.notes(*caught), 0.3) < PROMPT
@@ -34,7 +34,7 @@ def test_soft_limit(cell: Scene, task: str) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("swallow", [False, True])
-def test_hard_limit(cell: Scene, swallow: bool) -> None:
+def test_hard_limit_fires_on_time(cell: Scene, swallow: bool) -> None:
     results = [cell.call("hard", swallow) for _ in range(ROUNDS)]
     for result in results:
         with pytest.raises(TimeLimitExceeded, match=r"0\.3"):
@@ -46,7 +46,7 @@ def test_hard_limit(cell: Scene, swallow: bool) -> None:
 
 
 @pytest.mark.timing
-def test_hard_limit_of_a_coroutine(cell: Scene) -> None:
+def test_hard_limit_stops_coroutine_on_time(cell: Scene) -> None:
     results = [cell.call("async_hard") for _ in range(ROUNDS)]
     for result in results:
         with pytest.raises(TimeLimitExceeded):
@@ -55,7 +55,7 @@ def test_hard_limit_of_a_coroutine(cell: Scene) -> None:
     assert lateness(cell.wait_notes(ROUNDS, *results), 0.3) < PROMPT
 
 
-def test_hard_limit_after_the_soft_one(cell: Scene) -> None:
+def test_hard_limit_fires_after_soft_limit_was_caught(cell: Scene) -> None:
     result = cell.call("both")
     with pytest.raises(TimeLimitExceeded, match=r"0\.4"):
         result.get(15)
@@ -63,8 +63,8 @@ def test_hard_limit_after_the_soft_one(cell: Scene) -> None:
 
 
 @pytest.mark.timing
-def test_limits_reach_every_way_to_wait(cell: Scene) -> None:
-    """A limit ends whatever the task waits in, and the task is told of it as such."""
+def test_limits_interrupt_every_kind_of_wait(cell: Scene) -> None:
+    """Whatever the task is waiting for, it fails with the limit's own exception."""
     for options, raised in (
         ({"time_limit": 0.3}, TimeLimitExceeded),
         ({"soft_time_limit": 0.3, "time_limit": 10.0}, SoftTimeLimitExceeded),
@@ -76,7 +76,7 @@ def test_limits_reach_every_way_to_wait(cell: Scene) -> None:
         assert lateness(cell.notes(*results.values()), 0.3) < PROMPT
 
 
-def test_limits_of_the_message(cell: Scene) -> None:
+def test_time_limits_from_message_apply(cell: Scene) -> None:
     with pytest.raises(TimeLimitExceeded, match=r"0\.2"):
         cell.run("held", "/nonexistent", time_limit=0.2)
     with pytest.raises(SoftTimeLimitExceeded):

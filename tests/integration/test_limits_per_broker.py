@@ -1,4 +1,4 @@
-"""Two brokers that share one Redis for results share no limits there."""
+"""Two brokers that share one Redis for results do not share limits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def opened(settings: Settings) -> LimitStore:
     return store
 
 
-def test_staging_and_production_have_limits_of_their_own(open_scene: OpenScene) -> None:
+def test_brokers_sharing_result_store_have_separate_limits(open_scene: OpenScene) -> None:
     staging = open_scene("rabbitmq", results="redis")
     production = open_scene("rabbitmq", results=staging.results_url)
     tasks = [
@@ -34,20 +34,22 @@ def test_staging_and_production_have_limits_of_their_own(open_scene: OpenScene) 
         for store in (ours, theirs):
             assert store.acquire([PermitClaim("place", "a", LONG)])[0].holder == "a"
             assert store.acquire([PermitClaim("place", "b", LONG)])[0].holder == "a"
-            assert store.reserve_all([StartsClaim("shop.add", 0.1, 5)])[0].count == 1  # the first is free for both
+            assert (
+                store.reserve_all([StartsClaim("shop.add", 0.1, 5)])[0].count == 1
+            )  # each broker gets its own first start
         theirs.mark_side_queue(NEW)
         assert ours.side_queues(ANY_AGE) == []
 
 
-def test_what_older_workers_have_put_aside_is_found_by_all(open_scene: OpenScene) -> None:
-    """They have one list for all brokers, and may still run beside newer workers."""
+def test_side_queues_of_older_workers_are_visible_to_all_brokers(open_scene: OpenScene) -> None:
+    """Older workers keep one list for all brokers, and may still run alongside newer ones."""
     staging = open_scene("rabbitmq", results="redis")
     production = open_scene("rabbitmq", results=staging.results_url)
     with closing(opened(staging.client.settings)) as ours, closing(opened(production.client.settings)) as theirs:
         for side in (OLD, NEW):
-            ours.mark_side_queue(side)  # the first broker's list is theirs
+            ours.mark_side_queue(side)  # older workers use the first broker's list
             assert side in theirs.side_queues(ANY_AGE)
         [mark] = [answer.mark for answer in theirs.acquire([PermitClaim("place", "a", LONG, side=OLD.entry)])]
         assert theirs.forget(OLD, mark)
-        assert theirs.side_queues(ANY_AGE) == [NEW]  # it is taken over once
+        assert theirs.side_queues(ANY_AGE) == [NEW]  # each entry is adopted only once
         assert ours.side_queues(ANY_AGE) == [OLD, NEW]

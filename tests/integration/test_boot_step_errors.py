@@ -1,4 +1,4 @@
-"""Mistakes in boot steps, as check-config and a worker tell them."""
+"""How check-config and the worker report errors in boot steps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FILES = {
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """A folder with a project whose worker has a step of its own."""
+    """A folder with a project that has a custom boot step."""
     (tmp_path / "shop").mkdir()
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
@@ -49,7 +49,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_mistakes_are_found_without_a_start(project: Path, mistake: str) -> None:
+def test_step_definition_errors_are_reported_before_startup(project: Path, mistake: str) -> None:
     exit_code, text = MISTAKES[mistake]
     module = project / "shop" / "alive.py"
     module.write_text(module.read_text().replace('requires = ("timer",)', mistake))
@@ -67,7 +67,7 @@ def test_mistakes_are_found_without_a_start(project: Path, mistake: str) -> None
         ("raise ValueError('no licence today')", EXIT_SOFTWARE, "ValueError: no licence today"),
     ],
 )
-def test_a_step_that_fails_is_named(project: Path, fault: str, exit_code: int, text: str) -> None:
+def test_failing_step_is_named_in_error(project: Path, fault: str, exit_code: int, text: str) -> None:
     module = project / "shop" / "alive.py"
     module.write_text(
         module.read_text().replace("def start(self, worker):\n", f"def start(self, worker):\n        {fault}\n")

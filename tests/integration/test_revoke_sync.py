@@ -1,6 +1,4 @@
-"""A node that starts knows what its neighbours have heard to be revoked, before it runs its first task; and it does not
-wait for nodes that are not there.
-"""
+"""A starting node syncs revoked tasks from other nodes before its first task, and does not wait for absent ones."""
 
 from __future__ import annotations
 
@@ -20,14 +18,14 @@ from tests.support.worker import Worker
 
 UNWANTED = [f"unwanted-{number}" for number in range(20)]
 SECTIONS = {
-    "worker": {"concurrency": 4, "queues": "ours"},  # which Celery's worker does not consume
+    "worker": {"concurrency": 4, "queues": "ours"},  # Celery's worker does not consume this queue
     "log": {"level": "DEBUG", "format": "text", "color": "no"},
 }
 ASKS = "Syncing revoked tasks"
 
 
 def _start_among_revoked_tasks(scene: Scene) -> Worker:
-    """Start a node when twenty tasks wait that are revoked, and then one that is not; only that one may run."""
+    """Queue twenty revoked tasks and one that is not revoked, start a node, and check that only the last one runs."""
     for task_id in (*UNWANTED, "wanted"):
         scene.call("work", task_id=task_id, queue="ours")
     (newcomer,) = scene.start("newcomer")
@@ -39,7 +37,7 @@ def _start_among_revoked_tasks(scene: Scene) -> Worker:
 @pytest.mark.parametrize(
     ("broker", "gossip"), [("rabbitmq", "yes"), pytest.param("redis", "no", marks=pytest.mark.full)]
 )
-def test_celerys_worker_is_asked(broker: str, gossip: str, open_scene: OpenScene) -> None:
+def test_revokes_are_synced_from_celery_worker(broker: str, gossip: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, **SECTIONS, cluster={"gossip": gossip})
     with scene.celery_worker() as neighbour:
         scene.celery.control.revoke(UNWANTED)
@@ -49,7 +47,7 @@ def test_celerys_worker_is_asked(broker: str, gossip: str, open_scene: OpenScene
 
 @pytest.mark.full
 @pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
-def test_who_was_away_asks_again(broker: str, open_scene: OpenScene) -> None:
+def test_revokes_are_synced_again_after_reconnect(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, **SECTIONS)
     proxy = scene.proxy()
     with scene.celery_worker() as neighbour:
@@ -66,8 +64,8 @@ def test_who_was_away_asks_again(broker: str, open_scene: OpenScene) -> None:
         assert scene.ids("end") == ["wanted"], worker.output
 
 
-def test_greenworkers_nodes_are_asked_on_the_embedded_broker(open_scene: OpenScene) -> None:
-    """Its file keeps revokes, too, so these are taken out."""
+def test_revokes_are_synced_between_nodes_on_embedded_broker(open_scene: OpenScene) -> None:
+    """The broker's file also stores revokes, so the test deletes them there."""
     scene = open_scene("sqlite", **SECTIONS)
     (neighbour,) = scene.start("neighbour", worker={"queues": "other"})
     assert ASKS not in neighbour.output, "it was alone"
@@ -80,18 +78,18 @@ def test_greenworkers_nodes_are_asked_on_the_embedded_broker(open_scene: OpenSce
 
 
 def _forget(scene: Scene) -> int:
-    """Take the revokes out of the file; returns how many there were."""
+    """Delete the revokes from the broker's file, and return how many there were."""
     with closing(connect(database_path(scene.url), timeout=5.0)) as file, file:
         try:
             return file.execute("DELETE FROM revoked").rowcount
-        except OperationalError:  # the table is made for the first revoke
+        except OperationalError:  # the table is created with the first revoke
             return 0
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("broker", ["rabbitmq", pytest.param("redis", marks=pytest.mark.full)])
-def test_a_node_that_does_not_answer_holds_nobody_up(broker: str, open_scene: OpenScene) -> None:
-    """What it knows is learned when it answers."""
+def test_unresponsive_node_does_not_delay_startup(broker: str, open_scene: OpenScene) -> None:
+    """Its revokes are merged when it eventually replies."""
     scene = open_scene(broker, **SECTIONS)
     with scene.celery_worker() as neighbour:
         scene.celery.control.revoke("late")

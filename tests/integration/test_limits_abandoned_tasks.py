@@ -1,4 +1,4 @@
-"""What tasks hold that never come to their end: those that compute on after their time limit, and dead letters."""
+"""Tasks that never finish release their permits and locks: those that ignore a time limit, and dead letters."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.limits import open_limit_scene
 from tests.support.polling import wait_until
 
 
-def test_a_task_that_is_held_after_its_time_limit_has_no_place(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_task_suspended_after_time_limit_releases_permit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     with open_limit_scene("sqlite", tmp_path, request, workers=1) as scene:
         endless = scene.app.tasks["limits.endless"]
         endless.delay(True)
@@ -24,15 +24,15 @@ def test_a_task_that_is_held_after_its_time_limit_has_no_place(request: pytest.F
         wait_until(lambda: scene.lines(is_endless=False), 15.0, "the next one runs")
 
 
-def test_dead_letters_keep_no_equal_task_out(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """One of a task that the worker does not know, one that it refuses to decode."""
+def test_dead_lettered_task_releases_unique_lock(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Covers a task that the worker does not know, and a message that it refuses to decode."""
     clients = App("clients", set_as_current=False)
     gone = clients.task(name="limits.gone", unique="by args for 1h")(lambda what: None)
     too_deep: list[Any] = []
     for _ in range(DEFAULT_LIMITS.max_depth):
         too_deep = [too_deep]
     with open_limit_scene("sqlite", tmp_path, request, workers=1) as scene, clients.lent(scene.client.settings):
-        sender = scene.app.settings  # which allows more than the worker
+        sender = scene.app.settings  # with a higher max_depth than the worker
         scene.app.use_settings(replace(sender, worker=replace(sender.worker, max_depth=900)))
         for call in (partial(gone.delay, "what"), partial(scene.app.tasks["limits.once"].delay, too_deep)):
             first = call()

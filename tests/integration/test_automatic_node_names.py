@@ -1,4 +1,4 @@
-"""Workers that nobody has named: each finds a name of its own, and has it and its state again after a restart."""
+"""Workers without a configured name pick a unique one, and keep it and their state across restarts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
 
 @pytest.fixture
 def make(scene: Scene) -> Iterator[Make]:
-    """Makes workers on the scene's broker; ``state`` is the name of their state folder."""
+    """A factory of workers on the scene's broker. ``state`` is the name of their state directory."""
     with ExitStack() as ends:
 
         def make_one(name: str, state: str = "state", **environ: str) -> Worker:
@@ -49,17 +49,17 @@ def make(scene: Scene) -> Iterator[Make]:
 
 
 def names(*workers: Worker) -> list[str]:
-    """What they call themselves, once they are ready."""
+    """Wait until the workers are ready, and return their node names."""
     return [worker.wait_for_line(READY, 20.0).split()[0] for worker in workers]
 
 
 def paused(scene: Scene, name: str) -> bool:
-    """Whether the node has the queue paused."""
+    """Return whether the queue is paused on this node."""
     [queue] = scene.client.control.inspect([name], timeout=10.0).active_queues()[name]
     return queue["paused"] is not None
 
 
-def test_two_at_once_have_two_names_and_keep_them(scene: Scene, make: Make) -> None:
+def test_concurrent_workers_get_distinct_names_and_keep_them(scene: Scene, make: Make) -> None:
     workers = make("a"), make("b")
     for worker in workers:
         worker.launch()
@@ -75,16 +75,16 @@ def test_two_at_once_have_two_names_and_keep_them(scene: Scene, make: Make) -> N
 
 @pytest.mark.full
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
-def test_workers_that_replace_themselves_at_the_same_moment_do_not_swap_names(scene: Scene, make: Make) -> None:
+def test_simultaneous_reloads_do_not_swap_names(scene: Scene, make: Make) -> None:
     first, second = make("first").start(), make("second").start()
     scene.client.control.pool_restart(reload=True)
     for worker, name in ((first, PLAIN), (second, SECOND)):
         assert worker.wait_for_line(READY, 20.0, count=2) == f"{name} ready"
 
 
-def test_a_name_taken_by_a_worker_of_another_folder_is_left_to_it(scene: Scene, make: Make) -> None:
+def test_worker_renames_itself_if_name_is_taken_from_another_state_directory(scene: Scene, make: Make) -> None:
     ours, theirs, second = make("ours", "ours"), make("theirs", "theirs"), make("second", "theirs")
-    with ours:  # alone, as before there were others
+    with ours:  # runs alone first
         assert names(ours) == [PLAIN]
         scene.client.control.pause("celery", destination=[PLAIN], reply=True)
     for worker in (theirs, second, ours):
@@ -92,7 +92,7 @@ def test_a_name_taken_by_a_worker_of_another_folder_is_left_to_it(scene: Scene, 
     assert names(theirs, second) == [PLAIN, SECOND]
     ours.wait_for_line(rf"a node named '{PLAIN}' is already running \(process {theirs.pid}, .* continues as {THIRD}")
     ours.wait_for_line(rf"^{THIRD} ready")
-    assert paused(scene, THIRD)  # it took its state along
+    assert paused(scene, THIRD)  # its state moved with it
 
     ours.stop()
     theirs.stop()
@@ -103,7 +103,7 @@ def test_a_name_taken_by_a_worker_of_another_folder_is_left_to_it(scene: Scene, 
 
 
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
-def test_an_instance_is_called_by_its_name_unless_its_settings_name_it(make: Make, tmp_path: Path) -> None:
+def test_instance_name_is_node_name_unless_configured(make: Make, tmp_path: Path) -> None:
     mail, shop = make("mail", "mail", GREENWORKER_INSTANCE="mail"), make("shop", "shop", GREENWORKER_INSTANCE="shop")
     ini = tmp_path / "shop.ini"
     ini.write_text(ini.read_text().replace("[worker]", "[worker]\nname = till"))
@@ -112,7 +112,7 @@ def test_an_instance_is_called_by_its_name_unless_its_settings_name_it(make: Mak
 
 
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
-def test_a_given_name_that_is_taken_is_an_error(make: Make, scene: Scene) -> None:
+def test_configured_name_that_is_taken_is_an_error(make: Make, scene: Scene) -> None:
     with make("first"):
         second = make("second", GREENWORKER_WORKER_NAME="greenworker@%h")
         second.launch()

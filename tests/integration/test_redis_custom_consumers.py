@@ -1,4 +1,4 @@
-"""Messages that boot steps take over kombu: on Redis, none is lost with its connection."""
+"""Custom consumers that use kombu on Redis lose no message when their connection drops."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def taken(connection: Any, count: int, timeout: float = 10.0) -> list[Any]:
     return bodies
 
 
-def test_priorities_queues_and_acks_are_kombus(redis_url: str) -> None:
+def test_priorities_queues_and_acks_behave_as_in_kombu(redis_url: str) -> None:
     with redis_kombu.open_kombu(redis_url, ConnectionOptions()) as connection:
         producer = Producer(connection)  # type: ignore[no-untyped-call]
         for number in range(20):
@@ -44,8 +44,8 @@ def test_priorities_queues_and_acks_are_kombus(redis_url: str) -> None:
     assert client_of(redis_url).hlen("unacked") == 0
 
 
-def test_messages_that_nobody_acks_are_gone(redis_url: str) -> None:
-    """As those of remote control."""
+def test_no_ack_messages_are_not_kept_in_unacked(redis_url: str) -> None:
+    """Remote control consumes this way."""
     bodies: list[Any] = []
     with redis_kombu.open_kombu(redis_url, ConnectionOptions()) as connection:
         Producer(connection).publish("news", routing_key="letters", serializer="json")  # type: ignore[no-untyped-call]
@@ -56,18 +56,18 @@ def test_messages_that_nobody_acks_are_gone(redis_url: str) -> None:
         assert client_of(redis_url).hlen("unacked") == 0
 
 
-def test_a_message_whose_reply_is_lost_comes_again(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection ends after Redis has given the message away, and before anybody has read it."""
+def test_message_is_redelivered_if_reply_is_lost(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The connection drops after Redis has popped the message, but before the client has read it."""
     monkeypatch.setattr(redis_kombu, "REPLY_TIMEOUT", 0.0)
     client = client_of(redis_url)
     with redis_kombu.open_kombu(redis_url, ConnectionOptions()) as connection:
         Producer(connection).publish("precious", routing_key="parcels", serializer="json")  # type: ignore[no-untyped-call]
         channel = connection.channel()
         channel.basic_consume("parcels", False, lambda _: None, "tag")
-        connection.transport.cycle._register_BRPOP(channel)  # sends the command that waits
+        connection.transport.cycle._register_BRPOP(channel)  # sends the blocking command
         with pytest.raises(Empty):
             channel._brpop_read()
-        channel._brpop_start()  # the one that takes
+        channel._brpop_start()  # sends the command that takes the message
         wait_until(lambda: client.hlen("unacked") == 1, what="the message to be taken")
         channel.client.connection.disconnect()
         channel._in_poll = None
@@ -77,8 +77,8 @@ def test_a_message_whose_reply_is_lost_comes_again(redis_url: str, monkeypatch: 
     assert client.hlen("unacked") == client.llen("parcels") == 0
 
 
-def test_where_redis_cannot_wait_for_a_list(redis_url: str) -> None:
-    """As before its version 6.2: messages come all the same."""
+def test_messages_arrive_without_blmove(redis_url: str) -> None:
+    """Redis has BLMOVE only since version 6.2."""
     client = client_of(redis_url)
     client.acl_setuser(
         "old",

@@ -1,5 +1,6 @@
-"""A first project of Celery's (tests/support/tutorial), moved to greenworker's own App: other imports, and an INI file
-that ``print-config --import`` has made. Its client prints, and its tasks note, what they did with Celery.
+"""Celery's tutorial project (tests/support/tutorial) behaves the same after migrating to greenworker's App.
+
+The migration changes the imports, and generates an INI file with ``print-config --import``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def moved(source: str) -> str:
 
 
 @pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
-def test_the_project_does_what_it_did(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_migrated_project_gives_same_results(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     sources = {path.relative_to(TUTORIAL): path.read_text() for path in TUTORIAL.rglob("*.py")}
     urls = {
         "CELERY_BROKER_URL": request.getfixturevalue(f"{broker}_url"),

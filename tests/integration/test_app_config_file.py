@@ -1,4 +1,4 @@
-"""``App(config=...)``: the worker and the other commands read the INI file that the clients read."""
+"""With ``App(config=...)``, the worker and the other commands read the same INI file as the clients."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ url = sqlite:///{folder}/results.db
 """
 
 
-def test_all_commands_read_the_file_that_the_app_names(tmp_path: Path) -> None:
+def test_all_commands_read_app_config_file(tmp_path: Path) -> None:
     worker = Worker(tmp_path, app="shop:app", files={"shop.py": SHOP, "shop.ini": INI.format(folder=tmp_path)})
     at = worker._command.index("-C")
     del worker._command[at : at + 2]

@@ -1,4 +1,4 @@
-"""What the users of a Celery project do every day: revoke with a signal, print in a task, read a block warning."""
+"""Everyday use of a Celery project: revoking with a signal, printing in a task, and reading a blocking warning."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def worker(scene: Scene) -> Iterator[Worker]:
 
 
 @pytest.mark.parametrize(("name", "catches"), [("SIGUSR1", True), ("usr1", False), (signal.SIGUSR1.value, True)])
-def test_terminating_with_sigusr1_raises_the_soft_limit(
+def test_terminate_with_sigusr1_raises_soft_time_limit(
     scene: Scene, worker: Worker, name: str | int, catches: bool
 ) -> None:
     result = scene.celery.send_task("shop.waits", [catches])
@@ -53,7 +53,7 @@ def test_terminating_with_sigusr1_raises_the_soft_limit(
     assert "Soft time limit" not in worker.output
 
 
-def test_a_block_warning_names_the_line_of_the_project(scene: Scene, worker: Worker) -> None:
+def test_blocking_warning_names_line_in_project(scene: Scene, worker: Worker) -> None:
     gate = scene.folder / "gate"
     result = scene.celery.send_task("shop.computes", [str(gate)])
     try:
@@ -64,14 +64,14 @@ def test_a_block_warning_names_the_line_of_the_project(scene: Scene, worker: Wor
     wait_until(result.ready)
 
 
-def test_what_a_task_prints_is_logged(scene: Scene, worker: Worker) -> None:
+def test_task_output_is_redirected_to_log(scene: Scene, worker: Worker) -> None:
     result = scene.celery.send_task("shop.prints", ["hello"])
     for text in ("hello", "hello to stderr"):
         worker.wait_for_line(rf"WARNING celery.redirected \[shop.prints\[{result.id}\]\]: {text}$", 20.0)
     assert f"\n{node('worker')} ready\n" in worker.output
 
 
-def test_without_redirection_it_is_printed_at_once(open_scene: OpenScene) -> None:
+def test_task_output_is_unbuffered_without_redirection(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     with project_worker(scene, worker_redirect_stdouts=False) as worker:
         scene.send("shop.prints", "hello")

@@ -1,4 +1,4 @@
-"""One name, one node: on each broker the second one refuses, and what a dead one left behind holds nobody up."""
+"""Node names are unique on each broker: a second node refuses to start, but a dead node's mailbox blocks no one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
 from tests.support.polling import wait_until
 
-LEFTOVER_LIMIT = 1.5  # seconds; it is 0.5, and two busy cores
+LEFTOVER_LIMIT = 1.5  # seconds; 0.5 plus a margin for a busy machine
 
 Start = Callable[[], Consumer]
 
@@ -35,7 +35,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.fixture
 def make(url: str, tmp_path: Path) -> Iterator[Start]:
-    """Makes consumers called a@host, as far as their remote control: it is not started."""
+    """A factory of consumers named a@host, whose remote control is not started yet."""
     consumers: list[Consumer] = []
 
     def make_one() -> Consumer:
@@ -47,7 +47,7 @@ def make(url: str, tmp_path: Path) -> Iterator[Start]:
         }
         app = App("names", settings=load_settings(overrides=overrides, environ={}), set_as_current=False)
         consumer = WorkController(app, app.settings, STEPS).consumer
-        consumer.blueprint.step("connection").start(consumer)  # it makes the embedded broker
+        consumer.blueprint.step("connection").start(consumer)  # creates the embedded broker
         consumers.append(consumer)
         return consumer
 
@@ -59,7 +59,7 @@ def make(url: str, tmp_path: Path) -> Iterator[Start]:
 
 
 def begin(consumer: Consumer) -> float:
-    """Start its remote control; returns how long that took."""
+    """Start the consumer's remote control, and return how long that took."""
     began = time.monotonic()
     consumer.blueprint.step("control").start(consumer)
     return time.monotonic() - began
@@ -70,7 +70,7 @@ def end(consumer: Consumer) -> None:
     consumer.blueprint.step("control").stop(consumer)
 
 
-def test_the_second_one_refuses_until_the_first_has_ended(make: Start) -> None:
+def test_duplicate_name_is_refused_until_first_node_stops(make: Start) -> None:
     first, second, third = make(), make(), make()
     begin(first)
     with pytest.raises(NameTakenError, match=rf"'a@host' is already running \(process {os.getpid()}, since 20.* UTC\)"):
@@ -86,7 +86,7 @@ def test_the_second_one_refuses_until_the_first_has_ended(make: Start) -> None:
     assert begin(third) < LEFTOVER_LIMIT
 
 
-def test_whose_name_was_taken_while_it_was_away_says_so(make: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_name_taken_while_disconnected_is_logged(make: Start, caplog: pytest.LogCaptureFixture) -> None:
     first, second = make(), make()
     begin(first)
     first.listener.stop()
@@ -95,7 +95,7 @@ def test_whose_name_was_taken_while_it_was_away_says_so(make: Start, caplog: pyt
     wait_until(lambda: "this node's name while it was disconnected: 'a@host'" in caplog.text, state=lambda: caplog.text)
 
 
-def test_of_two_that_start_at_once_one_refuses(make: Start) -> None:
+def test_one_of_two_concurrent_nodes_is_refused(make: Start) -> None:
     both = make(), make()
     outcomes: list[str] = []
 
@@ -115,7 +115,7 @@ def test_of_two_that_start_at_once_one_refuses(make: Start) -> None:
     assert sorted(outcomes) == ["refused", "started"]
 
 
-def test_a_mailbox_without_a_node_costs_half_a_second(make: Start, url: str) -> None:
+def test_orphaned_mailbox_delays_startup_only_briefly(make: Start, url: str) -> None:
     consumer = make()
     connection = open_any([url], connection_options(consumer.parts.settings))
     channel = connection.channel()

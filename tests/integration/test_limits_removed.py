@@ -1,4 +1,4 @@
-"""Messages that wait aside for a limit which their task has no more, on each broker."""
+"""Messages in the side queue of a limit that has since been removed, on each broker."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ COUNT = CHUNK + 1
 
 
 @pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
-def test_they_go_back_to_their_queue(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """But not those of a task that has its limit still, or whose side queue is in use, or that others may know."""
+def test_side_queues_of_removed_limits_are_drained_into_original_queue(
+    broker: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """Except if the task still has its limit, the side queue is in use, or another worker may know the task."""
     lifted, limited = SideQueue("celery", "limits.free", "one"), SideQueue("celery", "limits.here", "other")
     deleted, elsewhere = SideQueue("celery", "limits.gone", "third"), SideQueue("theirs", "limits.theirs", "one")
     with open_limit_scene(broker, tmp_path, request, workers=1) as scene:

@@ -1,4 +1,4 @@
-"""Queues and limits that are changed while the worker runs: at once, over lost connections, and after a SIGKILL."""
+"""Runtime changes to queues and limits apply at once, and persist across reconnects and a SIGKILL."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
     return open_scene(request.param, results=True, worker=worker, broker={"reconnect_delay": "0.1s"})
 
 
-def test_what_a_worker_is_told_holds(scene: Scene) -> None:
+def test_runtime_changes_survive_reconnect_and_kill(scene: Scene) -> None:
     with scene.worker() as worker:
         scene.call_in_worker("consumer.add_queue", "extra")
         scene.call("lose_connection")
@@ -48,7 +48,7 @@ def test_what_a_worker_is_told_holds(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("scene", ["rabbitmq"], indirect=True)
-def test_queues_that_only_rabbitmq_has(scene: Scene) -> None:
+def test_add_queue_on_rabbitmq_validates_name_and_binds_delay_exchange(scene: Scene) -> None:
     with scene.worker() as worker:
         with pytest.raises(BrokerError, match=r"queue amq.reserved: RabbitMQ refused it: .* reserved prefix"):
             scene.call_in_worker("consumer.add_queue", "amq.reserved")
@@ -57,7 +57,7 @@ def test_queues_that_only_rabbitmq_has(scene: Scene) -> None:
                 scene.call_in_worker("consumer.add_queue", name)
         assert scene.call_in_worker("consumer.queues.names") == ["celery", CALL_QUEUE]
 
-        # Celery's clients send what they delay to exchanges that the worker has to have bound the queue to.
+        # Celery's clients send delayed tasks to exchanges to which the worker must have bound the queue.
         scene.call_in_worker("consumer.add_queue", "slow", "quorum")
         message = scene.client.message("tests.add", (1,), {}, {"queue": "slow"})
         envelope = scene.client.outgoing(message).envelope
@@ -68,8 +68,8 @@ def test_queues_that_only_rabbitmq_has(scene: Scene) -> None:
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_thousand_changes_under_load(scene: Scene) -> None:
-    """While tasks run, on that queue, too: none is lost or runs twice, and no connection is."""
+def test_thousand_queue_changes_under_load_cause_no_loss_or_duplicates(scene: Scene) -> None:
+    """Tasks run meanwhile, also on the changing queue. The connection must stay up."""
     count = 10_000
     with scene.worker() as worker:
         changing = scene.call("change_queues", "extra", 1_000, queue=CALL_QUEUE)
