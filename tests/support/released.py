@@ -9,11 +9,13 @@ import pytest
 
 from tests.support.worker import REPOSITORY
 
-RELEASES = ("e9318fd", "f77a41f")
+COMMITS = {"0.1.0": "e9318fd", "0.2.0": "f77a41f", "0.3.0": "5720cf40"}  # oldest first
+RELEASES = tuple(COMMITS)
 
 
-def released(commit: str, folder: Path) -> Path:
-    """Unpack the package as it was at ``commit``, and return the folder for PYTHONPATH. Skip without that history."""
+def released(version: str, folder: Path) -> Path:
+    """Unpack that version of the package, and return the folder for PYTHONPATH. Skip without its history."""
+    commit = COMMITS[version]
     target = folder / commit
     target.mkdir(exist_ok=True)
     command = ["git", "-C", str(REPOSITORY), "archive", commit, "greenworker"]

@@ -18,12 +18,13 @@ from tests.support.beat import LEADS, BeatNode, is_whole, take_ids
 from tests.support.event_receiver import EventReceiver
 from tests.support.polling import wait_until
 from tests.support.rabbitmq_cluster import FAULTS, RabbitCluster
-from tests.support.released import RELEASES, released
+from tests.support.released import released
 from tests.support.reliability.trial import Figures, Trial, now
 from tests.support.scene import Scene, amqp_channel, node
 
 LEASE_QUEUE = "greenworker.beat.shop"
 SENT = "sent tick:"
+CLASSIC_LEASE_RELEASES = ("0.1.0", "0.2.0")  # these keep the lease in classic queues
 
 
 @contextmanager
@@ -134,7 +135,7 @@ def _is_locked(url: str, queue: str) -> bool:
 
 
 def _beat(stack: ExitStack, folder: Path, name: str, urls: str, release: str | None = None) -> BeatNode:
-    """Start a beat process with a task for every second. ``release`` is the commit of an earlier version."""
+    """Start a beat process with a task for every second. ``release`` is an earlier version."""
     ini = {
         "worker": {"app": "shop:app"},
         "broker": {"url": urls},
@@ -201,7 +202,7 @@ def lost_lease_in_upgrade(trial: Trial) -> Figures:
     with ExitStack() as stack:
         if not trial.long:
             url = trial.new_url()
-            old = _beat(stack, trial.folder, "old", url, RELEASES[-1])
+            old = _beat(stack, trial.folder, "old", url, CLASSIC_LEASE_RELEASES[-1])
             new = _beat(stack, trial.folder, "new", url)
             _wait_for_ticks([old], 1)
             assert old.stop() == 0
@@ -211,7 +212,7 @@ def lost_lease_in_upgrade(trial: Trial) -> Figures:
             assert is_whole(take_ids(url))
             return {}
         cluster = stack.enter_context(_cluster(trial))
-        for release, fault in zip(RELEASES, ("killed", "frozen"), strict=True):
+        for release, fault in zip(CLASSIC_LEASE_RELEASES, ("killed", "frozen"), strict=True):
             url = trial.new_url()
             versions = (release, None, None, release)
             beats = [
