@@ -1,0 +1,51 @@
+# The checks and the quick tests, on each supported Python. nightly.yml and release.yml call this workflow too.
+name: Tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+    inputs:
+      full:
+        description: Run the full tier instead, on the oldest Python
+        type: boolean
+        default: false
+
+permissions:
+  contents: read
+
+concurrency:
+  group: tests-${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    name: Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ inputs.full && 330 || 60 }}
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ${{ fromJSON(inputs.full && '["3.11"]' || '["3.11", "3.12", "3.13", "3.14"]') }}
+    # The scripts install Debian's packages as root. On the runner itself, Chromium's packages are snaps, and AppArmor
+    # restricts user namespaces.
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      # --init reaps the orphans of killed workers. --privileged lets tests create namespaces and boot systemd. That
+      # needs an overlay mount whose upper layer, in /tmp, is not itself on Docker's overlay.
+      options: --init --privileged --volume /tmp --shm-size 1g --ulimit nofile=20000
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
+          persist-credentials: false
+      - name: Let root read the runner's checkout with git
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # The threshold of the benchmark in .ci/run was measured on Python 3.11.
+      - if: ${{ !inputs.full && matrix.python == '3.11' }}
+        run: .ci/run
+      - if: ${{ !inputs.full && matrix.python != '3.11' }}
+        run: scripts/check && scripts/test -ra
+      - if: ${{ inputs.full }}
+        run: scripts/test --full -ra
