@@ -1,6 +1,6 @@
-"""Asks pip-audit about vulnerabilities in the packages that greenworker runs with. scripts/audit runs this module.
+"""Checks greenworker's runtime dependencies for known vulnerabilities with pip-audit. scripts/audit runs this module.
 
-If pip-audit's service does not know a package, pip-audit itself passes it as clean. Here that counts as no answer.
+pip-audit passes a package that its service does not know. Here that counts as an inconclusive result.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CLEAN, VULNERABLE, UNKNOWN = 0, 1, 69
 
 
 def needed() -> dict[str, str]:
-    """The version of each installed package that greenworker, with any of its extras for users, needs to run."""
+    """Return the installed version of each runtime dependency, including those of all extras except ``test``."""
     extras = {*(metadata.metadata(PACKAGE).get_all("Provides-Extra") or ())} - {NOT_FOR_USERS}
     found: dict[str, str] = {}
     left = [(PACKAGE, extras)]
@@ -42,7 +42,7 @@ def needed() -> dict[str, str]:
 
 
 def report(answer: Mapping[str, Any]) -> tuple[int, str]:
-    """The exit code and the text to print for ``answer``, the JSON that pip-audit has printed."""
+    """Return the exit code and the text to print for ``answer``, pip-audit's JSON output."""
     asked = answer["dependencies"]
     unknown = [each["name"] for each in asked if "skip_reason" in each]
     lines = [
@@ -60,7 +60,7 @@ def report(answer: Mapping[str, Any]) -> tuple[int, str]:
 
 
 def main(pip_audit: str) -> int:
-    """Run ``pip_audit``, the path of that command, and print what it found; returns the exit code."""
+    """Run the command at the path ``pip_audit``, print its findings, and return the exit code."""
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as pins:
         pins.write("".join(f"{name}=={version}\n" for name, version in sorted(needed().items())))
         pins.flush()

@@ -1,7 +1,7 @@
-"""Finds modules of the package that import each other in a circle. scripts/check runs this module, which fails then.
+"""Finds import cycles in the package. scripts/check runs this module, and fails if there are any.
 
-An import under TYPE_CHECKING counts, for readers have to follow it too. import-linter's own contract,
-acyclic_siblings, is not used: it names imports that could go, but shows no circle.
+Imports under TYPE_CHECKING count, because readers have to follow them too. import-linter's acyclic_siblings contract is
+not used: it suggests imports to remove, but does not show the cycle.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ DRIVERS = f"{PACKAGE}.broker.drivers"
 
 
 def groups(graph: grimp.ImportGraph) -> list[list[str]]:
-    """The modules that import each other, directly or through others, one list for each such group."""
+    """Return each group of modules that import each other, directly or indirectly."""
     upstream = {module: graph.find_upstream_modules(module) for module in graph.modules}
     found = {frozenset({module, *(m for m in upstream[module] if module in upstream[m])}) for module in upstream}
     return sorted(sorted(group) for group in found if len(group) > 1)
 
 
 def shortest_circle(graph: grimp.ImportGraph, group: list[str]) -> tuple[str, ...]:
-    """The fewest modules of ``group`` of which each imports the next; the last is the first again."""
+    """Return the shortest cycle in ``group``. Each module imports the next, and the first is repeated at the end."""
     circles = (
         (*chain, chain[0])
         for module in group
@@ -36,7 +36,7 @@ def shortest_circle(graph: grimp.ImportGraph, group: list[str]) -> tuple[str, ..
 
 
 def lines(graph: grimp.ImportGraph, circle: tuple[str, ...]) -> list[str]:
-    """The import lines that make ``circle``, each with its place."""
+    """Return the import statements that form ``circle``, each with its file and line."""
     imports = [graph.get_import_details(importer=a, imported=b)[0] for a, b in itertools.pairwise(circle)]
     places = [f"{each['importer'].replace('.', '/')}.py:{each['line_number']}" for each in imports]
     width = max(map(len, places))

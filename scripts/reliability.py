@@ -1,7 +1,6 @@
-"""Reads the table of promises, docs/reliability.toml, and makes docs/reliability.md from it.
+"""Generates docs/reliability.md from the table of promises, docs/reliability.toml.
 
-The measured figures are in docs/reliability_figures.json. scripts/fault-report runs this as a module, to measure
-them.
+The measured figures are in docs/reliability_figures.json. scripts/fault-report runs this module to measure them.
 """
 
 from __future__ import annotations
@@ -113,13 +112,13 @@ class Promise:
 
     @property
     def row(self) -> str:
-        """This promise in the page's table."""
+        """Return this promise's row in the page's table."""
         brokers = dict.fromkeys(BROKERS[broker] for broker in self.brokers)
         return f"| {self.when} | {self.then} | {', '.join(brokers)} | {', '.join(self.pools)} |"
 
 
 def read_promises() -> tuple[Promise, ...]:
-    """All promises, in the table's order. Raises ValueError or TypeError if one is incomplete."""
+    """Return all promises, in the table's order. Raise ValueError or TypeError if one is incomplete."""
     return tuple(Promise(name, **row) for name, row in tomllib.loads(TABLE.read_text()).items())
 
 
@@ -129,10 +128,7 @@ def page_text() -> str:
 
 
 def measure(names: Sequence[str]) -> int:
-    """Run the long tests of the promises ``names`` (empty: all), and write the figures.
-
-    Returns pytest's exit code.
-    """
+    """Run the long tests of the promises ``names`` (empty: all), write the figures, and return pytest's exit code."""
     wanted = f"long and ({' or '.join(names)})" if names else "long"
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder) / "report.xml"
@@ -146,7 +142,7 @@ def measure(names: Sequence[str]) -> int:
 
 
 def _cell(case: ElementTree.Element) -> str:
-    """``promise-broker-pool`` of ``test_promise[promise-broker-pool-long]``."""
+    """Return ``promise-broker-pool`` for ``test_promise[promise-broker-pool-long]``."""
     return case.get("name", "").partition("[")[2].removesuffix("-long]")
 
 

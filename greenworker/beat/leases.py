@@ -32,7 +32,7 @@ MAX_LEASES = 16  # per app name
 # Keys stored next to the periodic tasks: the holder's metadata, and orphaned tasks. No task name starts like these.
 METADATA_KEY = "\x1fabout"
 ORPHAN_PREFIX = "\x1fleft "
-ORPHAN_TIMEOUT = 60  # seconds; an orphan not adopted by then was removed, and starts afresh if it returns
+ORPHAN_TIMEOUT = 60  # seconds; an orphan not adopted by then counts as removed, and restarts if it returns
 # How many times a held lease's list must be found empty before its holder is assumed to have nothing to send.
 MAX_EMPTY_READS = 4
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # a memory address in a repr, which differs between processes

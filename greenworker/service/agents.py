@@ -14,7 +14,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-# How the names of the folders with these sitecustomize modules end
+# Suffixes of the folders that contain these sitecustomize modules
 AGENT_FOLDERS = ("/opentelemetry/instrumentation/auto_instrumentation", "/newrelic/bootstrap")
 POSTPONED_VARIABLE = "_GREENWORKER_AGENTS"  # the folders that were taken off PYTHONPATH for the exec
 OTEL_PATCH_VARIABLE = "OTEL_PYTHON_AUTO_INSTRUMENTATION_EXPERIMENTAL_GEVENT_PATCH"
@@ -44,7 +44,7 @@ def start_agents(folders: Sequence[str]) -> None:
         os.environ.pop(OTEL_PATCH_VARIABLE, None)  # patching again would undo parts of ours, or mix in another pool
         try:
             runpy.run_path(f"{folder}/sitecustomize.py", run_name="sitecustomize")
-        except Exception as exc:  # Python also goes on if a sitecustomize module fails
+        except Exception as exc:  # Python also continues if a sitecustomize module fails
             sys.stderr.write(f"greenworker worker: the agent in {folder} did not start: {exc!r}\n")
 
 

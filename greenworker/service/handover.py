@@ -2,10 +2,10 @@
 
 The new process starts while the old one still runs, and has the same node name and state file from the start. Rules:
 
-* Once the new process consumes, the old one is *replaced*. It leaves the cluster without saying so, and answers remote
-  control under another name until its tasks have finished.
-* What two processes cannot have at once passes to the new one only when the old one has exited: the node's queue for
-  commands, and the files and ports that a Celery project sets up in ``worker_ready``.
+* Once the new process consumes, the old one is *replaced*. It leaves the cluster without announcing it, and answers
+  remote control under another name until its tasks have finished.
+* Exclusive resources pass to the new one only when the old one has exited: the node's queue for commands,
+  and the files and ports that a Celery project sets up in ``worker_ready``.
 """
 
 from __future__ import annotations

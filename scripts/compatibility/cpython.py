@@ -110,7 +110,7 @@ def known_kind(test: str) -> str | None:
 
 
 def compare(module: str, places: list[str], pattern: str) -> list[tuple[str, str, str, Result]]:
-    """Return the place, test, verdict and result of each of the module's tests that plain Python passes."""
+    """Return the environment, test, verdict and result of each of the module's tests that plain Python passes."""
     shutil.rmtree(OUTPUT / module, ignore_errors=True)
     (OUTPUT / module).mkdir(parents=True)
     plain = run("plain", module, None, {})
@@ -121,7 +121,7 @@ def compare(module: str, places: list[str], pattern: str) -> list[tuple[str, str
     for place in places:
         known = {test: kind for test in tests if place == "green" and (kind := known_kind(test))}
         results = run(place, module, [test for test in tests if test not in known], plain)
-        results |= run(place, module, list(known), plain)  # apart, since some of them shut the worker down
+        results |= run(place, module, list(known), plain)  # separately: some of them shut the worker down
         for test, result in results.items():
             if result.outcome == "passed":
                 verdict = "passed"
