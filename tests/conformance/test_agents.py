@@ -52,7 +52,7 @@ class Project:
 
     @contextmanager
     def worker(self, agent: Sequence[str], environ: Mapping[str, str], *arguments: str) -> Iterator[Worker]:
-        """Run a worker by the command ``agent``, and check that it had nothing to complain about."""
+        """Run a worker through the command ``agent``, and check that it logged no problems."""
         agents = install("agents", AGENTS, timeout=400.0)
         environ = {
             "PYTHONPATH": f"{agents}:{self.folder}:{REPOSITORY}",

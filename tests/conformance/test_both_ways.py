@@ -1,7 +1,7 @@
-"""Celery's client and our worker, our client and Celery's worker: the same cases, on every pair of broker and results.
+"""Celery's client with our worker, and our client with Celery's worker, on every pair of broker and result backend.
 
-The table of cases is tests/support/both_ways_cases.py; a row that fails is named by its test's id. The worker of a cell
-serves all cases. Most are sent at once, when it has started, and looked at one by one.
+The cases are in tests/support/both_ways_cases.py, and each test's id names its row. One worker per cell serves all
+cases. Most are sent together when it has started, and checked one by one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-pytest.register_assert_rewrite("tests.support.both_ways_cases")  # what its checks compare is shown when they fail
+pytest.register_assert_rewrite("tests.support.both_ways_cases")  # so that its failed asserts show their operands
 
 from tests.support import either_tasks
 from tests.support.both_ways_cases import CASES, Case, Seen
@@ -25,22 +25,22 @@ from tests.support.scene import OpenScene, Scene
 
 CELERY, GREENWORKER = "celery", "greenworker"
 WAIT = 25.0  # seconds for one result, on a machine that other tests share
-ELSEWHERE = {"TZ": "Asia/Kathmandu"}  # the worker's time zone, 5:45 from UTC: no date depends on it
+ELSEWHERE = {"TZ": "Asia/Kathmandu"}  # the worker's time zone, UTC+5:45, which must not affect any date
 PRIORITIES = (5, 0, 9, 3, 7, 0, 9, 6, 2, 5)
 
 
 @dataclass
 class Cell:
-    """A client of one kind and a worker of the other on one scene."""
+    """A client of one kind and a worker of the other, in one scene."""
 
     scene: Scene
     kind: str  # of the worker
     worker: Any
-    by_priority: Mapping[str, int]  # the ids of what was sent to the queue URGENT before there was a worker
+    by_priority: Mapping[str, int]  # ids sent to the queue URGENT before the worker started
     _sent: dict[str, Seen] = field(default_factory=dict)
 
     def send(self, case: Case, client: Any | None = None) -> Seen:
-        """Send ``case``; what is known of it then."""
+        """Send ``case``, and return what the client knows about it so far."""
         client = client or client_of(self.scene, self.kind)
         options = {**case.options, **(case.when(client) if case.when else {})}
         kwargs = {**case.kwargs, **({"gate": str(self.gate(case))} if case.gated else {})}
@@ -49,16 +49,16 @@ class Cell:
         return Seen(result, options, sent_at, self.kind)
 
     def send_all(self) -> None:
-        """Send those that are not to be watched on their way."""
+        """Send the cases that have no intermediate state to observe."""
         self._sent = {case.name: self.send(case) for case in CASES if not case.passes}
 
     def see(self, case: Case) -> Seen:
-        """What came of ``case``, when all has come of it."""
+        """Wait until ``case`` has finished, and return its observed effects."""
         seen = self._watch(case) if case.passes else self._sent[case.name]
         if case.is_stored:
             seen.value = outcome(seen.result)
         if not case.is_stored:
-            # Whatever would be stored is stored when a task that was sent after it has ended.
+            # Once a task that was sent later has finished, any result of this one would have been stored.
             client_of(self.scene, self.kind).send_task("shop.echo").get(timeout=WAIT)
         seen.notes = self.scene.wait_notes(case.notes, seen.result.id, timeout=WAIT)
         if retries := max((note.get("retries", 0) for note in seen.notes), default=0):
@@ -69,8 +69,8 @@ class Cell:
         return seen
 
     def _watch(self, case: Case) -> Seen:
-        """Send it now, and let it go when it was seen in the state that it passes."""
-        # Celery's rpc client does not look at its queue any more for states once it has waited for a result.
+        """Send the case now, and release its task once its intermediate state has been observed."""
+        # Once Celery's rpc client has waited for a result, it no longer polls its queue for states.
         seen = self.send(case, self.scene.new_celery() if self.kind == GREENWORKER else None)
         wait_until(
             lambda: seen.result.state == case.passes, WAIT, f"the state {case.passes}", lambda: seen.result.state
@@ -80,16 +80,16 @@ class Cell:
         return seen
 
     def forget(self) -> None:
-        """Let go of all results while there is a broker: those of Celery say goodbye to it when they are collected."""
+        """Drop all results while the broker is up: Celery's unsubscribe when they are garbage-collected."""
         self._sent.clear()
         gc.collect()
 
     def gate(self, case: Case) -> Path:
-        """The file that lets a held task go."""
+        """Return the file that releases a blocked task."""
         return self.scene.folder / f"{case.name} may end"
 
     def order_of_receipt(self) -> list[str]:
-        """The ids of what came from the queue URGENT, in the order in which the worker had them."""
+        """Return the ids from the queue URGENT, in the order in which the worker received them."""
 
         def received() -> list[str]:
             ids = re.findall(r"Task shop\.echo\[([\w-]+)\] received", self.worker.output)
@@ -100,12 +100,12 @@ class Cell:
 
 
 def client_of(scene: Scene, worker: str) -> Any:
-    """The client of the other kind."""
+    """Return a client of the other kind."""
     return scene.client if worker == CELERY else scene.celery
 
 
 def outcome(result: Any) -> Any:
-    """What ``get`` returns, or the exception that it raises."""
+    """Return the value of ``get``, or the exception that it raises."""
     try:
         return result.get(timeout=WAIT)
     except Exception as exc:
@@ -143,7 +143,7 @@ def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
         }
         environ = {**ELSEWHERE, either_tasks.RETRY_DELAYS: "1"}
         if kind == CELERY:
-            # prefork, for time limits are not in Celery's other pools.
+            # prefork, because Celery's other pools have no time limits.
             worker: Any = scene.celery_worker(CELERY, "-c", "8", pool="prefork", environ=environ)
         else:
             worker = scene.worker(environ=environ)
@@ -157,12 +157,12 @@ def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
 @pytest.mark.parametrize(
     "case", [pytest.param(case, id=case.name, marks=pytest.mark.timing if case.timed else ()) for case in CASES]
 )
-def test_both_ways(cell: Cell, case: Case) -> None:
+def test_celery_and_greenworker_interoperate(cell: Cell, case: Case) -> None:
     case.check(cell.see(case))
 
 
 def test_priority_order(cell: Cell) -> None:
-    """Highest first on RabbitMQ; on Redis lowest first, in kombu's four steps. Among equals, as they were sent."""
+    """Highest first on RabbitMQ; on Redis lowest first, in kombu's four steps. Equal priorities are FIFO."""
 
     def rank(priority: int) -> int:
         return priority // 3 if cell.scene.url.startswith("redis") else -priority

@@ -1,4 +1,4 @@
-"""A user's own Celery program, with no word about greenworker in it, is served by a greenworker worker."""
+"""A greenworker worker serves an ordinary Celery program that does not mention greenworker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KINDS = 7
 
 @pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
 def test_a_celery_program_gets_all_its_results(broker: str, open_scene: OpenScene) -> None:
-    """It checks them itself; that each task ran as often as it should is counted here."""
+    """The program checks its own results. This test counts how often each task ran."""
     scene = open_scene(broker, results="redis", **our_settings())
     with scene.worker():
         done = run_program(scene.url, scene.results_url)
@@ -30,7 +30,7 @@ def test_a_celery_program_gets_all_its_results(broker: str, open_scene: OpenScen
     assert len(runs) == len(set(runs)), "a task ran twice"
 
 
-def test_it_knows_nothing_of_greenworker() -> None:
+def test_program_does_not_mention_greenworker() -> None:
     assert "greenworker" not in PROGRAM.read_text()
 
 

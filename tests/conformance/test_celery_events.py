@@ -1,4 +1,4 @@
-"""Events: the same tasks on a real Celery worker and on ours, heard by Celery's own receiver."""
+"""The same tasks produce the same events on a real Celery worker and on ours, as seen by Celery's own receiver."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STRANGER = "shop.missing"
 
 
 def send_all(url: str) -> dict[str, str]:
-    """Send each task; returns their ids by what is special about them."""
+    """Send each task, and return the ids by case name."""
     with celery.Celery("client", broker=url, set_as_current=False) as client:
         return {
             "adds": client.send_task("shop.add", [1], {"y": 2}).id,
@@ -38,17 +38,17 @@ def send_all(url: str) -> dict[str, str]:
 
 @dataclass
 class Run:
-    """What was heard of one worker, from its start to its end."""
+    """The events of one worker, from startup to shutdown."""
 
     heard: EventReceiver
     ids: dict[str, str]
 
     def about(self, which: str) -> list[dict[str, Any]]:
-        """The events of one of the tasks."""
+        """Return the events of one task."""
         return [event for event in self.heard.events if event.get("uuid") == self.ids[which]]
 
     def shown(self, which: str) -> dict[str, Any]:
-        """What a monitor shows of one of the tasks, but for times, and places in a traceback."""
+        """Return what a monitor shows for one task, except for times and traceback locations."""
         task = self.heard.state.tasks[self.ids[which]]
         return {"state": task.state, **task.info(("name", "args", "kwargs", "retries", "result", "exception"))}
 
@@ -73,7 +73,7 @@ def celerys(open_module_scene: OpenScene) -> Run:
 
 @pytest.fixture(scope="module", params=["rabbitmq", "redis"])
 def ours(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Run:
-    """Ours, on each broker."""
+    """Our worker's events, on each broker."""
     events, cluster = {"tasks": "yes", "sent": "yes"}, {"heartbeat_interval": "1s"}
     scene = open_module_scene(request.param, events=events, cluster=cluster)
     return heard(scene.url, scene.worker())
@@ -87,36 +87,36 @@ def test_events_have_celerys_fields(celerys: Run, ours: Run, kind: str) -> None:
 
 
 def test_fields_have_celerys_types(celerys: Run, ours: Run) -> None:
-    """Of a task's events and the node's first."""
+    """Checks a task's events and the node's first event."""
     theirs, own = (_types([*run.about("adds"), run.heard.of("worker-online")[0]]) for run in (celerys, ours))
     assert len(theirs) == 4
     assert own == theirs
 
 
 @pytest.mark.parametrize("which", ["adds", "fails", "retried", "ignored", "sends", "stranger"])
-def test_monitors_show_what_they_show_of_celerys_tasks(celerys: Run, ours: Run, which: str) -> None:
+def test_monitors_show_the_same_task_details_as_with_celery(celerys: Run, ours: Run, which: str) -> None:
     theirs, own = celerys.shown(which), ours.shown(which)
     assert theirs["state"] in {"SUCCESS", "FAILURE", "STARTED"}
-    if which in {"stranger", "retried"}:  # ours says which tasks there are, and why it was tried again
+    if which in {"stranger", "retried"}:  # ours also lists the known tasks, and the reason for a retry
         assert theirs.pop("exception") != own.pop("exception")
     assert own == theirs
 
 
-def test_a_task_tells_an_event_of_its_own(celerys: Run, ours: Run) -> None:
-    """By ``self.send_event``."""
+def test_task_sends_a_custom_event(celerys: Run, ours: Run) -> None:
+    """With ``self.send_event``."""
     theirs, own = (run.heard.of("task-progress") for run in (celerys, ours))
     assert [(event["uuid"], event["percent"]) for event in own] == [(ours.ids["tells"], 50)]
     assert theirs[0].keys() - own[0].keys() <= {"retry", "retry_policy"}
 
 
-def test_monitors_know_the_names_of_expired_tasks(ours: Run) -> None:
-    """Celery tells that a task has expired, but not which: it never received it."""
+def test_monitors_show_the_names_of_expired_tasks(ours: Run) -> None:
+    """Celery reports the expiry without the name, because it sends no task-received event."""
     shown = ours.shown("expired")
     assert (shown["state"], shown["name"], shown["args"]) == ("REVOKED", "shop.add", "[5]")
 
 
 def test_a_node_is_online_first_and_offline_last(celerys: Run, ours: Run) -> None:
-    told = [event for event in ours.heard.events if event["type"] != "task-sent"]  # that is a client's
+    told = [event for event in ours.heard.events if event["type"] != "task-sent"]  # sent by the client
     assert (told[0]["type"], told[-1]["type"]) == ("worker-online", "worker-offline")
     assert [event["clock"] for event in told] == sorted(event["clock"] for event in told)
     [node] = ours.heard.state.workers.values()

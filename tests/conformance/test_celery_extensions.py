@@ -1,4 +1,4 @@
-"""What a Celery project adds to its worker: remote-control commands, revokes of its own, and a result backend."""
+"""A Celery project's extensions to its worker: remote-control commands, its own revokes, and a result backend."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Links, errbacks and chains: the same calls through Celery's client and ours, to Celery's worker and ours.
 
-What Celery's client and Celery's worker do together is the measure: what was noted there, the others must note too.
+Celery's client with Celery's worker is the reference: the other combinations must record the same.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Place:
     scene: Scene
 
     def transcript(self, play: Play, client: Any, queue: str) -> list[dict[str, Any]]:
-        """What the tasks of ``play`` noted, in an order of its own, each id replaced by the name of its task."""
+        """Return the sorted journal entries of ``play``'s tasks, with each id replaced by its task's name."""
         journal = self.scene.journal
         before = len(journal.lines())
         result = play.begin(Caller(client, queue))
@@ -40,9 +40,9 @@ class Place:
 
 
 def plain(line: dict[str, Any]) -> dict[str, Any]:
-    """What the task noted, without what the journal adds for tasks of ours alone.
+    """Return a journal entry without the fields that only greenworker's tasks have.
 
-    Celery makes a retry a child of the try before it, under the same id.
+    Celery makes a retry a child of the previous attempt, under the same id.
     """
     dropped = {"task", "at", *(["retries"] if "errback" in line else ["parent"] if line["retries"] else [])}
     return {key: value for key, value in line.items() if key not in dropped}
@@ -50,7 +50,7 @@ def plain(line: dict[str, Any]) -> dict[str, Any]:
 
 @dataclass
 class Caller:
-    """Sends through either client: their names are the same."""
+    """Sends through either client, since both have the same API."""
 
     client: Any
     queue: str
@@ -64,7 +64,7 @@ class Caller:
 
 @dataclass(frozen=True)
 class Play:
-    """A call, how many notes come of it, and what its result is (None: not looked at)."""
+    """A call, the number of journal entries that it produces, and its result (None: not checked)."""
 
     begin: Callable[[Caller], Any]
     notes: int
@@ -100,7 +100,7 @@ def place(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
 
 
 @pytest.mark.parametrize("name", PLAYS)
-def test_links_are_celerys(place: Place, name: str) -> None:
+def test_links_behave_as_in_celery(place: Place, name: str) -> None:
     play, celery, ours = PLAYS[name], place.scene.celery, place.scene.client
     expected = place.transcript(play, celery, THEIRS)
     assert len(expected) == play.notes
@@ -109,7 +109,7 @@ def test_links_are_celerys(place: Place, name: str) -> None:
     assert place.transcript(play, ours, OURS) == expected
 
 
-def test_a_chain_runs_to_its_end_and_each_step_has_its_result(place: Place) -> None:
+def test_chain_completes_and_stores_the_result_of_each_step(place: Place) -> None:
     caller = Caller(place.scene.celery, OURS)
     chain = celery.chain(caller.sign("total", 1), caller.sign("total", 10), caller.sign("total", 100))
     last = chain.apply_async()
@@ -119,7 +119,7 @@ def test_a_chain_runs_to_its_end_and_each_step_has_its_result(place: Place) -> N
     assert [value for _, value in last.parent.parent.collect()] == [1, 11, 111]
 
 
-def test_a_chain_that_breaks_fails_to_its_end(place: Place) -> None:
+def test_failed_step_fails_the_rest_of_its_chain(place: Place) -> None:
     caller = Caller(place.scene.celery, OURS)
     chain = celery.chain(caller.sign("fails", "no"), caller.sign("total", 10), caller.sign("total", 100))
     last = chain.apply_async()

@@ -34,7 +34,7 @@ SIGNATURE = {
 
 
 def add(*args: Any, **kwargs: Any) -> None:
-    """The task of these tests; it is never run."""
+    """The task that these tests send. It never runs."""
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def app() -> Iterator[celery.Celery]:
 
 
 def take(app: celery.Celery) -> kombu.Message:
-    """The one message on the app's queue."""
+    """Return the only message in the app's queue."""
     with app.connection_for_read() as connection, connection.channel() as channel:
         message = app.amqp.queues[app.conf.task_default_queue](channel).get(no_ack=True)
         assert message is not None
@@ -56,7 +56,7 @@ def take(app: celery.Celery) -> kombu.Message:
 
 
 def raw(message: kombu.Message) -> Envelope:
-    """What kombu took off the queue, before kombu unpacked it."""
+    """Return the message as kombu received it, before decoding."""
     headers = dict(message.headers)
     body = message.body
     if compression := message.properties.get("compression") or headers.get("compression"):
@@ -70,7 +70,7 @@ def sent_by_celery(app: celery.Celery, args: Any = (), kwargs: Any = None, **opt
 
 
 def received_by_kombu(app: celery.Celery, envelope: Envelope) -> kombu.Message:
-    """``envelope`` published as it is, and taken off the queue again."""
+    """Publish ``envelope`` unchanged, and return it as kombu receives it."""
     with app.connection_for_write() as connection:
         queue = app.amqp.queues[app.conf.task_default_queue]
         properties = {name: value for name, value in envelope.properties.items() if name != "expiration"}
@@ -89,7 +89,7 @@ def received_by_kombu(app: celery.Celery, envelope: Envelope) -> kombu.Message:
 
 
 CALLS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
-    # name: (what Celery's send_task is given beside args and kwargs, what our message has)
+    # name: (options for Celery's send_task, the corresponding fields of our message)
     "plain": ({}, {}),
     "args": ({"args": [1, "two", None, 3.5, [1, {"a": []}]]}, {"args": [1, "two", None, 3.5, [1, {"a": []}]]}),
     "kwargs": ({"kwargs": {"z": 1, "deep": {"a": [True]}}}, {"kwargs": {"z": 1, "deep": {"a": [True]}}}),
@@ -117,7 +117,7 @@ CALLS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "chain": ({"chain": [SIGNATURE]}, {"chain": [SIGNATURE]}),
     "reply_to": ({"reply_to": "me"}, {"reply_to": "me"}),
 }
-# Headers that Celery's client always writes, and we do if they say something else than this.
+# Headers that Celery's client always writes. We omit them when they have these values.
 WITHOUT_A_WORD = {
     "shadow": None,
     "eta": None,
@@ -141,7 +141,7 @@ COMBINATIONS = [
 
 
 def ours(app: celery.Celery, sent: Envelope, protocol: int, **fields: Any) -> TaskMessage:
-    """The message that we make for the same call; ids and origin are Celery's, for they are random."""
+    """Return our message for the same call. The ids and origin are copied from Celery's, because they are random."""
     if protocol == 2:
         random = {"id": sent.headers["id"], "origin": sent.headers["origin"]}
     else:
@@ -164,9 +164,7 @@ def comparable(envelope: Envelope, app: celery.Celery) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("call", "serializer", "protocol"), COMBINATIONS)
-def test_what_celery_sends_and_what_we_send_are_equal(
-    app: celery.Celery, call: str, serializer: str, protocol: int
-) -> None:
+def test_our_message_equals_celerys(app: celery.Celery, call: str, serializer: str, protocol: int) -> None:
     app.conf.task_protocol = protocol
     options, fields = CALLS[call]
     sent = sent_by_celery(app, **options, serializer=serializer)
@@ -175,9 +173,7 @@ def test_what_celery_sends_and_what_we_send_are_equal(
 
 
 @pytest.mark.parametrize("ignores_results", [False, True])
-def test_headers_that_we_leave_out_change_nothing_for_celerys_workers(
-    app: celery.Celery, ignores_results: bool
-) -> None:
+def test_omitted_headers_make_no_difference_to_celerys_worker(app: celery.Celery, ignores_results: bool) -> None:
     task = app.tasks["shop.add"]
     task.ignore_result = ignores_results
     sent = sent_by_celery(app, [1], ignore_result=None)
@@ -220,14 +216,14 @@ def test_countdown_and_expires_in_seconds(app: celery.Celery) -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 1])
-def test_a_time_in_another_zone_is_the_same_moment(app: celery.Celery, protocol: int) -> None:
+def test_time_in_another_zone_keeps_its_instant(app: celery.Celery, protocol: int) -> None:
     app.conf.update(task_protocol=protocol, timezone="Asia/Kolkata")
     decoded = decode_task(sent_by_celery(app, eta=ETA, expires=EXPIRES), ACCEPT)
     assert (decoded.eta, decoded.expires) == (ETA, EXPIRES)
     assert decoded.eta.utcoffset() == timedelta(0)  # type: ignore[union-attr]
 
 
-def test_values_that_plain_json_does_not_have(app: celery.Celery) -> None:
+def test_types_that_plain_json_lacks(app: celery.Celery) -> None:
     values = [ETA, ETA.date(), ETA.time(), Decimal("1.10"), uuid.UUID(int=5), b"bytes", b"\xff\x00"]
     sent = sent_by_celery(app, args=values, kwargs={"nested": {"list": values}})
     decoded = decode_task(sent, ACCEPT)
@@ -256,8 +252,8 @@ def test_compression_both_ways(app: celery.Celery, compression: str, protocol: i
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("zstandard"), reason="zstd needs the package zstandard")
-def test_zstd_as_kombu_names_it() -> None:
-    """kombu has it with another package alone (backports.zstd); the format and the names are one."""
+def test_zstd_uses_kombus_name() -> None:
+    """kombu needs another package for it (backports.zstd), but the format and the names are the same."""
     message = TaskMessage(id="a", task="shop.add", args=["long " * 1000])
     encoded = encode_task(message, compression="zstd")
     assert encoded.headers["compression"] == "application/zstd"
@@ -299,7 +295,9 @@ FULL = TaskMessage(
 
 @pytest.mark.parametrize("compression", [None, "gzip", "bzip2", "xz"])
 @pytest.mark.parametrize("serializer", ["json", "yaml", "msgpack"])
-def test_celerys_worker_reads_ours_of_protocol_2(app: celery.Celery, serializer: str, compression: str | None) -> None:
+def test_celerys_worker_reads_our_protocol_2_message(
+    app: celery.Celery, serializer: str, compression: str | None
+) -> None:
     message = received_by_kombu(app, encode_task(FULL, serializer=serializer, compression=compression))
     request = Request(message, app=app, hostname="here")
     assert (request.id, request.name, request.root_id, request.parent_id) == ("3d8b2b5e", "shop.add", "root", "parent")
@@ -319,7 +317,7 @@ def test_celerys_worker_reads_ours_of_protocol_2(app: celery.Celery, serializer:
     assert request.kwargsrepr == "{'z': 1}"
 
 
-def test_celerys_worker_reads_ours_of_protocol_1(app: celery.Celery) -> None:
+def test_celerys_worker_reads_our_protocol_1_message(app: celery.Celery) -> None:
     message = received_by_kombu(app, encode_task(FULL, protocol=1))
     assert "task" not in message.headers
     body, headers, decoded, utc = proto1_to_proto2(message, message.decode())
@@ -332,7 +330,7 @@ def test_celerys_worker_reads_ours_of_protocol_1(app: celery.Celery) -> None:
     assert body[2] == {"callbacks": [SIGNATURE], "errbacks": [SIGNATURE], "chord": SIGNATURE, "chain": None}
 
 
-def test_a_hybrid_message_means_to_us_what_it_means_to_celery(app: celery.Celery) -> None:
+def test_hybrid_message_is_decoded_as_in_celery(app: celery.Celery) -> None:
     """Headers of protocol 2 over a body of protocol 1: the headers win."""
     old = encode_task(dataclasses.replace(FULL, retries=1, headers={}), protocol=1)
     headers = {"task": "shop.add", "id": "other", "retries": 2, "root_id": "root"}
@@ -345,7 +343,7 @@ def test_a_hybrid_message_means_to_us_what_it_means_to_celery(app: celery.Celery
     assert decoded.callbacks == body[2]["callbacks"]
 
 
-def test_a_message_goes_on_as_it_came(app: celery.Celery) -> None:
+def test_reencoding_preserves_the_message(app: celery.Celery) -> None:
     """Decoding Celery's message and encoding it for a retry changes nothing but what the retry changes."""
     sent = sent_by_celery(app, [1], {"a": 2}, headers={"tenant": "a"}, shadow="s", time_limit=5, group_id="g")
     again = encode_task(dataclasses.replace(decode_task(sent, ACCEPT), retries=1))

@@ -1,8 +1,8 @@
-"""An unchanged Celery project: greenworker does with its tasks what Celery's prefork worker does.
+"""An unchanged Celery project behaves the same on greenworker as on Celery's prefork worker.
 
-One client program (everything_client.CHECKS) is run against both workers. What its clients get, and what hooks,
-signals and errbacks were told, must be equal, but for DIFFERENCES. greenworker runs it in each of its CONFIGURATIONS:
-on the fast path the project has no hooks and no signal receivers, and with Celery's tracer it has all of them.
+One client program (everything_client.CHECKS) runs against both workers. Its results, and the arguments of hooks,
+signals and errbacks, must be equal except for DIFFERENCES. greenworker runs it in each of its CONFIGURATIONS: on the
+fast path the project has no hooks and no signal receivers, and with Celery's tracer it has all of them.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ VOLATILE = {
     r"datetime\.datetime\([^()]*(\([^()]*\))?[^()]*\)": "<time>",
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?": "<time>",
     r"(gen|celery|worker)?\d*@[\w.-]+": "<node>",
-    r"gen\d*\.\.\.": "<node>...",  # the client's, in a long text that Celery has cut off there
+    r"gen\d*\.\.\.": "<node>...",  # the client's name, in a long text that Celery has truncated
     r"0x[0-9a-f]+": "<address>",
 }
 
-Run = tuple[dict[str, Any], list[Any]]  # what the client has got for each check, and the journal's lines
-Answer = list[Any]  # what the client has got, and the lives of all tasks that belong to it: [id, [what happened, ...]]
+Run = tuple[dict[str, Any], list[Any]]  # the client's result for each check, and the journal's lines
+Answer = list[Any]  # the client's result, and the history of each related task: [id, [event, ...]]
 
 
 @dataclass(frozen=True)
 class Difference:
-    """What greenworker does otherwise in the ``checks`` (a regular expression), why, and answers ``without`` it."""
+    """A difference in the ``checks`` (a regular expression), its reason, and how to get answers ``without`` it."""
 
     checks: str
     reason: str
@@ -59,50 +59,50 @@ class Difference:
 
 @dataclass(frozen=True)
 class Better:
-    """The result in a check that is not worth running against Celery's worker, and why it is not."""
+    """The expected result of a check that is not worth running against Celery's worker, and the reason."""
 
     value: Any
     reason: str
 
 
 def once(answer: Answer) -> Answer:
-    """Each event of a life once, and in a fixed order."""
+    """Deduplicate and sort the events of each task."""
     result, lives = answer
     told = {json.dumps(sorted({json.dumps(event) for event in events})) for _, events in lives}
     return [result, sorted(ID.sub("", re.sub(r"<id \d+>", "", life)) for life in told)]
 
 
 def without_postrun(answer: Answer) -> Answer:
-    """The same without the signal task_postrun. After ``once``."""
+    """Remove the signal task_postrun. Apply this after ``once``."""
     result, lives = answer
     return [result, [json.dumps([event for event in json.loads(life) if "postrun" not in event]) for life in lives]]
 
 
 def unlimited(answer: Answer) -> Answer:
-    """SoftTimeLimitExceeded without its argument."""
+    """Remove the argument of SoftTimeLimitExceeded."""
     return list(json.loads(re.sub(r"(SoftTimeLimitExceeded)\([\d.,]+\)", r"\1()", json.dumps(answer))))
 
 
 def orphaned(answer: Answer) -> Answer:
-    """Without the parents and roots of tasks, and the numbers of ids, which are given in the order of appearance."""
+    """Remove parent and root ids, and the numbers of ids, which are assigned in order of appearance."""
     without = re.sub(r"(parent_id|root_id)(\W+)<id \d+>", r"\1\2", json.dumps(answer))
     return list(json.loads(re.sub(r"<id \d+>", "<id>", without)))
 
 
 def unnamed(answer: Answer) -> Answer:
-    """Without the names of tasks in results."""
+    """Remove task names from results."""
     return list(json.loads(re.sub(r'"name": ("[^"]*"|null)', '"name": 0', json.dumps(answer))))
 
 
 def childless(answer: Answer) -> Answer:
-    """Without the children of the result, and with the remaining ids numbered again."""
+    """Remove the result's children, and renumber the remaining ids."""
     text = json.dumps([{key: value for key, value in answer[0].items() if key != "children"}, answer[1]])
     ids = list(dict.fromkeys(re.findall(r"<id \d+>", text)))
     return list(json.loads(re.sub(r"<id \d+>", lambda found: f"<id {ids.index(found[0]) + 1}>", text)))
 
 
 def unread(answer: Answer) -> Answer:
-    """Without the result."""
+    """Remove the result."""
     return [None, answer[1]]
 
 
@@ -168,7 +168,7 @@ def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     ],
     ids=str,
 )
-def test_every_check_has_celerys_answer(
+def test_every_check_matches_celery(
     subtests: pytest.Subtests, request: pytest.FixtureRequest, prefork: Run, way: Configuration, variant: str
 ) -> None:
     folder = request.getfixturevalue("tmp_path") / "project"
@@ -205,7 +205,7 @@ def test_a_task_does_not_see_that_it_was_parked(request: pytest.FixtureRequest, 
     assert seen["headers"] == "{'mine': 1}"
 
 
-def test_what_a_shutdown_ends_is_lost_or_put_back(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_task_interrupted_by_shutdown_is_lost_or_requeued(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """Lost if its message was acked when it started, as Celery does by default. Then its chord fails, too."""
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
     place = environment(tmp_path / "ours", request)
@@ -230,7 +230,7 @@ def test_what_a_shutdown_ends_is_lost_or_put_back(request: pytest.FixtureRequest
 
 
 def environment(folder: Path, request: pytest.FixtureRequest) -> dict[str, str]:
-    """For a worker and its client: places of their own for all that they share."""
+    """Return the environment of a worker and its client, with a private broker and files."""
     folder.mkdir()
     return {
         "PROJECT_BROKER": request.getfixturevalue("rabbitmq_session").new_vhost(),
@@ -242,7 +242,7 @@ def environment(folder: Path, request: pytest.FixtureRequest) -> dict[str, str]:
 
 
 def compare(name: str, ours: Answer, celerys: Answer) -> None:
-    """Fail if the answers differ, but for DIFFERENCES."""
+    """Fail if the answers differ, except for DIFFERENCES."""
     for difference in DIFFERENCES:
         if re.fullmatch(difference.checks, name):
             ours, celerys = difference.without(ours), difference.without(celerys)
@@ -266,7 +266,7 @@ def run_checks(worker: AbstractContextManager[Any], environ: Mapping[str, str], 
         )
         assert client.returncode == 0, client.stderr[-5000:]
         (journal.parent / "client.err").write_text(client.stderr)
-    # Only now are all lines there: a client has its result before the last hook has ended.
+    # The journal is only complete now: a client gets its result before the last hook has finished.
     return json.loads(client.stdout), [json.loads(line) for line in journal.read_text().splitlines()]
 
 
@@ -278,12 +278,12 @@ def answers(run: Run, absent: Collection[str] = ()) -> dict[str, Answer]:
 
 
 def lives(result: Any, lines: Sequence[Any]) -> list[Any]:
-    """What happened to the tasks whose ids are in ``result``, and to all that were called by them."""
+    """Return the histories of the tasks whose ids are in ``result``, and of all their descendants."""
     roots = {task_id: root for root, task_id, *_ in lines if root is not None}
     named = ID.findall(json.dumps(result))
     wanted = {roots.get(task_id, task_id) for task_id in named}
-    found: dict[str, list[Any]] = {task_id: [] for task_id in named}  # where lives are the same, this order stays
-    # A run may begin before the last one has ended, and an errback that is sent runs beside the task's last hooks.
+    found: dict[str, list[Any]] = {task_id: [] for task_id in named}  # equal histories keep this order
+    # A run may start before the previous one has finished, and a published errback overlaps the task's last hooks.
     for _, task_id, _, *event in sorted(lines, key=lambda line: (line[2], line[3] in SENT_ERRBACKS)):
         if roots.get(task_id, task_id) in wanted:
             found.setdefault(task_id, []).append(event)
@@ -291,7 +291,7 @@ def lives(result: Any, lines: Sequence[Any]) -> list[Any]:
 
 
 def alike(answer: Answer) -> Answer:
-    """``answer`` without what differs from run to run. Ids are numbered in the order in which they are named."""
+    """Return ``answer`` without what varies between runs. Ids are numbered in order of appearance."""
     text = json.dumps(answer)
     for number, task_id in enumerate(dict.fromkeys(ID.findall(text)), 1):
         text = text.replace(task_id, f"<id {number}>")

@@ -1,6 +1,6 @@
-"""The queues of a Celery project: greenworker declares just what Celery's own worker declares.
+"""greenworker declares a Celery project's queues exactly as Celery's own worker does.
 
-Else the project's clients and workers would meet a PRECONDITION_FAILED on RabbitMQ, or send to other keys in Redis.
+Otherwise the project's clients and workers would get PRECONDITION_FAILED on RabbitMQ, or use different keys in Redis.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def project(url: str, queues: tuple[Queue, ...]) -> Celery:
 
 @contextmanager
 def consuming(celery: Celery, on_delivery: Callable[[Delivery], None]) -> Iterator[tuple[Source, CeleryApp]]:
-    """A source of greenworker's that consumes the project's queues."""
+    """Consume the project's queues with a greenworker source."""
     app = CeleryApp(celery, "shop")
     settings = app.use_settings(load_settings(environ={}))
     waiter = get_backend("threads").make_waiter()
@@ -68,7 +68,7 @@ def consuming(celery: Celery, on_delivery: Callable[[Delivery], None]) -> Iterat
 
 
 def declared_on_rabbitmq(server: RabbitMQ, url: str) -> list[str]:
-    """Queues, exchanges and bindings, with all that the broker knows of their declaration."""
+    """Return the queues, exchanges and bindings, with all their properties."""
     vhost = url.rpartition("/")[2]
     told = server.evaluate(
         f'V = <<"{vhost}">>, '
@@ -80,7 +80,7 @@ def declared_on_rabbitmq(server: RabbitMQ, url: str) -> list[str]:
     return sorted(told.strip('"').replace(vhost, "VHOST").split(";"))
 
 
-def test_rabbitmq_has_the_same_after_either_worker(rabbitmq: RabbitMQ) -> None:
+def test_both_workers_declare_the_same_on_rabbitmq(rabbitmq: RabbitMQ) -> None:
     celerys, ours = rabbitmq.new_vhost(), rabbitmq.new_vhost()
     with project(celerys, QUEUES + RABBITMQS) as celery, celery.connection_for_read() as connection:
         celery.amqp.TaskConsumer(connection)
@@ -96,7 +96,7 @@ def bindings_in_redis(url: str) -> dict[bytes, set[bytes]]:
         return {key: client.smembers(key) for key in client.keys("_kombu.binding*")}
 
 
-def test_redis_has_the_same_after_either_worker(redis_url: str, redis_session: RedisServer) -> None:
+def test_both_workers_declare_the_same_on_redis(redis_url: str, redis_session: RedisServer) -> None:
     with project(redis_url, QUEUES) as celery, celery.connection_for_read() as connection:
         celery.amqp.TaskConsumer(connection)
         expected = bindings_in_redis(redis_url)
@@ -106,8 +106,8 @@ def test_redis_has_the_same_after_either_worker(redis_url: str, redis_session: R
     assert len(expected[b"_kombu.binding.media"]) == 2
 
 
-def test_what_cannot_be_run_goes_to_the_dead_letter_exchange_of_its_queue(rabbitmq_url: str) -> None:
-    """A project with such an exchange looks there for what was rejected, and not in greenworker's own queue."""
+def test_unrunnable_message_goes_to_its_queues_dead_letter_exchange(rabbitmq_url: str) -> None:
+    """A project with such an exchange expects rejected messages there, not in greenworker's dead-letter queue."""
     arguments = {"x-dead-letter-exchange": "dead", "x-dead-letter-routing-key": "letters"}
     got: list[Delivery] = []
     with (
@@ -134,7 +134,7 @@ def test_what_cannot_be_run_goes_to_the_dead_letter_exchange_of_its_queue(rabbit
 
 
 def test_a_broadcast_reaches_the_workers_and_leaves_no_queue_behind(rabbitmq: RabbitMQ) -> None:
-    """Each process has a name of its own for its queue. Nobody would ever empty the one of a sender."""
+    """Each process generates its own name for the queue. A producer's queue would never be consumed."""
     url, got = rabbitmq.new_vhost(), list[Delivery]()
     with (
         project(url, (Broadcast("everybody", queue="of_worker"),)) as worker,

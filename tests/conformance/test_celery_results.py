@@ -36,14 +36,14 @@ DONE = datetime(2031, 5, 6, 7, 8, 9, 123456, tzinfo=UTC)
 
 
 class ShopError(Exception):
-    """An exception of an app's own."""
+    """An application's own exception."""
 
     class Inner(Exception):  # noqa: N818 - nested classes are what is tested
-        """One inside another class."""
+        """An exception nested in another class."""
 
 
 class ParticularError(Exception):
-    """One that cannot be made from its args."""
+    """An exception that cannot be reconstructed from its args."""
 
     def __init__(self, code: int, *, text: str) -> None:
         self.code = code
@@ -58,7 +58,7 @@ def app() -> Iterator[celery.Celery]:
 
 
 def stored_by_celery(app: celery.Celery, result: Any, state: str, **options: Any) -> dict[str, Any]:
-    """The document that Celery's backend stores, as its bytes say."""
+    """Return the document that Celery's backend stores, decoded from its bytes."""
     task_id = str(uuid.uuid4())
     app.backend.store_result(task_id, result, state, **options)
     document: dict[str, Any] = json.loads(app.backend.get(app.backend.get_key_for_task(task_id)))
@@ -72,7 +72,7 @@ def read_by_celery(app: celery.Celery, meta: ResultMeta) -> dict[str, Any]:
 
 
 def through_json(document: dict[str, Any]) -> dict[str, Any]:
-    """What is left of ``document`` once it was encoded, in the order of its keys."""
+    """Return ``document`` after a JSON round trip, preserving the order of its keys."""
     plain: dict[str, Any] = json.loads(encode(document, "json")[0])
     return plain
 
@@ -153,7 +153,7 @@ def test_exceptions_from_us_to_celery(app: celery.Celery, exc: Exception) -> Non
     assert found.args == exc.args
 
 
-def test_an_exception_of_a_module_that_the_reader_has_not(app: celery.Celery) -> None:
+def test_exception_from_a_module_that_the_reader_lacks(app: celery.Celery) -> None:
     module = types.ModuleType("only_in_the_worker")
     gone = type("GoneError", (Exception,), {"__module__": module.__name__})
     document = stored_by_celery(app, gone("why", 1), FAILURE)
@@ -166,7 +166,7 @@ def test_an_exception_of_a_module_that_the_reader_has_not(app: celery.Celery) ->
     assert results.encode_exception(ours) == document["result"]  # and it can be passed on unchanged
 
 
-def test_an_exception_that_cannot_be_made_again_tells_what_there_was(app: celery.Celery) -> None:
+def test_unreconstructible_exception_keeps_its_details(app: celery.Celery) -> None:
     exc = ParticularError(5, text="bad")
     ours = decode_meta(stored_by_celery(app, exc, FAILURE)).result
     theirs = read_by_celery(app, ResultMeta("t", FAILURE, exc, date_done=DONE))["result"]
@@ -188,7 +188,7 @@ def test_an_exception_that_cannot_be_made_again_tells_what_there_was(app: celery
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_exceptions_that_both_have_are_caught_by_their_own_names(
+def test_exceptions_common_to_both_map_to_each_sides_class(
     app: celery.Celery, ours: Exception, theirs: type[Exception]
 ) -> None:
     at_celery = read_by_celery(app, ResultMeta("t", FAILURE, ours, date_done=DONE))["result"]
@@ -198,7 +198,7 @@ def test_exceptions_that_both_have_are_caught_by_their_own_names(
     assert at_ours.args == ours.args
 
 
-def test_an_unknown_task_reads_well_on_both_sides(app: celery.Celery) -> None:
+def test_unknown_task_error_is_readable_on_both_sides(app: celery.Celery) -> None:
     told = "no task is named 'shop.ad' (1 registered); did you mean 'shop.add'?"
     meta = ResultMeta("t", FAILURE, errors.NotRegistered("shop.ad"), traceback=told, date_done=DONE)
     assert repr(read_by_celery(app, meta)["result"]).startswith("Task of kind 'shop.ad' never registered")
@@ -214,7 +214,7 @@ def test_arguments_that_cannot_be_encoded_become_text_as_in_celery(app: celery.C
     assert ours["result"] == document["result"]
 
 
-def test_the_states_are_celerys() -> None:
+def test_states_match_celerys() -> None:
     for name in ("PENDING", "RECEIVED", "STARTED", "SUCCESS", "FAILURE", "RETRY", "REVOKED", "REJECTED", "IGNORED"):
         assert getattr(results, name) == getattr(celery.states, name)
     assert results.READY_STATES == celery.states.READY_STATES

@@ -1,6 +1,6 @@
-"""Celery's AsyncResult reads our results and ours reads Celery's: real workers on either side, three pairs of places.
+"""Celery's AsyncResult reads our results and ours reads Celery's, with real workers and three result backends.
 
-Each test runs the same calls against both pairs; what is expected stands once, below.
+Each test makes the same calls in both directions, and expects the same.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ WAIT = 20.0  # seconds for one result, on a machine that other tests share
 
 @dataclass
 class Pair:
-    """A client and a worker of the two kinds, whose results are kept in one place."""
+    """A client of one kind and a worker of the other, sharing a result backend."""
 
     client: Any
-    new_client: Callable[[], Any]  # one that has not waited for anything yet
+    new_client: Callable[[], Any]  # returns a client that has not waited for a result yet
 
     def send(self, task: str, *args: Any, **options: Any) -> Any:
         return self.client.send_task(f"shop.{task}", list(args), **options)
 
     def outcome(self, task: str, *args: Any) -> Any:
-        """What ``get`` returns, or the exception that it raises."""
+        """Return the value of ``get``, or the exception that it raises."""
         try:
             return self.send(task, *args).get(timeout=WAIT)
         except Exception as exc:
@@ -48,7 +48,7 @@ def reads(reader: str, broker: str, results: str, *marks: pytest.MarkDecorator) 
 OURS, THEIRS = "celery reads ours", "ours reads celery's"
 
 
-# test_both_ways has the two other pairs of a reader and a place in the quick tests.
+# test_both_ways.py covers the two other combinations of reader and backend in the quick tier.
 @pytest.fixture(
     scope="module",
     params=[
@@ -76,15 +76,15 @@ def pair(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
     [None, 0, "", [], "naïve 🦊", {"a": [1, {"b": None}]}, 2**70, [1.5, True], "x" * 1_000_000],
     ids=lambda value: repr(value)[:20],
 )
-def test_values_come_back(pair: Pair, value: Any) -> None:
+def test_values_round_trip(pair: Pair, value: Any) -> None:
     assert pair.outcome("give", value) == value
 
 
-def test_a_date_comes_back(pair: Pair) -> None:
+def test_date_round_trips(pair: Pair) -> None:
     assert pair.outcome("give_time") == {"when": datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)}
 
 
-def test_an_exception_of_the_project_comes_back_as_itself(pair: Pair) -> None:
+def test_project_exception_keeps_its_class(pair: Pair) -> None:
     found = pair.outcome("fails", "wrong", 3)
     assert type(found) is ShopError
     assert found.args == ("wrong", 3)
@@ -105,7 +105,7 @@ def test_get_may_return_the_exception(pair: Pair) -> None:
     assert type(found) is ShopError
 
 
-def test_an_exception_that_cannot_be_encoded_still_ends_the_wait(pair: Pair) -> None:
+def test_unencodable_exception_does_not_hang_get(pair: Pair) -> None:
     found = pair.outcome("unspeakable")
     assert isinstance(found, ShopError)
     assert "object object at" in str(found)
@@ -118,12 +118,12 @@ def test_a_value_that_cannot_be_encoded_is_a_failure(pair: Pair) -> None:
     assert result.state == "FAILURE"
 
 
-def test_a_retried_task_ends_well(pair: Pair) -> None:
+def test_retried_task_returns_its_final_result(pair: Pair) -> None:
     assert pair.outcome("flaky") == 1
 
 
-def test_a_state_of_the_tasks_own_is_seen_on_the_way(pair: Pair, tmp_path: Path) -> None:
-    # Celery's rpc client does not look at its queue any more for states once it has waited for a result.
+def test_custom_state_is_visible_while_the_task_runs(pair: Pair, tmp_path: Path) -> None:
+    # Once Celery's rpc client has waited for a result, it no longer polls its queue for states.
     result = pair.new_client().send_task("shop.held", [str(tmp_path / "seen"), "PROGRESS"])
     wait_until(lambda: result.state == "PROGRESS", WAIT, "the state PROGRESS")
     assert result.info == {"done": 1}
@@ -133,7 +133,7 @@ def test_a_state_of_the_tasks_own_is_seen_on_the_way(pair: Pair, tmp_path: Path)
     assert result.ready() and result.successful() and result.state == "SUCCESS" and result.result == "let go"
 
 
-def test_the_rest_of_the_record(pair: Pair) -> None:
+def test_result_metadata(pair: Pair) -> None:
     before = datetime.now(UTC) - timedelta(seconds=1)
     result = pair.send("add", 1, 2)
     assert result.get(timeout=WAIT, interval=0.1) == 3
@@ -152,7 +152,7 @@ def test_a_task_that_never_ran_is_pending_and_times_out(pair: Pair) -> None:
     assert time.monotonic() - begun < 5
 
 
-def test_many_results_come_to_those_who_wait(pair: Pair) -> None:
+def test_many_results_reach_their_callers(pair: Pair) -> None:
     results = [pair.send("add", number, 1) for number in range(200)]
     assert [result.get(timeout=WAIT) for result in results] == [number + 1 for number in range(200)]
 

@@ -1,4 +1,4 @@
-"""Signals: one run of the same tasks on a real Celery worker and on ours, told by the same receivers."""
+"""The same tasks send the same signals on a real Celery worker and on ours, as recorded by the same receivers."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.support.scene import OpenScene, Scene
 PAST = datetime.now(UTC) - timedelta(hours=1)
 REJECTION = ("shop.asks", ["task_prerun", "task_failure", "task_postrun"])
 OF_THE_LOOP = ("task_received", "task_revoked")
-# Each task once, and how many signals end with it: the last thing that happens there.
+# Each task runs once. These are the signals that come last, with their counts.
 ENDS = {"task_postrun": 8, "task_revoked": 1, "task_unknown": 1, "task_rejected": 1}
 
 
 def send_all(url: str) -> None:
-    """What both workers get: from a Celery client, but for what no client would send."""
+    """Send the tasks with a Celery client, except for messages that no client would produce."""
     with celery.Celery("client", broker=url, set_as_current=False) as client:
         client.send_task("shop.add", [1], {"y": 2})
         client.send_task("shop.breaks")
@@ -41,7 +41,7 @@ def send_all(url: str) -> None:
 
 
 def told(scene: Scene, worker: AbstractContextManager[object]) -> list[dict[str, Any]]:
-    """Every signal of one run of all the tasks, from the worker's start to its end."""
+    """Return every signal of one run of all the tasks, from the worker's startup to its shutdown."""
 
     def lines() -> list[dict[str, Any]]:
         return [line for line in scene.journal.lines() if "event" in line]
@@ -59,27 +59,27 @@ def told(scene: Scene, worker: AbstractContextManager[object]) -> list[dict[str,
 
 @pytest.fixture(scope="module")
 def both(open_module_scene: OpenScene) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    """What ours told, and what Celery's did."""
+    """The signals of our worker, and those of Celery's."""
     ours, celerys = open_module_scene("redis", worker={"concurrency": 4}), open_module_scene("redis")
     noting = {SIGNALS: "yes"}
     return told(ours, ours.worker(environ=noting)), told(celerys, celerys.celery_worker(environ=noting))
 
 
 @pytest.mark.parametrize("signal", [*OF_TASKS, *OF_MESSAGES, *OF_WORKERS])
-def test_each_signal_carries_what_celerys_does(both: Any, signal: str) -> None:
-    """As often, about the same tasks, with the same keywords, and in those that can be compared the same values."""
+def test_each_signal_has_celerys_arguments(both: Any, signal: str) -> None:
+    """The same count, tasks and keywords, and the same values where they are comparable."""
     ours, celerys = ([_comparable(line) for line in lines if line["event"] == signal] for lines in both)
     assert celerys, "no such signal in this run: the test compares nothing"
-    if signal == "task_received":  # Celery is silent about the one that has expired when it comes
+    if signal == "task_received":  # Celery does not send it for a task that arrives expired
         celerys.append(next(line for line in celerys if "shop.add" in line))
     assert sorted(ours) == sorted(celerys)
 
 
 def test_signals_of_a_run_come_in_celerys_order(both: Any) -> None:
-    """For each run of each task: what was told from its start to its end, in order.
+    """For each run of each task, the signals from start to finish have the same order.
 
-    But for the failure that a rejection is: Celery tells of it afterwards and outside of the task, where a receiver
-    would find no current task.
+    The exception is task_failure for a rejection: Celery sends it later, outside the task, where a receiver would find
+    no current task.
     """
     ours, celerys = (sorted(_runs(lines)) for lines in both)
     ours[ours.index(REJECTION)][1].remove("task_failure")
@@ -89,7 +89,7 @@ def test_signals_of_a_run_come_in_celerys_order(both: Any) -> None:
 
 
 def test_receivers_run_in_the_context_of_their_task(both: Any) -> None:
-    """Those that are told before and after the run, too, where Celery has no current task."""
+    """This includes the signals before and after the run, where Celery has no current task."""
     ours, _ = both
     lines = [line for line in ours if line["event"] in OF_TASKS and line["event"] != "task_success"]
     assert lines
@@ -102,7 +102,7 @@ def _comparable(line: dict[str, Any]) -> str:
 
 
 def _runs(lines: list[dict[str, Any]]) -> Iterator[tuple[str, list[str]]]:
-    """Task and events of each run. Those of the loop (received, revoked) may come at any time before."""
+    """Return the task and signals of each run. The consumer's signals (received, revoked) may come at any time."""
     within = [line for line in lines if line["event"] in OF_TASKS and line["event"] not in OF_THE_LOOP]
     for task_id in {line["current"] for line in within}:
         events: list[str] = []

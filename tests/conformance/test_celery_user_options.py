@@ -32,7 +32,7 @@ def test_options_reach_signals_and_boot_steps(more: list[str], tmp_path: Path, r
 
 
 @pytest.mark.full
-def test_celery_passes_the_same(tmp_path: Path, redis_url: str) -> None:
+def test_celery_passes_the_same_options(tmp_path: Path, redis_url: str) -> None:
     (tmp_path / "proj.py").write_text(PROJECT)
     with CeleryWorker(tmp_path, "proj", {"BROKER": redis_url}, FLAGS, pool="prefork") as worker:
         assert seen(worker.output) == SEEN
@@ -53,7 +53,7 @@ def test_beat_accepts_preload_options(tmp_path: Path, redis_url: str) -> None:
         pytest.param(["-A", "proj", "--processes=1", "--concurency=2"], "mean --concurrency?", marks=pytest.mark.full),
     ],
 )
-def test_a_mistake_is_a_usage_error(arguments: list[str], message: str, tmp_path: Path) -> None:
+def test_invalid_option_is_a_usage_error(arguments: list[str], message: str, tmp_path: Path) -> None:
     (tmp_path / "proj.py").write_text(PROJECT)
     (tmp_path / "native.py").write_text("from greenworker import App\napp = App('native')\n")
     done = run(tmp_path, "worker", *arguments)

@@ -23,14 +23,14 @@ CLIENT = load_program("celery_versions/client")
 
 @pytest.mark.full
 @pytest.mark.parametrize(("version", "broker"), list(product(VERSIONS, ["rabbitmq", "redis"])))
-def test_a_project_runs_with(
+def test_project_runs_with_each_supported_celery(
     version: str, broker: str, tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
 ) -> None:
     path = os.pathsep.join([str(packages(version)), str(tmp_path), str(REPOSITORY)])
     url = request.getfixturevalue(f"{broker}_url")
     environ = {"PYTHONPATH": path, "BROKER": url, "BACKEND": redis_url}
     with Worker(tmp_path, app="proj", files={"proj.py": PROJECT}, environ=environ):
-        if broker == "rabbitmq":  # version 4.3 lets nobody have such a queue that is not exclusive
+        if broker == "rabbitmq":  # RabbitMQ 4.3 refuses such queues unless they are exclusive
             with amqp_channel(url) as channel, pytest.raises(ResourceLocked):
                 channel.queue_declare(f"worker@{socket.gethostname()}.celery.pidbox", passive=True)
         client = [sys.executable, "-c", CLIENT]

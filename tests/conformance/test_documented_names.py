@@ -1,8 +1,7 @@
-"""Every name that the documentation shows to those who write tasks is there, and takes what it is said to take.
+"""Every documented name for task authors exists, and accepts its documented arguments.
 
-The names stand here as data, so that a page that is changed together with the code does not loosen the promise: whoever
-takes a name away has to take it out of this file. Names in a running worker, its commands and its settings are in
-``test_documented_worker.py``. What the names do is tested elsewhere.
+The names are listed here as data, so that changing a page together with the code cannot hide a removal. Names in a
+running worker, its commands and its settings are in ``test_documented_worker.py``. Behaviour is tested elsewhere.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ IMPORTS = {
         task_unknown worker_init worker_ready worker_shutdown worker_shutting_down""",
 }
 
-# What ``self.request`` has, and ``greenworker.app.current_context()`` returns.
+# Attributes of ``self.request`` and of ``greenworker.app.current_context()``.
 REQUEST = """args callbacks called_directly chain chord correlation_id delivery_info errbacks eta expires get group
     group_index headers hostname id ignore_result is_eager kwargs origin parent_id reply_to retries root_id shadow
     soft_time_limit time_limit timelimit"""
@@ -152,7 +151,7 @@ CALL_OPTIONS: dict[str, Any] = {
 
 
 def words(table: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Each name of a table, with what it belongs to."""
+    """Return each name in a table, with its owner."""
     return [(owner, name) for owner, names in table.items() for name in names.split()]
 
 
@@ -169,12 +168,12 @@ def greenworker_app() -> Iterator[App]:
 
 
 @pytest.mark.parametrize(("module", "name"), words(IMPORTS), ids=":".join)
-def test_it_can_be_imported(module: str, name: str) -> None:
+def test_documented_name_is_importable(module: str, name: str) -> None:
     assert getattr(importlib.import_module(module), name) is not None
 
 
 @pytest.mark.parametrize(("owner", "name"), words(MEMBERS), ids=".".join)
-def test_it_is_a_member(greenworker_app: App, owner: str, name: str) -> None:
+def test_documented_member_exists(greenworker_app: App, owner: str, name: str) -> None:
     add = greenworker_app.tasks["names.add"]
     owners = {"app": greenworker_app, "task": add, "result": AsyncResult("1", greenworker_app), "signature": add.s(1)}
     inspect.getattr_static(owners[owner], name)  # without opening a broker or a store
@@ -198,8 +197,8 @@ def test_signals_and_their_arguments(name: str, arguments: str) -> None:
 
 
 @pytest.mark.parametrize("option", TASK_OPTIONS)
-def test_options_of_a_task(greenworker_app: App, option: str) -> None:
-    """In the decorator and, except for those two that a class cannot have, in the body of a class."""
+def test_task_options(greenworker_app: App, option: str) -> None:
+    """In the decorator and, except for the two that a class cannot have, in a class body."""
     value = TASK_OPTIONS[option]
     task = greenworker_app.task(**{option: value})(print)
     assert isinstance(task, greenworker.Task)
@@ -209,7 +208,7 @@ def test_options_of_a_task(greenworker_app: App, option: str) -> None:
 
 
 @pytest.mark.parametrize("option", CALL_OPTIONS)
-def test_options_of_a_call(greenworker_app: App, assert_enqueued: Enqueued, option: str) -> None:
+def test_call_options(greenworker_app: App, assert_enqueued: Enqueued, option: str) -> None:
     given = {option: CALL_OPTIONS[option]}
     greenworker_app.tasks["names.add"].apply_async((1, 2), **given)
     greenworker_app.send_task("names.add", (1, 2), **given)
@@ -217,7 +216,7 @@ def test_options_of_a_call(greenworker_app: App, assert_enqueued: Enqueued, opti
     assert_enqueued("names.add", args=[1, 2], kwargs={}, count=3)
 
 
-def test_calls_as_the_pages_write_them(greenworker_app: App, assert_enqueued: Enqueued) -> None:
+def test_documented_call_forms(greenworker_app: App, assert_enqueued: Enqueued) -> None:
     app, add = greenworker_app, greenworker_app.tasks["names.add"]
     link = add.s(4).set(priority=5, countdown=0)
     add.delay(1, 2)
@@ -243,7 +242,7 @@ def test_schedules(greenworker_app: App) -> None:
     greenworker_app.add_periodic_task(30.0, add.s(3), name="half a minute")
 
 
-def test_arguments_of_the_app(tmp_path: Path) -> None:
+def test_app_arguments(tmp_path: Path) -> None:
     (tmp_path / "shop.ini").write_text("[task]\ntime_limit = 1m\n")
     broker, results = f"sqlite:///{tmp_path}/broker.db", f"sqlite:///{tmp_path}/results.db"
     given: dict[str, Any] = {"config": tmp_path / "shop.ini", "broker": broker, "include": ["json"]}
@@ -258,7 +257,7 @@ def test_arguments_of_the_app(tmp_path: Path) -> None:
 
 
 def test_shared_tasks(greenworker_app: App, assert_enqueued: Enqueued, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process._PROCESS, "shared", {})  # else all Apps that later tests make would have it
+    monkeypatch.setattr(process._PROCESS, "shared", {})  # otherwise every App in later tests would get this task
 
     @shared_task(name="names.shared", ignore_result=True)
     def send_mail(address: str) -> None:
@@ -269,7 +268,7 @@ def test_shared_tasks(greenworker_app: App, assert_enqueued: Enqueued, monkeypat
     assert_enqueued("names.shared", args=["ann@example.com"])
 
 
-def test_what_a_running_task_has(eager_app: App) -> None:
+def test_attributes_of_a_running_task(eager_app: App) -> None:
     missing = []
 
     @eager_app.task(bind=True, max_retries=3, default_retry_delay=0)
@@ -335,7 +334,7 @@ def test_a_celery_client_signs_its_messages() -> None:
     assert len(headers) == 3
 
 
-def test_errors_tell_what_the_pages_say() -> None:
+def test_errors_have_their_documented_details() -> None:
     bulk = errors.BulkError("not confirmed", ["sent"], ["unsent"])
     assert (bulk.sent, bulk.unsent) == (["sent"], ["unsent"])
     assert issubclass(errors.PublishError, errors.BrokerError)

@@ -1,7 +1,6 @@
-"""What the documentation shows of a running worker is there: parts that agents, boot steps and commands may use, remote
-control, the command line, and all settings.
+"""A running worker has everything that is documented: its extension API, remote control, commands and settings.
 
-As in ``test_documented_names.py``, the names stand here as data. One worker serves all tests; the last one ends it.
+As in ``test_documented_names.py``, the names are listed as data. One worker serves all tests; the last one stops it.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from greenworker.settings import load_settings
 from tests.support.programs import load_program
 from tests.support.worker import READY, Worker, run
 
-# A project that uses what the pages offer in a worker, written as they show it.
+# A project that uses the documented extension points, written as the manual shows.
 TASKS = load_program("documented_worker/tasks")
 INSIDE = load_program("documented_worker/inside")
 
@@ -72,7 +71,7 @@ INSPECT: list[tuple[str, tuple[Any, ...]]] = [
     ("memdump", (5,)),
 ]
 
-# Command lines of the pages, for the worker above. NODE is its name.
+# The manual's command lines, for the worker above. NODE is its name.
 COMMANDS = """\
 status
 status --json -d NODE
@@ -262,7 +261,7 @@ def worker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Worker]:
 
 @pytest.fixture(scope="module")
 def project(worker: Worker) -> Iterator[Any]:
-    """The module of the tasks, imported here as by a program that sends them."""
+    """The tasks module, imported here as a producer would."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(worker.folder)
         patch.setenv("GREENWORKER_CONFIG", str(worker.folder / "worker.ini"))
@@ -286,11 +285,11 @@ def test_a_task_with_its_own_request_and_strategy(project: Any) -> None:
 
 
 @pytest.mark.parametrize("owner", PARTS)
-def test_parts_of_a_worker(project: Any, node: str, owner: str) -> None:
+def test_documented_worker_attributes_exist(project: Any, node: str, owner: str) -> None:
     assert project.app.control.inspect(node).ask("missing", owner=owner, names=PARTS[owner].split()) == []
 
 
-def test_classes_of_the_project_are_used(project: Any, worker: Worker, node: str) -> None:
+def test_projects_custom_classes_are_used(project: Any, worker: Worker, node: str) -> None:
     project.app.control.election("monday", "rotate", "logs")
     worker.wait_for_line("Elected for rotate")
     wanted = {"announced", "consumer", "delivered", "gauges", "rotated", "snapshot", "worker"}
@@ -323,7 +322,7 @@ def test_events(project: Any, node: str) -> None:
 
 @pytest.mark.parametrize("line", COMMANDS.splitlines())
 def test_command_lines(project: Any, node: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run in this process, which is faster. Exit code 1 of ``dead`` means that there is no such letter."""
+    """They run in this process, which is faster. Exit code 1 of ``dead`` means that there is no such dead letter."""
     line, _, code = line.partition(": ")
     monkeypatch.setattr(sys, "argv", ["greenworker", *line.replace("NODE", node).split()])
     (command,) = entry_points(group="console_scripts", name="greenworker")
@@ -357,8 +356,8 @@ def test_settings_as_flags(tmp_path: Path) -> None:
     assert sorted(flags - set(shown.replace(",", " ").split())) == []
 
 
-def test_the_end(project: Any, worker: Worker, node: str) -> None:
-    """A restart of the pool, and the shutdown."""
+def test_pool_restart_and_shutdown(project: Any, worker: Worker, node: str) -> None:
+    """This must be the last test, because it stops the worker."""
     assert project.app.control.pool_restart(destination=[node], reply=True)
     worker.wait_for_line(READY, count=2)
     assert project.app.control.shutdown(destination=[node], reply=True)

@@ -1,4 +1,4 @@
-"""Flower 2 beside a real worker: its pages show the node, its tasks and its pool, and what its buttons send works."""
+"""Flower 2 with a real worker: its pages show the node, its tasks and its pool, and its buttons work."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ TASKS = load_program("flower/tasks")
 
 @dataclass
 class Flower:
-    """A Flower that looks at the node NODE, and the app whose tasks that runs."""
+    """A Flower that monitors the node NODE, and that node's app."""
 
     address: str
     app: App
 
     def get(self, path: str) -> Any:
-        """What an address of its API answers."""
+        """Return the response of an API path."""
         return json.loads(self.page(path))
 
     def page(self, path: str) -> str:
@@ -43,7 +43,7 @@ class Flower:
             return str(response.read().decode())
 
     def press(self, path: str, **values: object) -> str:
-        """What a button of its pages does: a POST; returns what Flower says of it, also of a refusal."""
+        """POST as a button does, and return Flower's message, also for an error."""
         data = urllib.parse.urlencode(values).encode()
         try:
             with urllib.request.urlopen(self.address + path, data, timeout=10.0) as response:
@@ -52,16 +52,16 @@ class Flower:
             return f"{exc.code} {exc.read().decode()}"
 
     def node(self) -> dict[str, Any]:
-        """What it knows of the node, asked anew. It keeps an old answer if the new one takes more than a second."""
+        """Refresh and return Flower's data on the node. It keeps the old data if the reply takes over a second."""
         answers: dict[str, dict[str, Any]] = self.get(f"/api/workers?refresh=1&workername={NODE}")
         return answers[NODE]
 
     def queues(self) -> set[str]:
-        """The queues that the node takes tasks from."""
+        """Return the queues that the node consumes."""
         return {queue["name"] for queue in self.node()["active_queues"]}
 
     def state_of(self, task_id: str) -> str | None:
-        """The state of a task, as its events have told it."""
+        """Return a task's state according to its events."""
         tasks: dict[str, dict[str, Any]] = self.get("/api/tasks")
         return tasks.get(task_id, {}).get("state")
 
@@ -93,11 +93,11 @@ def flower(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def _knows_the_node(flower: Flower) -> bool:
     try:
         return NODE in flower.page("/workers") and "stats" in flower.node()
-    except (OSError, KeyError):  # it does not listen yet, or has not heard of the node
+    except (OSError, KeyError):  # it is not listening yet, or has not discovered the node
         return False
 
 
-def test_pages_show_the_node_and_what_it_is(flower: Flower) -> None:
+def test_pages_show_the_node_and_its_details(flower: Flower) -> None:
     node = flower.node()
     assert node["stats"]["pool"]["max-concurrency"] == 5
     assert [queue["name"] for queue in node["active_queues"]] == ["celery"]
@@ -125,7 +125,7 @@ def test_buttons_work(flower: Flower) -> None:
     assert "--autoscale MAX,MIN" in flower.press(f"/api/worker/pool/autoscale/{NODE}", min=1, max=9)
 
 
-def test_the_button_that_terminates_a_task(flower: Flower) -> None:
+def test_terminate_button_stops_a_task(flower: Flower) -> None:
     sent = flower.app.send_task("shop.wait")
     wait_until(lambda: flower.state_of(sent.id) == "STARTED", what="the task to start")
     flower.press(f"/api/task/revoke/{sent.id}", terminate="true")

@@ -36,7 +36,7 @@ from tests.support.proxy import Proxy
 from tests.support.scene import OpenScene
 
 NODE = "peer@lab"
-LONG = 20.0  # seconds; nothing that is answered may take so long
+LONG = 20.0  # seconds; longer than any reply may take
 
 
 @dataclass
@@ -62,7 +62,7 @@ def peer(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
 
 
 def test_control_has_celerys_methods() -> None:
-    """With Celery's arguments, but for connections and channels, of which ``connected`` takes care."""
+    """They take Celery's arguments, except for connections and channels, which ``connected`` handles."""
     absent = {"Mailbox"}
     ignored = {"self", "kwargs", "connection", "channel", "extra_kwargs", "safe", "include_defaults", "destination"}
     for theirs, ours in ((CeleryControl, Control), (CeleryInspect, Inspect)):
@@ -81,7 +81,7 @@ def test_every_command_of_the_table_has_a_method() -> None:
 # --- asking
 
 
-def test_answers_are_those_that_celerys_client_gets(peer: Peer) -> None:
+def test_replies_equal_those_of_celerys_client(peer: Peer) -> None:
     gate = peer.folder / "gate"
     running = [peer.app.send_task("shop.held", [str(gate)]) for _ in range(5)]  # one more than there are slots
     later = peer.app.send_task("shop.add", [1, 2], countdown=50)
@@ -100,7 +100,7 @@ def test_answers_are_those_that_celerys_client_gets(peer: Peer) -> None:
     gate.touch()
 
 
-def test_who_is_waited_for_and_how_long(peer: Peer) -> None:
+def test_destination_and_limit_end_the_wait_for_replies(peer: Peer) -> None:
     began = time.monotonic()
     control = peer.app.control
     pong = [{NODE: {"ok": "pong"}}]
@@ -116,7 +116,7 @@ def test_who_is_waited_for_and_how_long(peer: Peer) -> None:
     assert time.monotonic() - began >= 1.2
 
 
-def test_a_broker_that_goes_or_falls_silent_is_told(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_or_unresponsive_broker_is_reported(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control, "REPLY_TIMEOUT", 1.5)
     with behind_a_proxy(peer) as (proxy, app), app.control.connected() as kept:
         assert kept.ping([NODE], LONG)
@@ -146,7 +146,7 @@ def test_commands_change_the_node(peer: Peer) -> None:
         assert control.pause("mail", **to) == [{NODE: {"error": "KeyError('pause')"}}]
 
 
-def test_it_works_on_green_threads_where_many_ask_at_once(peer: Peer) -> None:
+def test_concurrent_calls_from_green_threads(peer: Peer) -> None:
     source = load_program("remote_control/concurrent_requests")
     run_patched("eventlet" if peer.url.startswith("redis") else "gevent", source, peer.url, NODE)
 
@@ -205,7 +205,7 @@ def behind_a_proxy(peer: Peer) -> Iterator[tuple[Proxy, App]]:
         yield proxy, App("behind", settings=settings, set_as_current=False)
 
 
-def test_events_go_on_after_a_cut(peer: Peer) -> None:
+def test_events_resume_after_a_disconnect(peer: Peer) -> None:
     with behind_a_proxy(peer) as (proxy, app):
         events = app.events(timeout=LONG)
         received = iter(events)
@@ -246,7 +246,7 @@ def test_commands(peer: Peer, capsys: pytest.CaptureFixture[str], monkeypatch: p
     assert code == 0 and json.loads(out)["type"] == "worker-heartbeat"
 
 
-def test_the_live_events_end_on_an_interrupt_and_with_their_reader(peer: Peer) -> None:
+def test_events_command_exits_on_interrupt_or_closed_pipe(peer: Peer) -> None:
     def started() -> subprocess.Popen[str]:
         return subprocess.Popen(
             [sys.executable, "-m", "greenworker", "events", "--json"],
@@ -263,14 +263,14 @@ def test_the_live_events_end_on_an_interrupt_and_with_their_reader(peer: Peer) -
         interrupted.send_signal(signal.SIGINT)
         assert unread.stdout is not None
         unread.stdout.close()
-        peer.app.send_task("shop.add", [1, 2])  # whose events find nobody
+        peer.app.send_task("shop.add", [1, 2])  # its events go to the closed pipe
         for process in (interrupted, unread):
             assert process.wait(LONG) == 0
             assert process.stderr is not None and process.stderr.read() == ""
 
 
-def test_shutdown_is_told_to_those_who_are_there(peer: Peer, capsys: pytest.CaptureFixture[str]) -> None:
-    """Celery's nodes do not answer it. The last test, for the node is gone then."""
+def test_shutdown_reaches_live_nodes(peer: Peer, capsys: pytest.CaptureFixture[str]) -> None:
+    """Celery's nodes do not reply to it. This must be the last test, because it stops the node."""
     assert run(["control", "shutdown", "-d", NODE, "-b", peer.url]) == 0
     assert capsys.readouterr().out.splitlines()[2].split() == [NODE, "sent"]
     wait_until(lambda: not peer.app.control.ping([NODE], timeout=0.3), LONG, "the node to be gone")

@@ -84,7 +84,9 @@ def test_tasks_use_celerys_own_tracer_and_backend(
         ),
     ],
 )
-def test_the_worker_refuses_in_one_line(packages: list[str], change: str, expected: str, tmp_path: Path) -> None:
+def test_worker_refuses_to_start_with_a_one_line_error(
+    packages: list[str], change: str, expected: str, tmp_path: Path
+) -> None:
     folders = [install(packages[0].replace("==", "-"), ["--no-deps", *packages])] if packages else []
     path = os.pathsep.join(map(str, [*folders, tmp_path, REPOSITORY]))
     environ = {"PYTHONPATH": path, "BROKER": "memory://", "BACKEND": "cache+memory://"}

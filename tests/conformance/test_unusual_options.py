@@ -15,7 +15,7 @@ OPTIONS: list[dict[str, Any]] = [{"priority": -1}, {"priority": 300}, {"priority
 
 
 @pytest.mark.parametrize("kind", ["app", "project", pytest.param("celery", marks=pytest.mark.full)])
-def test_on_redis_they_run_and_are_retried(kind: str, open_scene: OpenScene) -> None:
+def test_unusual_options_run_and_retry_on_redis(kind: str, open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     worker: Any = scene.celery_worker() if kind == "celery" else scene.worker()
     if kind == "project":
@@ -32,6 +32,6 @@ def test_on_redis_they_run_and_are_retried(kind: str, open_scene: OpenScene) -> 
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [{"priority": -1}, {"task_id": LONG_ID}], ids=["priority", "task_id"])
-def test_celerys_client_cannot_send_them_to_rabbitmq(options: dict[str, Any], open_scene: OpenScene) -> None:
+def test_celerys_client_cannot_send_unusual_options_to_rabbitmq(options: dict[str, Any], open_scene: OpenScene) -> None:
     with pytest.raises(struct.error):
         open_scene("rabbitmq").celery.send_task("shop.add", (1,), **options)

@@ -115,13 +115,17 @@ def check(fleet: Fleet, client: str, case: str, result: Any, tag: str) -> None:
         pytest.param("prefork", "celery", marks=pytest.mark.full),
     ],
 )
-def test_a_workflow_ends_as_with_celery(request: pytest.FixtureRequest, workers: str, client: str, case: str) -> None:
+def test_workflow_has_the_same_outcome_as_with_celery(
+    request: pytest.FixtureRequest, workers: str, client: str, case: str
+) -> None:
     play(request.getfixturevalue(workers), client, case)
 
 
 @pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
 @pytest.mark.parametrize("way", CONFIGURATIONS, ids=str)
-def test_a_project_ends_every_workflow(open_scene: OpenScene, subtests: pytest.Subtests, way: Configuration) -> None:
+def test_every_workflow_completes_in_a_celery_project(
+    open_scene: OpenScene, subtests: pytest.Subtests, way: Configuration
+) -> None:
     scene = open_scene("redis", app="tests.support.workflow_celery:app", results="redis")
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **way.environ(scene.folder)}
     fleet = fleet_of(scene)

@@ -1,4 +1,4 @@
-"""Beat in a process whose clock is set, and on brokers that are killed and come back."""
+"""Beat when the system clock jumps, and when its broker is killed and restarted."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def faketime(request: pytest.FixtureRequest) -> str:
-    """The library that moves a process' clock."""
+    """The library that shifts a process's clock."""
     found = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     skip_or_fail(request, None if found else "faketime is not installed (Debian's package faketime)")
     return str(found)
 
 
-def test_a_clock_that_is_set_forward_and_back_by_an_hour(tmp_path: Path, faketime: str) -> None:
+def test_clock_jumps_forward_and_back_by_an_hour(tmp_path: Path, faketime: str) -> None:
     clock = tmp_path / "clock"
     clock.write_text("+0\n")
     environ = {
         "LD_PRELOAD": faketime,
         "FAKETIME_TIMESTAMP_FILE": str(clock),
         "FAKETIME_NO_CACHE": "1",
-        "FAKETIME_DONT_FAKE_MONOTONIC": "1",  # as in a real machine, whose monotonic clock nobody sets
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",  # on a real machine, the monotonic clock never jumps
     }
     with BeatNode(tmp_path, ini=INI, files=SHOP, environ=environ) as node:
         node.wait_for_line(SENT, count=2)
@@ -66,7 +66,7 @@ def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
     started.stop()
 
 
-def test_it_goes_on_when_its_broker_is_back(server: Any, tmp_path: Path) -> None:
+def test_beat_resumes_after_a_broker_restart(server: Any, tmp_path: Path) -> None:
     url = server.new_vhost() if isinstance(server, RabbitMQ) else server.new_database()
     with BeatNode(tmp_path, ini={**INI, "broker": {"url": url}}, files=SHOP) as node:
         node.wait_for_line(SENT, count=2)

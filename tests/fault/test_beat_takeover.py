@@ -1,4 +1,4 @@
-"""Nodes that send periodic tasks are killed and frozen: another takes over, and no due time is left out or doubled."""
+"""When the beat leader is killed or frozen, another node takes over, and no run is skipped or duplicated."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_another_takes_over_within_two_leases_of_a_kill(make_node: MakeNode, url
 
 
 @pytest.mark.full
-def test_five_takeovers_leave_nothing_out_and_send_nothing_twice(make_node: MakeNode, url: str) -> None:
+def test_five_takeovers_cause_no_gaps_or_duplicates(make_node: MakeNode, url: str) -> None:
     leader, standby = make_node("node0").start(), make_node("node1").start()
     for number in range(2, 7):
         wait_until(lambda node=leader: sent_by(node) >= 3, 20.0, "three periodic tasks")
@@ -83,7 +83,7 @@ def test_five_takeovers_leave_nothing_out_and_send_nothing_twice(make_node: Make
 
 
 @pytest.mark.full
-def test_a_node_that_stood_still_steps_down(make_node: MakeNode, url: str) -> None:
+def test_frozen_leader_steps_down(make_node: MakeNode, url: str) -> None:
     frozen, other = make_node("frozen").start(), make_node("other").start()
     frozen.wait_for_line("sent tick:")
     frozen.send(signal.SIGSTOP)

@@ -1,4 +1,4 @@
-"""``greenworker dead retry`` killed in the middle: each letter is in one queue or the other, or on RabbitMQ in both."""
+"""If ``greenworker dead retry`` is killed midway, each message is in one queue or the other, or on RabbitMQ in both."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MAIL = QueueSpec("mail")
 
 
 def ids(url: str, queue: str) -> list[str]:
-    """What is there, once each time. Reading is the same for every queue."""
+    """Return the ids in a queue, one per message. This works for any queue."""
     reader = make_driver([url], ConnectionOptions()).dead_queue(queue, PublisherOptions())
     try:
         return [str(letter.envelope.headers["id"]) for letter in reader.browse()]
@@ -34,10 +34,10 @@ def ids(url: str, queue: str) -> list[str]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", ["rabbitmq", "redis", "sqlite"])
-def test_no_letter_is_lost(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_no_dead_letter_is_lost(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     if kind == "sqlite":
         url = sqlite_url(tmp_path)
-        Consumer(tmp_path / "state" / "broker.db", [MAIL]).close()  # makes the file, as a worker does
+        Consumer(tmp_path / "state" / "broker.db", [MAIL]).close()  # creates the file, as a worker does
     else:
         url = request.getfixturevalue(f"{kind}_url")
     publisher, spec = make_driver([url], ConnectionOptions()).publisher(PublisherOptions()), dead_letter_spec(MAIL)
@@ -45,7 +45,7 @@ def test_no_letter_is_lost(kind: str, tmp_path: Path, request: pytest.FixtureReq
     publisher.publish(
         [Outgoing(encode_task(TaskMessage(each, "shop.add")), spec.name, queue=spec) for each in everything]
     )
-    first = Outgoing(encode_task(TaskMessage("first", "shop.add")), "mail", queue=MAIL)  # makes the queue
+    first = Outgoing(encode_task(TaskMessage("first", "shop.add")), "mail", queue=MAIL)  # creates the queue
     publisher.publish([first])
     publisher.close()
     config = write_ini(tmp_path / "dead.ini", {"broker": {"url": url}, "worker": {"queues": "mail"}})

@@ -1,4 +1,4 @@
-"""Elections among real processes, with one of them killed: at any moment of it, one task is sent and one alone."""
+"""Elections among real processes: whenever one of them is killed, exactly one task is sent."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
 
 
 def numbers(scene: Scene) -> list[int]:
-    """What tasks have noted, in order."""
+    """Return the numbers that the tasks have recorded, in order."""
     return [line["number"] for line in scene.journal.lines()]
 
 
 def elect(scene: Scene, number: int) -> None:
-    """Have all nodes choose the one that sends the task that notes ``number``."""
+    """Elect a node to send the task that records ``number``."""
     scene.client.control.election(f"election {number}", "task", scene.client.signature("shop.note", (number,)))
 
 
@@ -36,11 +36,11 @@ def all_know_all(workers: list[Worker]) -> None:
 
 
 def kill_who_sends(scene: Scene, workers: list[Worker], kind: str, number: int) -> Worker:
-    """Hold an election, and kill the first node that is heard to send an event of ``kind``."""
+    """Hold an election, and kill the first node that sends an event of ``kind``."""
     by_node = {node(worker.name): worker for worker in workers}
     began = False
     for event in scene.client.events(timeout=20.0):
-        if not began:  # the answer to the question with which listening begins: now we hear everything
+        if not began:  # the reply to the receiver's initial heartbeat request: from now on, no event is missed
             began = True
             elect(scene, number)
         if event["type"] == kind:
@@ -50,12 +50,12 @@ def kill_who_sends(scene: Scene, workers: list[Worker], kind: str, number: int) 
     raise AssertionError(f"no {kind}")
 
 
-def test_one_is_killed_in_the_middle(scene: Scene) -> None:
+def test_one_task_is_sent_when_a_node_is_killed_mid_election(scene: Scene) -> None:
     workers = scene.start(*NAMES)
     all_know_all(workers)
     for number, kind in enumerate((CLAIM, ELECT), start=1):
         workers.remove(kill_who_sends(scene, workers, kind, number))
         wait_until(lambda number=number: number in numbers(scene), TAKEN_OVER, f"the task {number}")  # type: ignore[misc]
-    elect(scene, 3)  # whoever would act twice has done so when this one is over
+    elect(scene, 3)  # any duplicate of an earlier election is sent before this one finishes
     wait_until(lambda: 3 in numbers(scene), TAKEN_OVER, "the task 3")
     assert numbers(scene) == [1, 2, 3]

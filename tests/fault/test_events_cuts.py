@@ -1,4 +1,4 @@
-"""Events while the broker is away, refuses to take any, or has a listener that never reads: tasks do not notice."""
+"""Tasks are unaffected when events cannot be sent: the broker is down or blocked, or a listener never reads."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.scene import OpenScene, Scene, amqp_channel
 TOLD = {"events": {"tasks": "yes"}}
 
 
-def test_events_of_a_lost_connection_are_sent_over_the_next(rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
-    """Those that were written and not confirmed, too. If only the confirm was lost, they come again as they were."""
+def test_events_are_resent_after_a_reconnect(rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
+    """This includes unconfirmed ones. If only the confirm was lost, they arrive twice, unchanged."""
     there = open_scene("classic", **TOLD)
     with Proxy(rabbitmq.port) as proxy, EventReceiver(there.url) as receiver:
         url = there.url.replace(f":{rabbitmq.port}/", f":{proxy.port}/")
@@ -31,7 +31,7 @@ def test_events_of_a_lost_connection_are_sent_over_the_next(rabbitmq: RabbitMQ, 
             proxy.resume()
             proxy.refuse(False)
             receiver.wait_for("task-succeeded", 3)
-            receiver.wait_for("worker-online", 2)  # events come over a connection of their own, perhaps before this one
+            receiver.wait_for("worker-online", 2)  # events have their own connection, which may be faster
         receiver.wait_for("worker-offline")
     assert sorted(event["uuid"] for event in receiver.of("task-succeeded")) == sorted(ids)
     assert receiver.events[-1]["type"] == "worker-offline"
@@ -40,8 +40,8 @@ def test_events_of_a_lost_connection_are_sent_over_the_next(rabbitmq: RabbitMQ, 
 
 
 @pytest.mark.full
-def test_a_broker_that_takes_nothing_and_a_listener_that_never_reads(tmp_path: Path, rabbitmq: RabbitMQ) -> None:
-    """RabbitMQ's memory alarm: whoever publishes is held, for as long as it lasts."""
+def test_blocked_broker_and_stalled_listener_do_not_delay_tasks(tmp_path: Path, rabbitmq: RabbitMQ) -> None:
+    """RabbitMQ's memory alarm blocks all publishers while it lasts."""
     server = RabbitMQ(tmp_path / "rabbitmq")
     server.start()
     try:

@@ -1,4 +1,4 @@
-"""A worker is killed with all that it holds: within one lease others have its places, its side queue and its locks."""
+"""When a worker is killed, others take over its permits, side queue and locks within one lease."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SLACK = 1.0  # for a machine that is busy
 @pytest.mark.parametrize(
     "broker", ["sqlite", *(pytest.param(name, marks=pytest.mark.full) for name in ("redis", "rabbitmq"))]
 )
-def test_within_a_lease_others_go_on(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_other_workers_take_over_within_a_lease(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     with open_limit_scene(broker, tmp_path, request, workers=2, lease_timeout=f"{LEASE:g}s") as scene:
         one, other = scene.workers
         other.stop()
@@ -33,7 +33,7 @@ def test_within_a_lease_others_go_on(broker: str, request: pytest.FixtureRequest
         other.start()
         one.kill()
         killed_at = time.time()
-        scene.release("tenant")  # its tasks come again, and may be the first
+        scene.release("tenant")  # its tasks are redelivered, and may come first
         wait_until(
             lambda: len(scene.lines(tenant="tenant", begins=False)) == 12, 4 * LEASE, "all have run", scene.lines
         )
@@ -46,8 +46,8 @@ def test_within_a_lease_others_go_on(broker: str, request: pytest.FixtureRequest
 @pytest.mark.parametrize(
     "broker", ["rabbitmq", *(pytest.param(name, marks=pytest.mark.full) for name in ("redis", "sqlite"))]
 )
-def test_no_death_is_forgotten_in_a_side_queue(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Its dead process still holds its place when the task comes again, so it is put aside: a new message."""
+def test_crash_count_survives_a_side_queue(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """The dead process still holds the permit on redelivery, so the task moves to a side queue as a new message."""
     with open_limit_scene(broker, tmp_path, request, workers=1, lease_timeout="3s") as scene:
         (worker,) = scene.workers
         scene.app.send_task("limits.deadly")
@@ -71,8 +71,8 @@ def the_lock_is_free_or_its_task_runs_again(scene: LimitScene, task_id: str, kil
 
 
 @pytest.mark.full
-def test_tasks_wait_for_a_store_that_is_away(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """None is lost, none runs without its limit, and the others go on."""
+def test_tasks_wait_while_the_limit_store_is_down(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """None is lost, none runs without its limit, and tasks without limits keep running."""
     with (
         RedisServer(tmp_path / "redis") as redis,
         open_limit_scene("rabbitmq", tmp_path, request, workers=1, results=redis.url(1)) as scene,
@@ -92,7 +92,7 @@ def test_tasks_wait_for_a_store_that_is_away(request: pytest.FixtureRequest, tmp
 @pytest.mark.full
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(rabbitmq.missing() is not None, reason="no RabbitMQ of its own can be started")
-def test_what_is_aside_outlives_the_broker(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_side_queue_survives_a_broker_crash(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """RabbitMQ is killed with a side queue half done: the other half runs when it is back."""
     server = rabbitmq.RabbitMQ(tmp_path / "rabbitmq")
     server.start()

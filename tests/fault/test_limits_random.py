@@ -23,12 +23,12 @@ STEPS = 10
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("broker", ["rabbitmq", "sqlite", "redis"])
-def test_all_run_and_never_too_many_at_once(
+def test_all_tasks_run_and_max_running_is_never_exceeded(
     broker: str, seed: int, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     chance = random.Random(seed)
     sent = 0
-    killed: dict[int, float] = {}  # process: when
+    killed: dict[int, float] = {}  # pid -> time of the kill
     with open_limit_scene(broker, tmp_path, request, workers=2, lease_timeout="3s") as scene:
         for _ in range(STEPS):
             numbers = range(sent, sent := sent + chance.choice([1, 20, 100]))
@@ -59,10 +59,10 @@ def send(scene: LimitScene, chance: random.Random, numbers: Sequence[int]) -> No
 
 
 def with_ends(lines: Sequence[Line], killed: Mapping[int, float]) -> list[Line]:
-    """What ran in a process that was killed has ended then.
+    """Add an end, at the time of the kill, for each task that was running in a killed process.
 
-    A number may run twice there at the same time: RabbitMQ has a message twice if its worker is killed after it has put
-    it aside, and before the ack.
+    A number may run twice there at once: RabbitMQ has two copies of a message if its worker is killed between moving it
+    to a side queue and the ack.
     """
     running: Counter[int] = Counter()
     for line in lines:

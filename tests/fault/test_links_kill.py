@@ -1,4 +1,4 @@
-"""A worker killed again and again while tasks with links end: no link is lost, whatever was confirmed when it died."""
+"""A worker is killed repeatedly while tasks with links finish. No link is lost, whatever had been confirmed."""
 
 from __future__ import annotations
 
@@ -35,5 +35,5 @@ def test_no_link_is_lost(kind: str, open_scene: OpenScene) -> None:
 
 
 def parents(scene: Scene, which: str) -> set[str]:
-    """The tasks whose link of that name has run."""
+    """Return the tasks whose link of that name has run."""
     return {line["of"] for line in scene.journal.lines() if line["event"] == which}

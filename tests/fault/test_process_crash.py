@@ -58,7 +58,7 @@ def test_the_next_start_accounts_for_every_task(open_scene: OpenScene, broker: s
             worker.wait_for_line(rf"\[{task_id}\] is lost")
         wait_until(lambda: len(scene.ids("errback")) >= len(running), what="the errbacks", state=scene.journal.lines)
         lost = [task_id for task_id in behind if scene.outcome(task_id) is not None]
-        # RabbitMQ may deliver them in a batch of their own, whose ack is then on its way at the crash.
+        # RabbitMQ may deliver them in a separate batch, whose ack is then in flight at the crash.
         assert not lost or broker in {"rabbitmq", "quorum"}, "they were acked, but had not started"
         scene.wait_notes(2, late)
         scene.run("early", 0)

@@ -1,4 +1,4 @@
-"""Workers on Redis that are killed, frozen or blocked, a Redis that goes away: nothing is lost, little runs twice."""
+"""Killed, frozen or blocked workers on Redis, and Redis outages: nothing is lost, and few tasks run twice."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def make_scene(folder: Path, url: str, *, lease_timeout: float = 2.0, **worker: 
 
 @contextmanager
 def again_and_again(call: Callable[[], object], interval: float) -> Iterator[list[float]]:
-    """Call it every ``interval`` seconds meanwhile; the list has when."""
+    """Call a function every ``interval`` seconds during the block. Yield the list of call times."""
     over = threading.Event()
     called: list[float] = []
 
@@ -65,7 +65,7 @@ def nothing_left(scene: Scene) -> None:
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
 @full  # the quick tier has the promise killed_worker
 def test_killed_workers_lose_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
-    """Three in a row, killed in the midst of their batches, then one that goes on to the end."""
+    """Three workers in a row are killed mid-batch, and a fourth finishes the work."""
     scene = make_scene(tmp_path, redis_url, pool=pool)
     ids = scene.send("work", 0.02, count=900)
     flying: set[str] = set()
@@ -84,7 +84,7 @@ def test_killed_workers_lose_nothing(pool: str, tmp_path: Path, redis_url: str) 
 
 
 def in_flight(lines: list[dict[str, Any]]) -> set[str]:
-    """The tasks that, when the last line was written, ran or had ended so shortly before that no ack may be out."""
+    """Return the tasks that were running at the last journal line, or had finished too recently to be acked."""
     killed_at = max(line["at"] for line in lines)
     ended = {line["id"]: line["at"] for line in lines if line["event"] == "end"}
     begun = {line["id"] for line in lines if line["event"] == "begin"}
@@ -115,7 +115,7 @@ def test_a_task_waiting_for_its_eta_keeps_its_lease(tmp_path: Path, redis_url: s
     scene.close()
 
 
-def test_a_worker_that_stands_still_is_taken_over_from_and_learns_of_it(tmp_path: Path, redis_url: str) -> None:
+def test_frozen_worker_loses_its_lease_and_notices(tmp_path: Path, redis_url: str) -> None:
     scene = make_scene(tmp_path, redis_url, concurrency=2)
     with scene.worker("one") as one:
         ids = scene.send("work", 0.5, count=12)
@@ -130,14 +130,14 @@ def test_a_worker_that_stands_still_is_taken_over_from_and_learns_of_it(tmp_path
             nothing_left(scene)
         assert one.stop() == 0
     assert set(counted(scene.ids("begin"))) <= set(ids)
-    # What ran when it stood still, and what freed slots began before the loop had a look at its lease.
+    # The tasks running at the freeze, and those that freed slots started before the loop checked its lease.
     assert len(counted(scene.ids("begin"))) <= 4
     scene.close()
 
 
 @pytest.mark.full  # the test above covers a takeover, too
-def test_a_worker_that_stands_still_is_taken_over_from(tmp_path: Path, redis_url: str) -> None:
-    """One whose loop is held up by a task is not: its native thread keeps the lease (see the guardian's tests)."""
+def test_frozen_workers_messages_are_taken_over(tmp_path: Path, redis_url: str) -> None:
+    """Not so if a task only blocks the loop: a native thread keeps the lease (see the guardian's tests)."""
     scene = make_scene(tmp_path, redis_url, concurrency=4)
     with scene.worker() as worker:
         ids = scene.send("work", 60.0, count=21)
@@ -151,8 +151,8 @@ def test_a_worker_that_stands_still_is_taken_over_from(tmp_path: Path, redis_url
 
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=full)])
-def test_redis_killed_and_restarted_loses_and_doubles_nothing(pool: str, tmp_path: Path) -> None:
-    """With its data on the disk the session lives on: what runs meanwhile is acked when Redis is back."""
+def test_redis_crash_causes_no_loss_or_duplicates(pool: str, tmp_path: Path) -> None:
+    """With persistence the session survives, and tasks that finish meanwhile are acked when Redis is back."""
     with RedisServer(tmp_path / "redis", append_only=True) as server:
         scene = make_scene(tmp_path, server.url(), lease_timeout=20.0, pool=pool)
         with scene.worker() as worker:
@@ -172,7 +172,7 @@ def test_redis_killed_and_restarted_loses_and_doubles_nothing(pool: str, tmp_pat
         scene.close()
 
 
-def test_a_redis_that_has_lost_everything_is_started_on_anew(tmp_path: Path) -> None:
+def test_worker_recovers_after_redis_loses_its_data(tmp_path: Path) -> None:
     with RedisServer(tmp_path / "redis") as server:
         scene = make_scene(tmp_path, server.url(), lease_timeout=20.0)
         with scene.worker() as worker:
@@ -189,7 +189,7 @@ def test_a_redis_that_has_lost_everything_is_started_on_anew(tmp_path: Path) -> 
 
 
 @full
-def test_redis_away_at_the_start_and_for_longer_than_a_lease(tmp_path: Path) -> None:
+def test_redis_is_down_at_startup_and_for_longer_than_a_lease(tmp_path: Path) -> None:
     server = RedisServer(tmp_path / "redis", append_only=True)
     server.start()
     scene = make_scene(tmp_path, server.url(), lease_timeout=1.0)
@@ -212,8 +212,8 @@ def test_redis_away_at_the_start_and_for_longer_than_a_lease(tmp_path: Path) -> 
 
 @pytest.mark.full  # the quick tier has the promise cut_connection
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("solo", marks=full)])
-def test_cut_lines_lose_and_double_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
-    """Takes, acks and retries whose fate is unknown, again and again."""
+def test_disconnects_cause_no_loss_or_duplicates(pool: str, tmp_path: Path, redis_url: str) -> None:
+    """Repeated disconnects leave the outcome of fetches, acks and retries unknown."""
     with make_scene(tmp_path, redis_url, lease_timeout=20.0, pool=pool) as scene:
         proxy = scene.proxy()
         with scene.worker(broker={"url": scene.through(proxy)}) as worker:
@@ -227,7 +227,7 @@ def test_cut_lines_lose_and_double_nothing(pool: str, tmp_path: Path, redis_url:
         print(f"{pool}: {len(cuts)} cuts")
 
 
-def test_retries_and_dead_letters_over_cut_lines_are_there_once(tmp_path: Path, redis_url: str) -> None:
+def test_disconnects_do_not_duplicate_retries_or_dead_letters(tmp_path: Path, redis_url: str) -> None:
     with make_scene(tmp_path, redis_url, lease_timeout=20.0) as scene:
         proxy = scene.proxy()
         with scene.worker(broker={"url": scene.through(proxy)}) as worker:
@@ -245,7 +245,7 @@ def test_retries_and_dead_letters_over_cut_lines_are_there_once(tmp_path: Path, 
         assert scene.waiting("celery.dead") == 100
 
 
-def test_a_shutdown_puts_back_what_has_not_begun_in_order(tmp_path: Path, redis_url: str) -> None:
+def test_shutdown_requeues_unstarted_tasks_in_order(tmp_path: Path, redis_url: str) -> None:
     scene = make_scene(tmp_path, redis_url, concurrency=2, prefetch_multiplier=10, shutdown_timeout="300ms")
     with scene.worker() as worker:
         ids = scene.send("work", 60.0, count=30)

@@ -46,7 +46,7 @@ ONLY_FULL = {
 
 
 def scenarios(*modules: ModuleType) -> Mapping[str, Scenario]:
-    """The public functions that are defined in ``modules``."""
+    """Return the public functions that are defined in ``modules``."""
     return {
         name: function
         for module in modules
@@ -60,7 +60,7 @@ SCENARIOS = scenarios(connections, brokers, workers, tasks, endings, fleets, sqs
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One promise on one broker in one pool; ``long``: with all that the promise names."""
+    """One promise on one broker in one pool. With ``long``, it runs at the scale that the promise states."""
 
     promise: str
     broker: str
@@ -72,7 +72,7 @@ class Cell:
 
 
 def cells() -> Iterator[Any]:
-    """Long ones for each promise's first pool, short ones for the others; and short ones that run with every change."""
+    """Return long cells for each promise's first pool, short ones for its other pools, and the quick tier's cells."""
     for promise in PROMISES:
         timing = [pytest.mark.timing] if promise.name in TIMED_WHEN_SHORT else []
         for broker in promise.brokers:
@@ -88,7 +88,7 @@ def cells() -> Iterator[Any]:
 
 @pytest.fixture
 def trial(request: pytest.FixtureRequest, cell: Cell, tmp_path: Path) -> Iterator[Trial]:
-    """The trial of a cell, on the run's broker of that kind, which is started when it is first asked for."""
+    """A cell's trial, on the session's broker of that kind, which starts on first use."""
     shared: Callable[[], Server | None] = lambda: None  # noqa: E731 - SQLite has no server
     if cell.broker not in {"sqlite", "sqs"}:
         module, fixture = (redis_server, "redis_session") if cell.broker == "redis" else (rabbitmq, "rabbitmq_session")

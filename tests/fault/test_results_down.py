@@ -1,4 +1,4 @@
-"""The results store is away, or the worker dies beside it: acks wait, consuming pauses, nothing is lost."""
+"""The result store is down, or the worker is killed: acks wait, consuming pauses, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ POOLS = ["gevent", *(pytest.param(pool, marks=full) for pool in ("threads", "eve
 
 @pytest.fixture
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisServer]:
-    """The results store, which keeps over a crash what it has confirmed."""
+    """The result store, whose confirmed writes survive a crash."""
     skip_or_fail(request, redis_server.missing())
     with RedisServer(tmp_path / "redis", append_only=True) as server:
         yield server
@@ -46,7 +46,7 @@ def unacked(rabbitmq: RabbitMQ, url: str) -> int:
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_tasks_finish_while_the_store_is_away_and_their_acks_wait(
+def test_tasks_finish_and_acks_wait_while_the_store_is_down(
     pool: str, store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
     scene = open_scene(
@@ -68,10 +68,10 @@ def test_tasks_finish_while_the_store_is_away_and_their_acks_wait(
     assert counted(scene.ids("begin")) == {}
 
 
-def test_consuming_pauses_at_the_bound_and_goes_on(
+def test_consuming_pauses_at_the_pending_result_limit_and_resumes(
     store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
-    """Tasks that are acked early hold no prefetch: only the bound of what waits here can stop them."""
+    """Early-acked tasks do not count against the prefetch, so only the limit on pending results can stop them."""
     in_memory, in_file, concurrency, prefetch = 20, 30, 4, 8
     scene = open_scene(
         "classic",
@@ -89,7 +89,7 @@ def test_consuming_pauses_at_the_bound_and_goes_on(
         assert in_memory + in_file < settled <= most
         assert scene.waiting() == len(ids) - settled, "the rest is where others can take it"
         time_to_miss_heartbeats = time.monotonic() + 5.0
-        wait_until(lambda: time.monotonic() > time_to_miss_heartbeats)  # the loop must go on all the while
+        wait_until(lambda: time.monotonic() > time_to_miss_heartbeats)  # the loop must keep running meanwhile
         assert len(scene.ids("end")) == settled
         store.start()
         worker.wait_for_line(GOES_ON)
@@ -103,7 +103,7 @@ def test_consuming_pauses_at_the_bound_and_goes_on(
 
 
 def settles(count: Callable[[], int]) -> int:
-    """``count()`` when it has not changed for half a second."""
+    """Return ``count()`` once it has not changed for half a second."""
     seen: list[tuple[float, int]] = []
 
     def still() -> bool:
@@ -129,7 +129,7 @@ def test_a_worker_killed_between_store_and_ack_runs_the_task_again(
             gate.touch()
             wait_until(lambda: stored_ids(store) == set(ids), what="every result stored")
             first.kill()
-            proxy.cut()  # with the acks in it
+            proxy.cut()  # drops the buffered acks
     with scene.worker("second"):
         wait_until(lambda: len(scene.ids("end")) == 20, what="every task ended again")
         wait_until(lambda: unacked(rabbitmq, scene.url) == 0 and scene.waiting() == 0, what="every ack")
@@ -153,7 +153,7 @@ def test_a_worker_killed_while_results_wait_runs_the_tasks_again(
         wait_until(lambda: unacked(rabbitmq, scene.url) == 0 and scene.waiting() == 0, what="every ack")
 
 
-def test_a_worker_that_is_stopped_while_results_wait_ends_in_time_and_loses_nothing(
+def test_shutdown_with_pending_results_is_on_time_and_loses_nothing(
     store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
     scene = open_scene("classic", results=store.url(), worker={"concurrency": 10, "shutdown_timeout": "1s"})
@@ -172,14 +172,14 @@ def test_a_worker_that_is_stopped_while_results_wait_ends_in_time_and_loses_noth
 
 
 @pytest.mark.full
-@pytest.mark.timeout(120)  # brokers and workers are started and killed, where others have the machine
+@pytest.mark.timeout(120)  # starting and killing brokers and workers is slow on a busy machine
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full)])
 def test_killed_worker_and_killed_store_lose_no_result(
     pool: str, store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
-    """Both are killed under load, in turn; in the end every task has its result."""
+    """Both are killed in turn under load. In the end, every task has its result."""
     worker = {"pool": pool, "concurrency": 40}
-    # A task that happens to run at all three kills must not be taken for their cause.
+    # A task that happens to be running at all three kills must not be blamed for them.
     scene = open_scene("classic", results=store.url(), worker=worker, task={"max_crashes": 5})
     ids: list[str] = []
     for turn in range(3):

@@ -1,4 +1,4 @@
-"""Messages that come back to RabbitMQ often, and that it drops by rules of its own unless somebody sees to it."""
+"""Messages that return to RabbitMQ many times, which it drops unless the worker prevents that."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import pytest
 from tests.support.polling import wait_until
 from tests.support.scene import QUEUE, OpenScene, amqp_channel
 
-DELIVERY_LIMIT = 20  # RabbitMQ 4's default for quorum queues; older ones have none by themselves
+DELIVERY_LIMIT = 20  # RabbitMQ 4's default for quorum queues; older versions have no default
 
 
-def test_a_message_that_waits_on_the_broker_twice_is_not_dropped(open_scene: OpenScene) -> None:
-    """First for its ETA, then for its rate limit: to RabbitMQ that looks like a circle of dead letters."""
+def test_message_parked_twice_is_not_dropped(open_scene: OpenScene) -> None:
+    """First for its ETA, then for its rate limit: to RabbitMQ, that looks like a dead-letter cycle."""
     scene = open_scene("classic", **{"worker": {"deferred_limit": 0}, "limit tests.work": {"rate_limit": "15/m"}})
     with scene.worker() as worker:
         ids = scene.send("work", count=2, countdown=2)
@@ -22,8 +22,8 @@ def test_a_message_that_waits_on_the_broker_twice_is_not_dropped(open_scene: Ope
 
 
 @pytest.mark.full
-def test_a_message_that_never_gets_its_turn_is_not_dropped(open_scene: OpenScene) -> None:
-    """Its worker gives it back at every pause, more often than RabbitMQ takes it back."""
+def test_message_requeued_past_the_delivery_limit_is_not_dropped(open_scene: OpenScene) -> None:
+    """Its worker requeues it at every pause, more often than RabbitMQ's delivery limit allows."""
     scene = open_scene("quorum", worker={"concurrency": 1})
     with amqp_channel(scene.url) as channel:
         arguments = {"x-queue-type": "quorum", "x-delivery-limit": DELIVERY_LIMIT}

@@ -1,4 +1,4 @@
-"""A task that is put back at each shutdown is not taken for one that kills its process (the promise deadly_task)."""
+"""A task that is requeued at each shutdown is not mistaken for a poison message (the promise deadly_task)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.scene import OpenScene
 
 
 @pytest.mark.full
-def test_shutdowns_are_no_deaths(open_scene: OpenScene) -> None:
+def test_shutdowns_do_not_count_as_crashes(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite")
     with scene.worker():
         pass

@@ -1,4 +1,4 @@
-"""Processes that die with the queue file in use: nothing is lost, nothing is handed out twice while its owner lives."""
+"""Processes die while using the embedded broker: nothing is lost, or redelivered while its consumer is alive."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def lines_of(process: subprocess.Popen[str]) -> list[str]:
     return process.stdout.read().split()
 
 
-def test_what_a_killed_consumer_had_comes_again_after_its_lease_and_not_before(tmp_path: Path) -> None:
+def test_killed_consumers_messages_are_redelivered_only_after_its_lease(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     consumer = Consumer(path, prefetch=100)
     consumer.source.stop()
@@ -53,7 +53,7 @@ def test_what_a_killed_consumer_had_comes_again_after_its_lease_and_not_before(t
         closing.close()
 
 
-def test_a_consumer_that_stood_still_loses_its_messages_and_goes_on_with_new_ones(tmp_path: Path) -> None:
+def test_frozen_consumer_loses_its_messages_and_receives_new_ones(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     stopped = spawn(CONSUME, path, "hold")
     assert stopped.stdout is not None

@@ -1,4 +1,4 @@
-"""Connections cut, frozen or refused, brokers that die: nothing is lost, running tasks go on, nothing grows."""
+"""Dropped, frozen or refused connections, and broker crashes: nothing is lost or leaked, and running tasks continue."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.scene import OpenScene, Scene, counted
 from tests.support.worker import Worker
 
 CUTS = 5
-LOAD = 600  # tasks sent before each cut: more than run until the next, so that none comes when all is done
+LOAD = 600  # tasks sent before each disconnect; enough that the worker is still busy at the next one
 CONCURRENCY = 50
 AGAIN = "Reconnected; consuming again"
 LOST = "Connection to the broker lost"
@@ -35,7 +35,7 @@ def through(proxy: Proxy, rabbitmq: RabbitMQ, url: str) -> str:
 
 
 @pytest.mark.parametrize(("pool", "kind"), [("gevent", "classic"), pytest.param("threads", "quorum", marks=full)])
-def test_a_task_that_ends_without_a_connection_sends_its_link_later_and_does_not_run_again(
+def test_task_that_finishes_while_disconnected_sends_its_link_later_and_runs_once(
     pool: str, kind: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
     scene = open_scene(kind, worker={"pool": pool, "concurrency": 20})
@@ -71,7 +71,7 @@ def test_a_task_that_ends_without_a_connection_sends_its_link_later_and_does_not
         pytest.param("threads", "quorum", marks=full),
     ],
 )
-def test_cuts_under_load(pool: str, kind: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
+def test_disconnects_under_load(pool: str, kind: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
     scene = open_scene(kind, worker={"pool": pool, "concurrency": CONCURRENCY})
     with scene.worker(broker={"url": through(proxy, rabbitmq, scene.url)}) as worker:
         long = scene.send("work", 5.5, count=5)
@@ -103,7 +103,9 @@ def test_cuts_under_load(pool: str, kind: str, proxy: Proxy, rabbitmq: RabbitMQ,
 
 @pytest.mark.full  # the quick tier has the promise frozen_connection
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=full)])
-def test_frozen_longer_than_the_heartbeat(pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
+def test_connection_frozen_for_longer_than_the_heartbeat(
+    pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene
+) -> None:
     scene = open_scene("classic", worker={"pool": pool, "concurrency": 10}, broker={"heartbeat": "2s"})
     with scene.worker(broker={"url": through(proxy, rabbitmq, scene.url), "connect_timeout": "1s"}) as worker:
         ids = scene.send("work", 0.2, count=20) + scene.send("work", 7.0, count=2)
@@ -119,7 +121,7 @@ def test_frozen_longer_than_the_heartbeat(pool: str, proxy: Proxy, rabbitmq: Rab
 
 
 @pytest.mark.timing
-def test_an_idle_worker_ends_soon_though_its_broker_is_frozen(
+def test_idle_worker_exits_promptly_when_its_broker_is_frozen(
     proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
     scene = open_scene("classic")
@@ -171,7 +173,7 @@ def test_broker_that_comes_up_after_the_worker(
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_broker_killed_and_started_again(pool: str, kind: str, tmp_path: Path) -> None:
+def test_broker_killed_and_restarted(pool: str, kind: str, tmp_path: Path) -> None:
     server = RabbitMQ(tmp_path / "rabbitmq")
     server.start()
     scene = Scene(
@@ -207,20 +209,20 @@ def test_broker_killed_and_started_again(pool: str, kind: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", pytest.param("threads", marks=full)])
-def test_reconnects_leave_nothing_behind(pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
+def test_reconnects_leak_nothing(pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
     scene = open_scene("classic", worker={"pool": pool, "concurrency": 10})
     with scene.worker(broker={"url": through(proxy, rabbitmq, scene.url)}) as worker:
         cut(proxy, worker, 1, 4)  # the first ones fill caches
         before, before_bytes = scene.census(), worker.rss_bytes
         cut(proxy, worker, 4, 14)
         after, after_bytes = scene.census(), worker.rss_bytes
-    # A leak would show ten times. Remote control and events connect again in their own time: one more or less is none.
+    # A leak would show ten times. Remote control and events reconnect independently, so allow a difference of one.
     assert all(count - earlier < 5 for count, earlier in zip(after, before, strict=True)), f"{before} became {after}"
     assert after_bytes - before_bytes < 4 * 1024 * 1024
 
 
 def has_gone_on(scene: Scene, ended: int) -> None:
-    """More tasks have ended than can have run or been on their way when the connection was cut."""
+    """Return whether more tasks have finished than could have been in flight at the disconnect."""
     wait_until(lambda: len(scene.ids("end")) > ended, what=f"more than {ended} tasks ended")
 
 

@@ -29,13 +29,13 @@ CELLS = [
 
 
 def stored_ids(scene: Scene) -> set[str]:
-    """The tasks that have a result."""
+    """Return the ids of the tasks that have a result."""
     with closing(sqlite3.connect(database_path(scene.results_url), timeout=5.0)) as connection:
         return {row[0] for row in connection.execute("SELECT task_id FROM results WHERE status = 'SUCCESS'")}
 
 
 def in_flight(lines: list[dict[str, Any]]) -> set[str]:
-    """The tasks that, when the last line was written, ran or had ended so shortly before that no ack may be out."""
+    """Return the tasks that were running at the last journal line, or had finished too recently to be acked."""
     killed_at = max(line["at"] for line in lines)
     ended = {line["id"]: line["at"] for line in lines if line["event"] == "end"}
     begun = {line["id"] for line in lines if line["event"] == "begin"}
@@ -57,7 +57,7 @@ def test_killed_worker_loses_nothing(pool: str, kind: str, open_scene: OpenScene
         first.kill()
     before = scene.journal.lines()
     assert len({line["id"] for line in before if line["event"] == "end"}) < TASKS, "the load outlasted the kill"
-    if kind != "sqlite":  # there messages stay with the dead consumer until its lease is over
+    if kind != "sqlite":  # there, messages stay with the dead consumer until its lease expires
         wait_until(
             lambda: scene.waiting() >= TASKS - len(stored_ids(scene)),
             what="every message back whose result is not stored",
@@ -88,7 +88,7 @@ def test_ack_waits_for_the_stored_result(open_scene: OpenScene) -> None:
 @pytest.mark.full  # the quick tier has the promise inherited_tasks
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full)])
-def test_two_workers_on_one_file_share_the_work_and_inherit_it(pool: str, open_scene: OpenScene) -> None:
+def test_two_workers_on_one_file_share_tasks_and_take_over_after_a_kill(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", worker={"pool": pool, "concurrency": 4}, broker={"lease_timeout": f"{LEASE_TIMEOUT}s"})
     with scene.worker("one") as one, scene.worker("two") as two:
         ids = scene.send("work", 0.05, count=300)

@@ -1,4 +1,4 @@
-"""Both encoders write the very bytes that py-amqp writes, whatever a message has in it."""
+"""Both encoders write the same bytes as py-amqp, for any message."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENCODERS = (FrameEncoder,) if wire is None else (FrameEncoder, CompiledEncoder)
 
 
 def encode(envelope: Envelope, exchange: str = "", routing_key: str = "q", mandatory: bool = True) -> bytes:
-    """What each encoder writes; raises what each raises."""
+    """Return the output of each encoder. Their exceptions propagate."""
     written: set[bytes] = set()
     refused: list[EncodeError] = []
     for encoder in ENCODERS:
@@ -38,7 +38,7 @@ def encode(envelope: Envelope, exchange: str = "", routing_key: str = "q", manda
 
 
 def frames_of(data: bytes) -> list[tuple[int, int, bytes]]:
-    """Kind, channel and payload of each frame."""
+    """Return the type, channel and payload of each frame."""
     frames, at = [], 0
     while at < len(data):
         kind, channel, size = struct.unpack_from(">BHI", data, at)
@@ -49,9 +49,7 @@ def frames_of(data: bytes) -> list[tuple[int, int, bytes]]:
 
 
 @given(messages, short, short, st.booleans())
-def test_it_writes_what_py_amqp_writes(
-    properties: dict[str, Any], exchange: str, routing_key: str, mandatory: bool
-) -> None:
+def test_encoders_match_py_amqp(properties: dict[str, Any], exchange: str, routing_key: str, mandatory: bool) -> None:
     own = dict(properties)
     headers, content_type = own.pop("application_headers", {}), own.pop("content_type", None)
     envelope = Envelope(b"body", content_type, own.pop("content_encoding", None), headers, own)
@@ -72,13 +70,13 @@ def test_a_large_body_takes_several_frames(size: int) -> None:
     assert len(frames) == 2 + -(-size // (FRAME_MAX - 8))
 
 
-def test_a_body_of_text_is_encoded_as_its_encoding_says() -> None:
+def test_text_body_uses_its_content_encoding() -> None:
     assert frames_of(encode(Envelope("é", None, "latin-1", {}, {})))[-1][2] == b"\xe9"
     plain = Envelope("é", None, None, {}, {})
     assert encode(plain) == encode(Envelope("é".encode(), None, "utf-8", {}, {}))
 
 
-def test_what_amqp_cannot_carry_is_named() -> None:
+def test_error_names_the_value_that_amqp_cannot_encode() -> None:
     with pytest.raises(EncodeError, match="header 'colour': expected a value that AMQP can represent"):
         encode(Envelope(b"", None, None, {"colour": {1}}, {}))
     with pytest.raises(EncodeError, match="header 'count': expected a value that AMQP can represent"):
@@ -103,13 +101,13 @@ def test_headers_have_to_fit_into_a_frame() -> None:
     "value",
     [2**31 - 1, 2**31, 1 - 2**31, -(2**31), True, "\ud800", "é" * 1_000, ("a", ["b", {"c": None}]), "long " * 10_000],
 )
-def test_a_header_at_the_edge_of_a_kind(value: object) -> None:
+def test_header_value_at_a_type_boundary(value: object) -> None:
     _, header, _ = frames_of(encode(Envelope(b"x", None, None, {"x": value, "last": 1}, {})))
     stock = amqp.Message(b"x", delivery_mode=2, application_headers={"x": value, "last": 1})
     assert header[2][12:] == stock._serialize_properties()
 
 
-def test_tables_in_tables_beyond_what_the_compiled_encoder_follows() -> None:
+def test_tables_nested_beyond_the_c_encoders_depth() -> None:
     value: dict[str, Any] = {}
     for _ in range(50):
         value = {"in": value}

@@ -1,4 +1,4 @@
-"""Both decoders read what py-amqp's own reads, whatever py-amqp can write; from garbage they read the same."""
+"""Both decoders match py-amqp's on anything that py-amqp can write, and match each other on corrupt input."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def stock_decoded(data: bytes) -> dict[str, Any]:
 
 
 def same(left: Any, right: Any) -> bool:
-    """Equal, and of the same types all the way down: True is not 1, 1.0 is not 1."""
+    """Return whether the values are equal and recursively of the same types: True is not 1, and 1.0 is not 1."""
     if type(left) is not type(right):
         return False
     if isinstance(left, dict):
@@ -78,7 +78,7 @@ def same(left: Any, right: Any) -> bool:
 
 @each_decoder
 @given(several=st.lists(messages, min_size=1, max_size=3))
-def test_reads_what_py_amqp_reads(decoder: type[PropertyDecoder], several: list[dict[str, Any]]) -> None:
+def test_decoders_match_py_amqp(decoder: type[PropertyDecoder], several: list[dict[str, Any]]) -> None:
     decode = decoder().decode
     for properties in several:
         data = amqp.Message("", **properties)._serialize_properties()
@@ -87,10 +87,10 @@ def test_reads_what_py_amqp_reads(decoder: type[PropertyDecoder], several: list[
 
 @each_decoder
 @given(st.dictionaries(keys, values, min_size=1, max_size=8), st.data())
-def test_messages_that_are_much_alike(
+def test_similar_consecutive_messages_decode_correctly(
     decoder: type[PropertyDecoder], headers: dict[str, Any], data: st.DataObject
 ) -> None:
-    """What is taken over from the message before is never what this one does not have."""
+    """Values cached from the previous message never leak into one that lacks them."""
     decode = decoder().decode
     for _ in range(4):
         encoded = amqp.Message("", application_headers=headers)._serialize_properties()
@@ -112,7 +112,7 @@ def test_messages_that_are_much_alike(
 
 @compiled
 @given(messages, st.data())
-def test_both_read_the_same_from_damaged_properties(properties: dict[str, Any], data: st.DataObject) -> None:
+def test_decoders_agree_on_corrupt_properties(properties: dict[str, Any], data: st.DataObject) -> None:
     whole = bytearray(amqp.Message("", **properties)._serialize_properties())
     practised = CompiledDecoder()
     practised.decode(bytes(whole))
@@ -124,15 +124,15 @@ def test_both_read_the_same_from_damaged_properties(properties: dict[str, Any], 
 
 
 def read(decoder: PropertyDecoder, data: bytes) -> str:
-    """What it reads, or that it says in the way that callers expect that it cannot."""
+    """Return the decoded value, or a marker if the decoder raises the error that callers expect."""
     try:
-        return repr(decoder.decode(data))  # not a number is not equal to itself
+        return repr(decoder.decode(data))  # NaN is not equal to itself
     except UNREADABLE:
         return "unreadable"
 
 
 @each_decoder
-def test_tables_in_tables_without_end_are_refused(decoder: type[PropertyDecoder]) -> None:
+def test_excessively_nested_tables_are_rejected(decoder: type[PropertyDecoder]) -> None:
     table = b"\0\0\0\0"
     for _ in range(3_000):
         table = struct.pack(">I", len(table) + 3) + b"\x01aF" + table
@@ -141,7 +141,7 @@ def test_tables_in_tables_without_end_are_refused(decoder: type[PropertyDecoder]
 
 
 @each_decoder
-def test_names_and_texts_are_kept_within_a_bound(decoder: type[PropertyDecoder]) -> None:
+def test_cache_of_names_and_strings_is_bounded(decoder: type[PropertyDecoder]) -> None:
     keeping = decoder()
     for number in range(3_000):
         headers = {f"x-{number}": f"text {number}"}
@@ -164,6 +164,6 @@ def test_a_second_flags_word_goes_to_the_stock_decoder(decoder: type[PropertyDec
 
 @each_decoder
 @pytest.mark.parametrize("value", [Decimal("1.50"), [1, "two", [3.0]], datetime(2030, 1, 2, 3, 4, 5)])
-def test_rare_kinds(decoder: type[PropertyDecoder], value: object) -> None:
+def test_rare_field_types(decoder: type[PropertyDecoder], value: object) -> None:
     data = amqp.Message("", application_headers={"x": value})._serialize_properties()
     assert same(decoder().decode(data), stock_decoded(data))

@@ -17,7 +17,7 @@ SETTLEMENTS = st.sampled_from((Settlement.ACK, Settlement.REQUEUE, Settlement.DI
 
 
 class Broker:
-    """What RabbitMQ does with basic.ack and basic.nack; a 406 closes the channel there, here it fails the test."""
+    """Models RabbitMQ's basic.ack and basic.nack. What would close the channel with a 406 fails the test."""
 
     def __init__(self) -> None:
         self.unacked: dict[int, None] = {}
@@ -56,7 +56,7 @@ class SettlementsMachine(RuleBasedStateMachine):
         self.settlements = Settlements(CHANNEL)
         self.broker = Broker()
         self.last_tag = 0
-        self.open: set[int] = set()  # delivered, not put
+        self.open: set[int] = set()  # delivered, not yet settled
         self.wanted: dict[int, Settlement] = {}  # the first settlement of each
 
     @rule(count=st.integers(1, 8))
@@ -111,7 +111,7 @@ TestSettlements = SettlementsMachine.TestCase
 
 
 @given(st.integers(1, 2_000), st.sampled_from((Settlement.ACK, Settlement.REQUEUE)))
-def test_a_prefix_that_is_settled_alike_is_one_frame(count: int, settlement: Settlement) -> None:
+def test_prefix_with_the_same_settlement_is_one_frame(count: int, settlement: Settlement) -> None:
     """Single requeues would take a classic queue minutes at a large worker's shutdown."""
     settlements = Settlements(CHANNEL)
     for tag in range(1, count + 1):
@@ -120,8 +120,8 @@ def test_a_prefix_that_is_settled_alike_is_one_frame(count: int, settlement: Set
     assert len(settlements.frames()) == FRAME.size
 
 
-def test_what_is_kept_is_bounded_by_what_is_unsettled() -> None:
-    """One delivery that is never settled must not make every later one leave something behind."""
+def test_state_is_bounded_by_the_unsettled_deliveries() -> None:
+    """One delivery that is never settled must not make every later one leak memory."""
     settlements = Settlements(CHANNEL)
     settlements.delivered(1, 100)
     for tag in range(2, 10_000):

@@ -1,7 +1,7 @@
-"""Ledger, settler, dispatcher and replacer through sequences of faults: no task is lost, and none runs twice.
+"""Ledger, settler, dispatcher and replacer under sequences of faults: no task is lost, and none runs twice.
 
-The worker is alone on its queue, so that whatever it had in hand when its connection broke comes again to itself. Slots
-and the replacer are greenlets that stand still in the middle for as long as the sequence likes.
+The worker is its queue's only consumer, so whatever it held at a disconnect is redelivered to it. Slots and the
+replacer are greenlets that the sequence can suspend midway for any number of steps.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ OUTCOMES = [Succeeded(None), Retried(Retry(when=1.0), ""), Rejected("", requeue=
 
 
 def pause() -> None:
-    """Stand still until the sequence goes on with this greenlet."""
+    """Suspend this greenlet until the sequence resumes it."""
     greenlet.getcurrent().parent.switch()
 
 
@@ -60,7 +60,7 @@ class Message:
 
 
 class Connection:
-    """What is settled after it broke does not arrive; the worker notices later (``closed``)."""
+    """Settlements after a disconnect are lost, and the worker only notices later (``closed``)."""
 
     def __init__(self) -> None:
         self.closed = self.broken = False
@@ -72,7 +72,7 @@ class Connection:
 
 
 class Broker:
-    """Plays the publisher, too; ``in_one_step``: as Redis does, it publishes a replacement and acks in one step."""
+    """Also fakes the publisher. With ``in_one_step``, it publishes a replacement and acks atomically, as Redis does."""
 
     def __init__(self, clock: FakeClock, in_one_step: bool) -> None:
         self.ready: deque[Message] = deque()
@@ -99,7 +99,7 @@ class Broker:
                 each.delivery.settled = Settlement.REPLACED
 
     def deliver(self, connection: Connection) -> Delivery | None:
-        """The next message that is due."""
+        """Deliver the next message that is due."""
         message = next((each for each in self.ready if each.due_at <= self._clock.monotonic()), None)
         if message is None:
             return None
@@ -109,7 +109,7 @@ class Broker:
         return Delivery(tag, QUEUE, message.envelope, "", message.routing_key, message.redelivered, connection)
 
     def hear(self, connection: Connection) -> None:
-        """The settlements that were written."""
+        """Apply the settlements that were written."""
         for tag, settlement in connection.outbox:
             if settlement is Settlement.ACK:
                 self.unacked.pop(tag, None)
@@ -118,7 +118,7 @@ class Broker:
         connection.outbox.clear()
 
     def lose(self) -> None:
-        """The consumer is gone."""
+        """Handle the loss of the consumer."""
         for tag in sorted(self.unacked, reverse=True):
             self._take_back(tag)
 
@@ -128,7 +128,7 @@ class Broker:
 
 @dataclasses.dataclass(eq=False)
 class Job:
-    """Implements Run, as far as it is asked."""
+    """Implements the parts of Run that are used here."""
 
     pool: Slots
     job: Any
@@ -144,7 +144,7 @@ class Job:
 
 
 class Line:
-    """Plays the replacer's thread, which works when it is told to."""
+    """Fakes the replacer's thread, which only runs when the sequence says so."""
 
     def __init__(self) -> None:
         self.waiting: list[Any] = []
@@ -158,7 +158,7 @@ class Line:
 
 
 class Slots:
-    """A pool whose jobs begin when they are told to."""
+    """A pool whose jobs only start when the sequence says so."""
 
     capabilities = CAPABILITIES["gevent"]
 
@@ -183,7 +183,7 @@ class Bodies(TaskExecutor):
 class Sequence:
     """One worker and its broker. ``steps`` are those taken so far.
 
-    ``bodies`` are tasks in their middle, ``publishing`` is the replacer in the middle of a batch.
+    ``bodies`` are the suspended tasks, and ``publishing`` is the replacer, suspended in the middle of a batch.
     """
 
     def __init__(self, seed: int, in_one_step: bool) -> None:
@@ -245,7 +245,7 @@ class Sequence:
             self.intake.strategies[task.name] = make_strategy(task, services)
 
     def _full_places(self) -> MaxRunningLimiter:
-        """One tenant has no place free: its tasks are put aside at sight."""
+        """Give one tenant no free permit, so that its tasks go straight to a side queue."""
         places = MaxRunningLimiter(
             calls=self,  # type: ignore[arg-type]  # it asks for two things
             settler=self.bench.settler,
@@ -265,11 +265,11 @@ class Sequence:
     lease_timeout = 60.0
 
     def call(self, call: Callable[[], None]) -> None:
-        """Plays LimitClient."""
+        """Fake LimitClient's ``call``."""
 
     def outcome_of(self, request: Request) -> Outcome:
-        """What comes of a body."""
-        # What was acked early cannot go back.
+        """Return the outcome of a body."""
+        # An early-acked message cannot be requeued.
         outcome = self.random.choice(self.outcomes if request.acks_late else self.outcomes[:2])
         self.succeeded[request.id] += isinstance(outcome, Succeeded)
         return outcome
@@ -332,14 +332,14 @@ class Sequence:
         self.bodies.pop(self.random.randrange(len(self.bodies))).switch()
 
     def results_store(self) -> None:
-        """It is away, or back."""
+        """Take the result store down, or bring it back."""
         results = self.bench.results
         results.held = not results.held
         if not results.held:
             results.release()
 
     def publish(self) -> None:
-        """Half of it: the replacer takes what waits, or what it has taken is published."""
+        """Do half of a publish: the replacer either takes the pending batch, or publishes the batch that it took."""
         if self.publishing is None:
             self.publishing = greenlet.greenlet(lambda: self.replacer._work(self.line.take()))
         self.publishing.switch()
@@ -373,7 +373,7 @@ class Sequence:
     # --- how it ends --------------------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """From now on all goes well."""
+        """Run to completion without further faults."""
         self.outcomes = [OUTCOMES[0]]
         if self.connection.broken and not self.connection.closed:
             self.notice()
@@ -394,7 +394,7 @@ class Sequence:
             self.write()
 
     def check(self) -> None:
-        """Every task has succeeded once, and nothing is left of it."""
+        """Check that every task has succeeded once and left no state behind."""
         assert self.succeeded == dict.fromkeys(self.sent, 1)
         assert not self.broker.ready
         assert not self.broker.unacked
@@ -403,7 +403,7 @@ class Sequence:
 
 @pytest.mark.parametrize("in_one_step", [False, True])
 def test_every_task_succeeds_once(in_one_step: bool) -> None:
-    """``in_one_step``: whether a replacement is published and its delivery acked at once."""
+    """``in_one_step``: whether a replacement is published and its delivery acked atomically."""
     for seed in range(SEQUENCES):
         sequence = Sequence(seed, in_one_step)
         sequence.play(STEPS)

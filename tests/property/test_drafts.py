@@ -1,4 +1,4 @@
-"""The short way to a message against the long one: whatever was called before, both make the same."""
+"""Message templates give the same message as the slow path, whatever was called before."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ CHANGES = st.sampled_from([*SETTINGS, *ASSIGNED])
 
 @st.composite
 def steps(draw: st.DrawFn) -> list[Any]:
-    """Calls with one of two sets of options, so that many follow on an equal one, and changes between them."""
+    """Generate calls, and changes between them. With only two sets of options, many calls repeat the last one."""
     names = draw(st.lists(st.sampled_from(sorted(OPTIONS)), max_size=2))
     either = [{name: draw(st.sampled_from(OPTIONS[name])) for name in names} for _ in range(2)]
     calls = st.tuples(st.sampled_from(["shop.add", "shop.add", "unknown"]), ARGUMENTS, st.sampled_from(either))
@@ -76,7 +76,7 @@ def test_a_message_does_not_depend_on_the_calls_before_it(given: list[Any]) -> N
 
 
 def outcome(app: App, name: str, args: Any, options: Mapping[str, Any]) -> str:
-    """The message or the error, in a form in which True is not 1."""
+    """Return the message or the error, in a form in which True is not 1."""
     try:
         return repr(dataclasses.astuple(app.prepare(name, args, None, options)))
     except Exception as exc:

@@ -1,4 +1,4 @@
-"""Elections among simulated nodes: late messages, nodes that are killed or stand still at any point, and one action."""
+"""Elections among simulated nodes: one action, despite late messages and nodes killed or frozen at any point."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from greenworker.control.elections import DONE, ELECT, Effect, Elections, PerformAction
 from greenworker.protocol.events import decode_node_event
 
-TICK = 0.2  # seconds between two looks at what is late, as the worker has it
+TICK = 0.2  # seconds between timeout checks, as in the worker
 LAST = 30.0  # by then every election is over
 DELAYS = st.lists(st.floats(0.0, 0.3), min_size=1, max_size=40)
 Freeze = tuple[int, float, float]  # node, begin, seconds
@@ -33,8 +33,9 @@ class Node:
         self.number = number
 
     def do(self, duties: list[Effect]) -> None:
-        """What the worker does with its duties; it may die before each, and between an action and its report only where
-        the cluster says so.
+        """Apply effects as the worker does.
+
+        The node may die before each one. It only dies between an action and its report if the cluster says so.
         """
         for duty in duties:
             if self.cluster.dies_now():
@@ -68,14 +69,14 @@ class Node:
 
 
 class Cluster:
-    """Nodes and a broker that hands every message to all of them in one order, each after a delay."""
+    """Nodes, and a broker that delivers every message to all of them in the same order, each after a delay."""
 
     def __init__(self, size: int, delays: list[float], deaths: set[int], freezes: list[Freeze]) -> None:
         self.nodes = [Node(self, number) for number in range(size)]
         self.believed_alive = {node.hostname for node in self.nodes}  # heartbeats are far slower than an election
         self.acted: list[str] = []
-        self.said_again: list[bool] = []  # of each that acted: whether it was told that it may not be the first
-        self.silent_deaths = 0  # so many of those that act die before they can report it
+        self.said_again: list[bool] = []  # for each node that acted: whether it was told that it may not be the first
+        self.silent_deaths = 0  # how many of the nodes that act die before they can report it
         self.stood: list[tuple[int, str]] = []  # logical clock and name
         self.now = 0.0
         self._delays = itertools.cycle(delays)
@@ -87,11 +88,11 @@ class Cluster:
         self._free_at = [0.0] * size  # a node's messages do not overtake each other
 
     def dies_now(self) -> bool:
-        """Asked at each step of any node; one always stays alive."""
+        """Return whether the node dies at this step. One node always stays alive."""
         return next(self._steps) in self._deaths and sum(node.alive for node in self.nodes) > 1
 
     def put_off(self, node: Node, call: Callable[[], None]) -> bool:
-        """Whether ``node`` stands still now; then it makes ``call`` when it goes on."""
+        """Return whether ``node`` is frozen now. If so, it makes ``call`` when it resumes."""
         for number, begin, duration in self._freezes:
             if number == node.number and begin <= self.now < begin + duration:
                 self.at(begin + duration, call)
@@ -107,7 +108,7 @@ class Cluster:
         heapq.heappush(self._calls, (when, next(self._numbers), call))
 
     def run(self, asked: list[float]) -> None:
-        """Ask node after node, each at its time, to stand, and go on until nothing can happen any more."""
+        """Have each node enter the election at its time, and run until nothing more can happen."""
         for node, when in zip(self.nodes, asked, strict=False):
             self.at(when, node.stand)
         self.at(max(asked), self._advance)
@@ -129,7 +130,9 @@ class Cluster:
     deaths=st.sets(st.integers(0, 60), max_size=4),
     freezes=FREEZES,
 )
-def test_exactly_one_acts(asked: list[float], delays: list[float], deaths: set[int], freezes: list[Freeze]) -> None:
+def test_exactly_one_node_acts(
+    asked: list[float], delays: list[float], deaths: set[int], freezes: list[Freeze]
+) -> None:
     cluster = Cluster(len(asked), delays, deaths, freezes)
     cluster.run(asked)
     assert len(cluster.acted) == 1
@@ -137,14 +140,16 @@ def test_exactly_one_acts(asked: list[float], delays: list[float], deaths: set[i
 
 
 @given(asked=st.lists(st.floats(0.0, 0.3), min_size=2, max_size=5), delays=DELAYS)
-def test_the_lowest_clock_wins_where_nothing_goes_wrong(asked: list[float], delays: list[float]) -> None:
+def test_lowest_clock_wins_without_faults(asked: list[float], delays: list[float]) -> None:
     cluster = Cluster(len(asked), delays, deaths=set(), freezes=[])
     cluster.run(asked)
     assert cluster.acted == [min(cluster.stood)[1]]
 
 
 @given(asked=st.lists(st.floats(0.0, 0.3), min_size=3, max_size=5), delays=DELAYS, silent=st.integers(1, 2))
-def test_who_acts_again_is_told(asked: list[float], delays: list[float], silent: int) -> None:
+def test_second_node_to_act_knows_that_it_may_repeat_the_action(
+    asked: list[float], delays: list[float], silent: int
+) -> None:
     cluster = Cluster(len(asked), delays, deaths=set(), freezes=[])
     cluster.silent_deaths = silent
     cluster.run(asked)
@@ -152,8 +157,8 @@ def test_who_acts_again_is_told(asked: list[float], delays: list[float], silent:
 
 
 @pytest.mark.parametrize("begin", [0.05, 0.15, 0.25, 0.35])
-def test_a_leader_that_stands_still_for_a_while(begin: float) -> None:
-    """It wakes up at every moment of the others' taking over, with its own messages unread."""
+def test_leader_frozen_for_a_while(begin: float) -> None:
+    """It resumes at each point of the others' takeover, with its own messages unread."""
     for duration in range(5, 45):
         cluster = Cluster(2, [0.1], deaths=set(), freezes=[(0, begin, duration / 10)])
         cluster.run([0.0, 0.0])

@@ -22,24 +22,24 @@ VALUES = st.recursive(
 
 
 def read(decode: Any, text: str) -> str:
-    """What ``decode`` makes of ``text``; a repr, for NaN is not equal to itself."""
+    """Return what ``decode`` makes of ``text``, as a repr, because NaN is not equal to itself."""
     try:
         return repr(decode(text))
     except ValueError as exc:
         return f"{type(exc).__name__}: {exc}"
 
 
-def test_the_tests_run_with_the_extra() -> None:
+def test_fast_extra_is_installed() -> None:
     assert FAST is not PLAIN
 
 
-def test_without_the_extra_the_standard_library_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standard_library_is_used_without_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization, "msgspec", None)
     assert fast_decoder(PLAIN) is PLAIN
 
 
 @given(VALUES, st.booleans())
-def test_whatever_json_can_say(value: Any, ascii_only: bool) -> None:
+def test_decoders_agree_on_valid_json(value: Any, ascii_only: bool) -> None:
     text = json.dumps(value, ensure_ascii=ascii_only)
     assert read(FAST, text) == read(PLAIN, text)
 
@@ -50,7 +50,7 @@ def test_whatever_json_can_say(value: Any, ascii_only: bool) -> None:
 @example('"\\ud800"')
 @example("-0")
 @example("[" * 5_000)
-def test_whatever_looks_like_it(text: str) -> None:
+def test_decoders_agree_on_json_like_text(text: str) -> None:
     try:
         expected = read(PLAIN, text)
     except RecursionError:

@@ -1,7 +1,7 @@
-"""Whatever others send is read, or refused with a reason: no crash, no hang, and nothing is run by reading it.
+"""Untrusted input is decoded or rejected with a reason: no crash, no hang, and no code execution.
 
-The targets are in tests/support/fuzz/targets.py. Hypothesis damages good inputs; in the full tier atheris looks
-further, for it sees what code an input reaches.
+The targets are in tests/support/fuzz/targets.py. Hypothesis mutates valid inputs. In the full tier, atheris adds
+coverage-guided fuzzing.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from tests.support.fuzz.guard import run_guarded
 from tests.support.fuzz.targets import EVIL_PICKLE, TARGETS
 from tests.support.worker import REPOSITORY
 
-SECONDS = 60  # that atheris has for each target
+SECONDS = 60  # of atheris for each target
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_good_input_does_no_harm(name: str) -> None:
+def test_valid_input_is_handled_safely(name: str) -> None:
     for seed in TARGETS[name].seeds:
         run_guarded(TARGETS[name], seed)
 
@@ -33,7 +33,7 @@ def test_good_input_does_no_harm(name: str) -> None:
 @pytest.mark.parametrize("name", TARGETS)
 @settings(suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_damaged_input_does_no_harm(name: str, data: st.DataObject) -> None:
+def test_mutated_input_is_handled_safely(name: str, data: st.DataObject) -> None:
     target = TARGETS[name]
     damaged = bytearray(data.draw(st.sampled_from(target.seeds)))
     pieces = st.binary(max_size=4) | st.sampled_from(target.words)
@@ -43,8 +43,8 @@ def test_damaged_input_does_no_harm(name: str, data: st.DataObject) -> None:
     run_guarded(target, bytes(damaged))
 
 
-def test_the_guard_sees_what_is_run() -> None:
-    """With pickle accepted, the same bytes do run something."""
+def test_guard_detects_code_execution() -> None:
+    """With pickle accepted, the same bytes do execute code."""
     careless = replace(TARGETS["redis_message"], run=lambda body: decode(body, *PICKLE, accept=("pickle",)))
     with pytest.raises(Exception, match=r"pickle\.find_class"):
         run_guarded(careless, EVIL_PICKLE)

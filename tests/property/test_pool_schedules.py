@@ -1,4 +1,4 @@
-"""Whatever is submitted, thrown, cancelled, grown and shrunk, in any order: see tests/support/pool_schedules.py."""
+"""Submits, throws, cancellations and resizes of a pool, in any order: see tests/support/pool_schedules.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is encoded comes back; what is garbage is a MalformedMessage, never another exception."""
+"""Messages survive a round trip, and garbage raises MalformedMessage, never another exception."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ MESSAGES = st.builds(
 
 @settings(deadline=None)
 @given(MESSAGES, st.sampled_from(["json", "yaml", "msgpack", "pickle"]), st.sampled_from([None, "gzip", "bz2", "xz"]))
-def test_protocol_2_comes_back(message: TaskMessage, serializer: str, compression: str | None) -> None:
+def test_protocol_2_round_trips(message: TaskMessage, serializer: str, compression: str | None) -> None:
     try:
         envelope = encode_task(message, serializer=serializer, compression=compression)
     except EncodeError:
@@ -100,7 +100,7 @@ def test_protocol_2_comes_back(message: TaskMessage, serializer: str, compressio
 
 @settings(deadline=None)
 @given(MESSAGES)
-def test_protocol_1_comes_back(message: TaskMessage) -> None:
+def test_protocol_1_round_trips(message: TaskMessage) -> None:
     decoded = decode_task(encode_task(message, protocol=1), ("json",))
     names = "id task args kwargs retries eta expires time_limit soft_time_limit group group_index reply_to callbacks"
     for name in [*names.split(), "errbacks", "chord", "headers", "priority"]:
@@ -109,7 +109,7 @@ def test_protocol_1_comes_back(message: TaskMessage) -> None:
 
 @settings(deadline=None)
 @given(MESSAGES, MESSAGES, MOMENTS, st.sampled_from(["json", "msgpack", "pickle"]))
-def test_a_copy_is_what_encoding_the_other_call_gives(
+def test_copied_message_equals_a_freshly_encoded_one(
     first: TaskMessage, call: TaskMessage, sent_at: datetime, serializer: str
 ) -> None:
     first = replace(first, eta=None, expires=None)
@@ -126,7 +126,7 @@ def test_a_copy_is_what_encoding_the_other_call_gives(
 
 @settings(deadline=None)
 @given(TYPED)
-def test_json_is_kombus_both_ways(value: Any) -> None:
+def test_json_is_compatible_with_kombus_both_ways(value: Any) -> None:
     body, content_type, content_encoding = encode(value, "json")
     assert body == kombu_dumps(value).encode()
     ours = decode(body, content_type, content_encoding, ("json",))
@@ -192,13 +192,13 @@ def malformed_or_good(envelope: Envelope) -> None:
 
 @settings(deadline=None, max_examples=100, suppress_health_check=[HealthCheck.too_slow])
 @given(ENVELOPES)
-def test_garbage_is_malformed_and_nothing_else(envelope: Envelope) -> None:
+def test_garbage_raises_only_malformed_message(envelope: Envelope) -> None:
     malformed_or_good(envelope)
 
 
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(ENVELOPES, st.dictionaries(st.sampled_from(OUR_HEADERS), GARBAGE | st.text(st.characters(categories=["Cs"]))))
-def test_who_looks_at_garbage_is_not_harmed(envelope: Envelope, ours: dict[str, Any]) -> None:
+def test_inspecting_garbage_is_safe(envelope: Envelope, ours: dict[str, Any]) -> None:
     envelope = replace(envelope, headers={**envelope.headers, **ours})
     with pytest.raises(UnsignedMessage):
         check_signature(envelope, ("key", "another"))
@@ -211,13 +211,13 @@ def test_who_looks_at_garbage_is_not_harmed(envelope: Envelope, ours: dict[str, 
 @pytest.mark.timeout(900)
 @settings(deadline=None, max_examples=5000, suppress_health_check=[HealthCheck.too_slow])
 @given(ENVELOPES)
-def test_much_garbage_is_malformed_and_nothing_else(envelope: Envelope) -> None:
+def test_garbage_raises_only_malformed_message_in_a_long_run(envelope: Envelope) -> None:
     malformed_or_good(envelope)
 
 
 @settings(deadline=None, max_examples=60)
 @given(st.sampled_from(FIELDS), GARBAGE, st.sampled_from([1, 2]))
-def test_one_field_of_garbage_in_a_good_message(name: str, value: Any, protocol: int) -> None:
+def test_one_garbage_field_in_a_valid_message(name: str, value: Any, protocol: int) -> None:
     """A whole message of garbage fails at its first field; here each field is reached."""
     if protocol == 2:
         envelope = Envelope(b"[[], {}, {}]", "application/json", "utf-8", {"task": "t", "id": "i", name: value}, {})
@@ -256,7 +256,7 @@ def test_decoded_exceptions_are_exceptions(document: dict[str, Any]) -> None:
     st.none() | MOMENTS,
     st.none() | NAME,
 )
-def test_results_come_back(
+def test_results_round_trip(
     status: str, result: Any, traceback: str | None, done: datetime | None, group: str | None
 ) -> None:
     meta = ResultMeta("t", status, result, traceback, [], done, None, group)

@@ -1,4 +1,4 @@
-"""Takes, settlements, replacements, deaths and broken lines on a real Redis against a model: where each message is."""
+"""Fetches, settlements, replacements, crashes and disconnects on a real Redis, against a model of the messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PRIORITIES = st.sampled_from([0, 3, 9])
 
 
 class Machine(RuleBasedStateMachine):
-    """Two consumers of one queue. ``waiting`` and ``held`` are the model: numbers of messages, and who has them."""
+    """Two consumers of one queue. ``waiting`` and ``held`` are the model: message numbers, and their consumers."""
 
     def __init__(self, url: str) -> None:
         super().__init__()
@@ -32,7 +32,7 @@ class Machine(RuleBasedStateMachine):
         self.consumers = [Consumer(url, prefetch=PREFETCH) for _ in range(2)]
         self.waiting: set[int] = set()
         self.held: list[dict[int, Delivery]] = [{}, {}]
-        self.back: set[int] = set()  # went back to the queue at least once
+        self.back: set[int] = set()  # requeued at least once
         self.next_number = 0
 
     @rule(priorities=st.lists(PRIORITIES, min_size=1, max_size=6))
@@ -47,7 +47,7 @@ class Machine(RuleBasedStateMachine):
     @rule(who=st.integers(0, 1))
     def pump(self, who: int) -> None:
         consumer = self.consumers[who]
-        consumer.source._prefetcher.more = True  # as if the bell had rung: its message may be on its way still
+        consumer.source._prefetcher.more = True  # as after a wakeup, which may still be in flight
         consumer.source.pump(0.0)
         for delivery in consumer.got:
             number = number_of(delivery)
@@ -58,7 +58,7 @@ class Machine(RuleBasedStateMachine):
         consumer.got.clear()
 
     def _settle(self, who: int, pick: int) -> tuple[int, Delivery] | None:
-        """One of what a consumer holds; what it holds comes out of the model."""
+        """Settle one of the messages that a consumer holds according to the model."""
         if not self.held[who]:
             return None
         number = sorted(self.held[who])[pick % len(self.held[who])]
@@ -90,7 +90,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 1))
     def die(self, who: int) -> None:
-        """Killed, its lease run out, and swept by the other one; then what it replaces comes to nothing."""
+        """Kill a consumer, expire its lease, and have the other one sweep it. Its later replacements have no effect."""
         dead, other = self.consumers[who], self.consumers[1 - who]
         dead.die()
         self.keys.redis.zadd(SESSIONS, {dead.source._session.id: 0})
@@ -111,7 +111,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 1), ack=st.booleans())
     def break_in_mid_turn(self, who: int, ack: bool) -> None:
-        """A take, and maybe an ack, are done by Redis, and their replies never come."""
+        """Have Redis execute a fetch, and maybe an ack, and lose the replies."""
         source = self.consumers[who].source
         wanted = source._session.take([QueueQuota("q", 2)], 2, strict=False)
         rows = source._connection.call(wanted.call)[0][0]
@@ -119,7 +119,7 @@ class Machine(RuleBasedStateMachine):
         if ack and self.held[who]:
             number, delivery = next(iter(self.held[who].items()))
             source._connection.call(source._session.ack([str(delivery.tag)]))
-            delivery.ack()  # in the outbox: sent again when the line is mended
+            delivery.ack()  # stays in the outbox, and is resent after the reconnect
             del self.held[who][number]
         source._connection.disconnect("broken by the test")
         wait_until(source._ready, what="the line is mended")
@@ -166,7 +166,7 @@ def test_each_message_is_in_one_place(redis_url: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_each_message_is_in_one_place_at_length(redis_url: str) -> None:
+def test_each_message_is_in_one_place_in_a_long_run(redis_url: str) -> None:
     run_state_machine_as_test(
         lambda: Machine(redis_url), settings=settings(max_examples=80, stateful_step_count=50, deadline=None)
     )

@@ -47,7 +47,7 @@ ini = st.one_of(
     drop_in=ini,
     named_by_variable=st.booleans(),
 )
-def test_both_find_the_same_pool(  # noqa: PLR0917 - hypothesis gives them by name
+def test_both_find_the_same_pool(  # noqa: PLR0917 - hypothesis passes them by name
     tmp_path_factory: pytest.TempPathFactory,
     arguments: list[list[str]],
     variable: str | None,
@@ -82,7 +82,7 @@ def _write(folder: Path, texts: dict[str, str | None]) -> list[Path]:
 
 @examples(max_examples=60, deadline=None)
 @given(variable=st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=12))
-def test_what_the_loader_refuses_is_the_default(variable: str) -> None:
+def test_invalid_pool_falls_back_to_the_default(variable: str) -> None:
     environ = {"HOME": "/home/someone", "GREENWORKER_WORKER_POOL": variable}
     parser = argparse.ArgumentParser()
     add_arguments(parser)

@@ -1,4 +1,4 @@
-"""What print-config shows reads back as the same settings, whatever was set; kinds read back what they write."""
+"""The output of print-config loads as the same settings, and each kind of value parses what it formats."""
 
 from __future__ import annotations
 

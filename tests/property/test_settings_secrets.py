@@ -21,14 +21,16 @@ from greenworker.settings.secrets import mask_url
 
 SECRETS = [row for row in table.ROWS if row.secret]
 HOME = {"HOME": "/home/someone"}
-MARK = "Hunter2Sw0rdfish"  # cannot come up by chance
+MARK = "Hunter2Sw0rdfish"  # cannot occur by chance
 printable = st.text(st.characters(min_codepoint=0x20, max_codepoint=0x2FF), max_size=8)
 secrets = st.builds("{}{}{}".format, printable, st.just(MARK), printable)
 urls = st.one_of(
     secrets.map("amqp://user:{}@host:5672//".format),
-    secrets.map(lambda secret: f"amqp://user:{secret.replace('@', '')}"),  # after an '@' stands the host
-    secrets.map(lambda secret: f"amqps://{secret.replace(':', '')}@host/v"),  # before a ':' stands a user's name
-    secrets.map(lambda secret: f"redis://host/0?password={secret.replace('&', '')}"),  # after a '&' stands a name
+    secrets.map(lambda secret: f"amqp://user:{secret.replace('@', '')}"),  # an '@' would start the host
+    secrets.map(lambda secret: f"amqps://{secret.replace(':', '')}@host/v"),  # a ':' would end a user name
+    secrets.map(
+        lambda secret: f"redis://host/0?password={secret.replace('&', '')}"
+    ),  # a '&' would start another parameter
     secrets.map(lambda secret: f"redis://u:p@host:6379/0?password={secret.replace('&', '')}"),
     secrets.map("amqp://user:12#{}@host".format),
     secrets.map("amqp://user:12/{}@host".format),
@@ -40,7 +42,7 @@ urls = st.one_of(
 
 
 def outcome(arguments: list[str], environ: dict[str, str], command: object) -> str:
-    """All that a command shows: output, errors, logs."""
+    """Return everything that a command shows: output, errors and logs."""
     shown = io.StringIO()
     handler = logging.StreamHandler(shown)
     logging.getLogger().addHandler(handler)
@@ -67,7 +69,7 @@ def outcome(arguments: list[str], environ: dict[str, str], command: object) -> s
 @pytest.mark.parametrize("command", [check_config, print_config])
 @settings(max_examples=12, deadline=None)  # five commands an example
 @given(url=urls)
-def test_no_way_in_shows_a_secret(
+def test_no_settings_source_leaks_a_secret(
     tmp_path_factory: pytest.TempPathFactory, row: table.SettingRow, command: object, url: str
 ) -> None:
     ini = tmp_path_factory.getbasetemp() / "secret.ini"
@@ -90,7 +92,7 @@ def test_no_way_in_shows_a_secret(
     url=urls,
     fault=st.sampled_from(["{0} {1}", "{0}:{1}", "{0}x = {1}", "accept = json\n  {0} = {1}", "[wroker]\n{0} = {1}"]),
 )
-def test_no_faulty_line_shows_a_secret(
+def test_no_invalid_line_leaks_a_secret(
     tmp_path_factory: pytest.TempPathFactory, row: table.SettingRow, url: str, fault: str
 ) -> None:
     ini = tmp_path_factory.getbasetemp() / "faulty.ini"

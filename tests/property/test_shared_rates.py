@@ -1,4 +1,4 @@
-"""A rate over several workers, on a clock moved by hand: whoever comes, asks late or dies, it is kept."""
+"""A rate limit shared by several workers, on a fake clock: it holds when workers join, lag or die."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_clock_that_was_set_back_stops_nobody() -> None:
 
 
 class Cluster:
-    """Workers that share a rate, their loops and threads run in turns, and a store that may be away."""
+    """Workers that share a rate, with their loops and threads run in turn, and a store that may be down."""
 
     def __init__(self, rate: float, workers: int) -> None:
         self.clock = FakeClock()
@@ -54,7 +54,7 @@ class Cluster:
         self.rates = [self._worker(rate) for _ in range(workers)]
 
     def _worker(self, rate: float) -> SharedRate:
-        calls: Any = self  # what SharedRate asks of LimitClient: store, call
+        calls: Any = self  # the parts of LimitClient that SharedRate uses: store, call
         return SharedRate(
             "name",
             rate,
@@ -95,7 +95,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("rate", [3, 100, 1_000])
-def test_four_workers_with_a_backlog_keep_the_whole_rate(rate: int) -> None:
+def test_four_workers_with_a_backlog_reach_the_full_rate(rate: int) -> None:
     cluster = Cluster(rate, 4)
     for shared in cluster.rates:
         for _ in range(rate * 12):
@@ -104,7 +104,7 @@ def test_four_workers_with_a_backlog_keep_the_whole_rate(rate: int) -> None:
     assert cluster.between(0.5, 10.5) == pytest.approx(rate * 10, abs=1)
 
 
-def test_one_that_comes_alone_starts_at_once() -> None:
+def test_lone_task_starts_immediately() -> None:
     cluster = Cluster(100, 2)
     for number in range(5):
         cluster.rates[number % 2].wait(cluster.start)
@@ -113,7 +113,7 @@ def test_one_that_comes_alone_starts_at_once() -> None:
         assert cluster.started[-1] - asked_at <= 2 * STEP
 
 
-def test_starts_of_those_that_are_gone_go_to_the_next() -> None:
+def test_starts_reserved_for_removed_tasks_go_to_the_next() -> None:
     cluster = Cluster(10, 1)
     for leave in [cluster.rates[0].wait(cluster.start) for _ in range(5)]:
         leave()
@@ -122,7 +122,7 @@ def test_starts_of_those_that_are_gone_go_to_the_next() -> None:
     assert cluster.between(0, 0.1) == 1
 
 
-def test_who_comes_after_all_have_left_waits_neither_for_them_nor_for_an_old_rate() -> None:
+def test_new_task_does_not_wait_for_removed_tasks_or_an_old_rate() -> None:
     """After a lost connection, and when the rate is changed."""
     cluster = Cluster(1 / 60, 1)
     shared = cluster.rates[0]
@@ -139,7 +139,7 @@ def test_who_comes_after_all_have_left_waits_neither_for_them_nor_for_an_old_rat
     assert cluster.between(1, 2) == 5
 
 
-def test_a_time_without_store_or_connection_is_no_waiting() -> None:
+def test_store_or_connection_outage_does_not_count_as_waiting() -> None:
     cluster = Cluster(10, 1)
     shared = cluster.rates[0]
     line = [shared.wait(cluster.start) for _ in range(100)]
@@ -158,7 +158,7 @@ def test_a_time_without_store_or_connection_is_no_waiting() -> None:
     assert shared.delay < 15
 
 
-def test_it_asks_again_when_the_store_is_back() -> None:
+def test_rate_retries_when_the_store_is_back() -> None:
     cluster = Cluster(100, 1)
     cluster.away = True
     cluster.rates[0].wait(cluster.start)
@@ -169,12 +169,12 @@ def test_it_asks_again_when_the_store_is_back() -> None:
     assert len(cluster.started) == 1
 
 
-def test_the_parked_come_back_at_the_pace_of_this_worker() -> None:
+def test_parked_tasks_return_at_this_workers_share_of_the_rate() -> None:
     cluster = Cluster(100, 4)
     for shared in cluster.rates:
         for _ in range(1_000):
             shared.wait(cluster.start)
     cluster.run(5)
     paces = [-(shared.park() - shared.park()) for shared in cluster.rates]
-    # A quarter of the rate. Each worker estimates it from what it got lately, which is a matter of luck.
+    # A quarter of the rate. Each worker estimates it from its recent starts, which vary randomly.
     assert fmean(paces) == pytest.approx(0.04, rel=0.25)

@@ -43,10 +43,10 @@ def test_arguments_are_shown_as_celery_shows_them(arguments: Any, maxlen: int | 
         ("shop", "shop_task_always_eager"),
     ],
 )
-def test_settings_are_found_in_each_spelling_and_place_also_if_they_change(
+def test_settings_are_found_under_each_name_and_source_even_after_a_change(
     namespace: str | None, spelling: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(amqp, "saferepr", saferepr)  # put back at the end
+    monkeypatch.setattr(amqp, "saferepr", saferepr)  # so that it is restored afterwards
     source = SimpleNamespace(**{spelling: "at first"})
     celery = Celery(set_as_current=False)
     celery.config_from_object(source, namespace=namespace)

@@ -1,4 +1,4 @@
-"""The embedded broker against a model: in whatever order, no message is lost or in two hands at once."""
+"""The embedded broker against a model: in any order of operations, no message is lost or held by two consumers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ whose = st.integers(0, CONSUMERS - 1)
 
 
 class EmbeddedBroker(RuleBasedStateMachine):
-    """The model: a message is waiting, or in exactly one consumer's hands, or done."""
+    """The model: a message is waiting, held by exactly one consumer, or done."""
 
     @initialize()
     def begin(self) -> None:
@@ -105,7 +105,7 @@ class EmbeddedBroker(RuleBasedStateMachine):
 
     @rule(who=whose)
     def lose_the_lease(self, who: int) -> None:
-        """As after a stop of the whole process: others are given what it had, and it goes on under a new session."""
+        """Simulate a frozen process: its messages are redelivered to others, and it continues with a new session."""
         source = self.consumers[who].source
         with self.store.transaction() as tx:
             tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (source._maintenance.session.id,))
@@ -123,7 +123,7 @@ class EmbeddedBroker(RuleBasedStateMachine):
     @precondition(lambda self: self.stale)
     @rule(index=st.integers(0, 50))
     def settle_late(self, index: int) -> None:
-        """A late requeue must not take a message out of another's hands."""
+        """Check that a late requeue does not take a message from another consumer."""
         consumer, delivery = self.stale.pop(index % len(self.stale))
         out = consumer.source._unsettled.copy()
         delivery.requeue()

@@ -1,7 +1,7 @@
 """Boots a real systemd as PID 1, in a container made of an overlay over this machine's own files.
 
-Nothing on the machine changes: what the container writes goes to a folder of its own, its network is its own, and none
-of the machine's services starts, since it boots into a target that wants a single script.
+The machine is unaffected: the container writes to its own folder and has its own network. None of the machine's
+services start, because it boots into a target that only wants one script.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TimeoutStartSec={timeout}
 
 
 def missing() -> str | None:
-    """Why no systemd can be booted here, or None."""
+    """Return why systemd cannot be booted here, or None."""
     if os.geteuid() != 0:
         return "booting a systemd needs root"
     if shutil.which("systemd-nspawn") is None:
@@ -50,7 +50,7 @@ def missing() -> str | None:
 
 
 class Container:
-    """An overlay over ``/``: write files into it, boot it once with a script, read what the script left."""
+    """An overlay over ``/``: write files into it, boot it once with a script, and read the files afterwards."""
 
     def __init__(self, folder: Path) -> None:
         self.files, self._work, self._root = folder / "files", folder / "work", folder / "root"
@@ -73,11 +73,11 @@ class Container:
         target.chmod(mode)
 
     def copy(self, folder: Path, path: str) -> None:
-        """Put a copy of a folder there."""
+        """Copy a folder into the container."""
         shutil.copytree(folder, self._root / path.lstrip("/"))
 
     def read(self, path: str) -> str:
-        """A file of the container; empty if it is not there."""
+        """Return the text of a file in the container, or "" if it does not exist."""
         target = self._root / path.lstrip("/")
         return target.read_text(errors="replace") if target.exists() else ""
 

@@ -1,4 +1,4 @@
-"""The unit under a real systemd: what an operator does to services, and what happens to them; all in one boot."""
+"""The unit under a real systemd: operator commands and failures, all in one boot."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.systemd.container import REPOSITORY, Container, missing
 pytestmark = [pytest.mark.systemd, pytest.mark.full, pytest.mark.timeout(200)]
 HERE = Path(__file__).parent
 UNIT = REPOSITORY / "systemd" / "greenworker@.service"
-EXPOSURE = 1.2  # what the hardening reaches; `systemd-analyze security` gives 9.2 to a usual Celery unit
-BOOT_TIMEOUT = 170.0  # 45 where nobody else works
+EXPOSURE = 1.2  # the score with our hardening; `systemd-analyze security` gives a typical Celery unit 9.2
+BOOT_TIMEOUT = 170.0  # 45 s on an idle machine
 
 INI = """
 [worker]
@@ -49,7 +49,7 @@ shutdown_timeout = 1s
 url = sqlite:////var/lib/greenworker/shop/broker.db
 """
 
-# Two processes, on a broker that is not there yet.
+# Two processes, on a broker that is not running yet.
 PAIR = """
 [worker]
 app = shop:app
@@ -65,7 +65,7 @@ url = redis://127.0.0.1:7391/0
 hang_after = 2s
 """
 
-# What the manual has done before its commands: an environment and its packages, which need a network.
+# Stubs for the manual's steps that need a network: creating the environment and installing packages.
 BY_HAND = """
 cd /opt/source
 sudo() { "$@"; }
@@ -80,7 +80,7 @@ python3() { :; }
 
 @pytest.fixture(scope="module")
 def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """What the script printed; boots once for all tests of this file."""
+    """The script's output. The container boots once for all tests in this file."""
     if missing():
         yield ""
         return
@@ -103,32 +103,32 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @pytest.fixture
 def told(request: pytest.FixtureRequest, output: str) -> dict[str, str]:
-    """The script's output as label: what came of it. Printed whole, so that a failed test shows it."""
+    """The script's output as a mapping of label to value. It is also printed, so that a failed test shows it."""
     skip_or_fail(request, missing())
     print(output)
     lines = output.partition("--- journal")[0].splitlines()
     return {label: value for label, _, value in (line.partition(": ") for line in lines)}
 
 
-def test_verify_has_nothing_to_say(told: dict[str, str]) -> None:
+def test_systemd_analyze_verify_reports_nothing(told: dict[str, str]) -> None:
     assert told["verify"] == ""
 
 
-def test_it_gets_ready_as_its_own_user_with_a_folder_for_its_group(told: dict[str, str]) -> None:
+def test_service_starts_as_its_own_user_with_a_group_state_directory(told: dict[str, str]) -> None:
     assert told["ready"] == "yes"
-    assert told["user"].startswith("greenwo")  # ps cuts it
+    assert told["user"].startswith("greenwo")  # ps truncates it
     assert told["folder"] == "greenworker:greenworker 2770"
 
 
-def test_it_runs_a_task_that_another_user_enqueued(told: dict[str, str]) -> None:
+def test_service_runs_a_task_that_another_user_enqueued(told: dict[str, str]) -> None:
     assert told["result"] == "4"
 
 
-def test_the_watchdog_does_not_take_a_task_that_blocks_the_others_for_a_hang(told: dict[str, str]) -> None:
+def test_watchdog_does_not_mistake_a_blocking_task_for_a_hang(told: dict[str, str]) -> None:
     assert told["watchdog of a blocked loop"] == "quiet"
 
 
-def test_it_is_restarted_after_a_crash(told: dict[str, str]) -> None:
+def test_service_is_restarted_after_a_crash(told: dict[str, str]) -> None:
     assert told["restarted"] == "1"
     assert told["result after it"] == "7"
 
@@ -137,33 +137,33 @@ def test_an_idle_stop_is_a_success(told: dict[str, str]) -> None:
     assert told["idle stop"] == "success 0 inactive"
 
 
-def test_a_stop_that_puts_tasks_back_is_a_success_too(told: dict[str, str]) -> None:
+def test_a_stop_that_requeues_tasks_is_a_success(told: dict[str, str]) -> None:
     assert told["busy stop"] == "success 75 inactive"
 
 
-def test_a_reload_keeps_the_process_and_brings_new_code(told: dict[str, str]) -> None:
+def test_reload_keeps_the_pid_and_loads_new_code(told: dict[str, str]) -> None:
     assert "reload with wrong settings" not in told
     assert told["reload"] == "same process, active"
     assert told["result of new code"] == '"4!"'
 
 
-def test_two_instances_on_one_broker_are_called_by_their_names(told: dict[str, str]) -> None:
+def test_two_instances_on_one_broker_use_their_instance_names(told: dict[str, str]) -> None:
     host = socket.gethostname()
     assert told["two instances"] == f"mail@{host} shop@{host}"
 
 
-def test_a_wrong_configuration_is_told_and_not_tried_again(told: dict[str, str]) -> None:
+def test_invalid_configuration_is_reported_without_a_restart(told: dict[str, str]) -> None:
     assert told["broken"] == "78 0 restarts"
     assert told["complaint"] != "0"
 
 
-def test_a_full_disk_ends_nobody(told: dict[str, str]) -> None:
+def test_full_disk_does_not_stop_the_service(told: dict[str, str]) -> None:
     assert "no space left for /var/lib/greenworker/full/broker.db" in told["full disk"]
     assert told["room again"] == "2"
     assert told["the full one"] == "active 0 restarts"
 
 
-def test_it_waits_for_its_broker(told: dict[str, str]) -> None:
+def test_service_waits_for_its_broker(told: dict[str, str]) -> None:
     assert told["without a broker"] == "activating, waiting for the broker"
     assert told["processes"] == "2"
 
@@ -173,16 +173,16 @@ def test_a_process_that_is_blocked_is_replaced_and_the_journal_names_its_task(to
     assert told["after the block"] == "active 0 restarts"
 
 
-def test_several_processes_return_after_a_kill(told: dict[str, str]) -> None:
+def test_multiple_processes_are_restarted_after_a_kill(told: dict[str, str]) -> None:
     assert told["after kill -9"] == "active 1 restarts"
 
 
-def test_a_stop_waits_for_running_tasks_and_says_so(told: dict[str, str]) -> None:
+def test_stop_waits_for_running_tasks_and_reports_it(told: dict[str, str]) -> None:
     assert told["while it stops"] == "deactivating"
     assert told["drained stop"] == "success 0 1"
 
 
-def test_it_is_installed_as_the_manual_says(told: dict[str, str]) -> None:
+def test_manuals_install_steps_work(told: dict[str, str]) -> None:
     assert told["by the manual"] == "active 5"
 
 
@@ -194,7 +194,7 @@ def test_the_hardening_denies_nothing_that_is_needed(told: dict[str, str]) -> No
     assert told["denied"] == "0"
 
 
-def test_its_exposure_stays_low(request: pytest.FixtureRequest) -> None:
+def test_exposure_score_stays_low(request: pytest.FixtureRequest) -> None:
     skip_or_fail(request, missing())
     done = subprocess.run(
         ["systemd-analyze", "security", "--no-pager", "--offline=true", str(UNIT)],
@@ -218,10 +218,8 @@ Restart=always
 """
 
 
-def test_the_manuals_lines_for_a_unit_of_celery_leave_nothing_of_its_commands(
-    request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
-    """systemd tells of each line that it does not know, and of each program that is not there."""
+def test_manuals_drop_in_replaces_all_commands_of_a_celery_unit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """systemd reports each unknown line and each missing program."""
     skip_or_fail(request, missing())
     page = blocks(REPOSITORY / "docs" / "from-celery.md")
     [lines] = [each.text for each in page if each.text.startswith("[Service]")]
@@ -239,8 +237,8 @@ def test_the_manuals_lines_for_a_unit_of_celery_leave_nothing_of_its_commands(
     assert told() == ""
 
 
-def test_stopping_has_more_time_than_a_warm_shutdown_takes() -> None:
+def test_stop_timeout_exceeds_the_warm_shutdown() -> None:
     lines = dict(line.split("=", 1) for line in UNIT.read_text().splitlines() if line[:1].isalpha())
     defaults = Path(REPOSITORY / "conf" / "greenworker.ini").read_text()
     assert "#shutdown_timeout = 1m\n" in defaults
-    assert int(lines["TimeoutStopSec"]) >= 60 + 15  # close, put back and the last acks come after the 60 s
+    assert int(lines["TimeoutStopSec"]) >= 60 + 15  # closing, requeuing and the last acks come after the 60 s
