@@ -46,7 +46,7 @@ def report(answer: Mapping[str, Any]) -> tuple[int, str]:
     asked = answer["dependencies"]
     unknown = [each["name"] for each in asked if "skip_reason" in each]
     lines = [
-        f"{each['name']} {each['version']}: {fault['id']}, mended in {', '.join(fault['fix_versions']) or 'no version'}"
+        f"{each['name']} {each['version']}: {fault['id']}, fixed in {', '.join(fault['fix_versions']) or 'no version'}"
         for each in asked
         for fault in each.get("vulns", ())
     ]

@@ -25,7 +25,7 @@ def test_audit_covers_runtime_dependencies_only() -> None:
     [
         ([CLEAN_ONE], CLEAN, "no vulnerability is known in 1 packages"),
         ([CLEAN_ONE, UNKNOWN_ONE], UNKNOWN, "the advisory service does not know 1 of 2 packages: amqp"),
-        ([FAULTY_ONE, UNKNOWN_ONE], VULNERABLE, "redis 4.0: PYSEC-1, mended in 4.5.4, 5.0"),
+        ([FAULTY_ONE, UNKNOWN_ONE], VULNERABLE, "redis 4.0: PYSEC-1, fixed in 4.5.4, 5.0"),
     ],
 )
 def test_report_gives_exit_code_and_summary(answers: list[dict[str, object]], code: int, told: str) -> None:

@@ -24,20 +24,20 @@ def groups(graph: grimp.ImportGraph) -> list[list[str]]:
     return sorted(sorted(group) for group in found if len(group) > 1)
 
 
-def shortest_circle(graph: grimp.ImportGraph, group: list[str]) -> tuple[str, ...]:
+def shortest_cycle(graph: grimp.ImportGraph, group: list[str]) -> tuple[str, ...]:
     """Return the shortest cycle in ``group``. Each module imports the next, and the first is repeated at the end."""
-    circles = (
+    cycles = (
         (*chain, chain[0])
         for module in group
         for importer in sorted(graph.find_modules_that_directly_import(module))
         if (chain := graph.find_shortest_chain(module, importer)) is not None
     )
-    return min(circles, key=len)
+    return min(cycles, key=len)
 
 
-def lines(graph: grimp.ImportGraph, circle: tuple[str, ...]) -> list[str]:
-    """Return the import statements that form ``circle``, each with its file and line."""
-    imports = [graph.get_import_details(importer=a, imported=b)[0] for a, b in itertools.pairwise(circle)]
+def lines(graph: grimp.ImportGraph, cycle: tuple[str, ...]) -> list[str]:
+    """Return the import statements that form ``cycle``, each with its file and line."""
+    imports = [graph.get_import_details(importer=a, imported=b)[0] for a, b in itertools.pairwise(cycle)]
     places = [f"{each['importer'].replace('.', '/')}.py:{each['line_number']}" for each in imports]
     width = max(map(len, places))
     return [f"  {place:{width}}  {each['line_contents']}" for place, each in zip(places, imports, strict=True)]
@@ -52,8 +52,8 @@ def main() -> int:
     found = groups(graph)
     for group in found:
         folders = sorted({module.split(".")[1] for module in group})
-        print(f"{len(group)} modules in {', '.join(folders)} import each other; the shortest circle:")
-        print("\n".join(lines(graph, shortest_circle(graph, group))))
+        print(f"{len(group)} modules in {', '.join(folders)} import each other; the shortest cycle:")
+        print("\n".join(lines(graph, shortest_cycle(graph, group))))
     return 1 if found else 0
 
 

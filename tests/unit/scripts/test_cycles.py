@@ -1,10 +1,10 @@
-"""scripts/circles finds groups of modules that import each other and shows the shortest import cycle."""
+"""scripts/cycles finds groups of modules that import each other and shows the shortest import cycle."""
 
 from __future__ import annotations
 
 import grimp
 
-from scripts.circles import groups, lines, shortest_circle
+from scripts.cycles import groups, lines, shortest_cycle
 
 
 def graph_of(*imports: tuple[str, str]) -> grimp.ImportGraph:
@@ -26,6 +26,6 @@ def test_cycles_joined_by_one_way_import_are_separate_groups() -> None:
 def test_shortest_cycle_is_shown_with_its_imports() -> None:
     graph = graph_of(("p.a", "p.b"), ("p.b", "p.c"), ("p.c", "p.a"), ("p.c", "p.b"))
     [group] = groups(graph)
-    circle = shortest_circle(graph, group)
-    assert circle == ("p.b", "p.c", "p.b")
-    assert lines(graph, circle) == ["  p/b.py:2  import p.c", "  p/c.py:4  import p.b"]
+    cycle = shortest_cycle(graph, group)
+    assert cycle == ("p.b", "p.c", "p.b")
+    assert lines(graph, cycle) == ["  p/b.py:2  import p.c", "  p/c.py:4  import p.b"]
