@@ -100,10 +100,7 @@ def test_markup_in_error_messages_is_escaped(browser: Browser) -> None:
     from_nodes = f"{text_of('nodes-note')}.startsWith('asked') && {text_of('failures')}.includes('ShopError')"
     browser.wait_for(from_nodes, 40.0)
     click(browser, "ShopError in tests.fail, Failed")
-    # If the node's reply is late, the dialog opens without a traceback: then try again.
-    dialog, button = "document.getElementById('details')", "document.querySelector('#failures tbody button')"
-    again = f"{dialog}.open && ({dialog}.close(), {button}.click())"
-    browser.wait_for(f"{text_of('details-text')}.includes('Traceback') || {again}", 40.0)
+    browser.wait_for(f"{text_of('details-text')}.includes('Traceback')")
     assert MARKUP in browser.evaluate(text_of("details-text"))
     task_id = browser.evaluate(text_of("details-ids"))
     click(browser, task_id)  # searches for it
@@ -155,6 +152,10 @@ def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Bro
     click(browser, "Show its stack", "#faults")
     browser.wait_for(f"{text_of('details-text')}.includes('posix.open(gate')")
     browser.press("Escape")
+    go(browser, "tasks")
+    browser.wait_for(f"{text_of('found-note')}.includes('no worker can answer now')")
+    assert re.search(r"status of 503 .*/tasks\?", browser.errors.pop()), "the only request that may fail"
+    go(browser, "overview")
     with gate.open("w"):
         pass
     browser.wait_for(f"!{text_of('faults')}.includes('Blocked')")
@@ -252,7 +253,7 @@ def test_views_fit_phone_width(browser: Browser) -> None:
 
 
 def test_unreachable_worker_is_reported(browser: Browser, worker: Worker) -> None:
-    assert [error for error in browser.errors if not re.search("status of (409|503|504)", error)] == []  # late replies
+    assert browser.errors == [], "a request or script failed in an earlier test"
     worker.kill()
     browser.wait_for(f"{text_of('headline')}.startsWith('No response since')")
     assert "Retrying" in browser.evaluate(text_of("headline-more"))
