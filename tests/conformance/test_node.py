@@ -205,8 +205,11 @@ def test_nothing_is_left_of_clients_that_are_gone(calls: int, node: Node) -> Non
     before = node.leftovers()
 
     def call() -> None:
-        for _ in range(calls):
-            node.client.control.inspect([OURS], timeout=0.001).stats()
+        # Not a pooled connection: on Redis, kombu leaves a BRPOP pending after a timeout. The connection's next user
+        # would get the late reply, and stop waiting for its own.
+        with node.client.connection_for_write() as connection:
+            for _ in range(calls):
+                node.client.control.inspect([OURS], timeout=0.001, connection=connection).stats()
 
     impatient = threading.Thread(target=call)  # a queue for replies is its thread's
     impatient.start()
