@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.scene import OpenScene
+from tests.support.scene import OpenScene, Scene
 from tests.support.worker import REPOSITORY
 
 MESSAGES = 12
@@ -22,20 +23,35 @@ ARRANGING = {
 TASKS = load_program("message_path/tasks")
 
 
-def test_plain_message_passes_through_documented_files_only(open_scene: OpenScene, tmp_path: Path) -> None:
-    """Only files entered for every message count, which excludes the worker's background activity."""
-    (tmp_path / "traced.py").write_text(TASKS)
-    scene = open_scene("rabbitmq", app="traced:app", log={"tasks": "DEBUG"})
+def modules_entered(scene: Scene, **options: Any) -> set[str]:
+    """Return the modules that every message enters, which excludes the worker's background activity."""
     noted = scene.folder / "entered"
-    with scene.worker():
+    with scene.worker(**options):
         for number in range(1, MESSAGES + 1):
             scene.send("plain")
             wait_until(lambda number=number: noted.exists() and len(noted.read_text().splitlines()) == number)
     first, *others = (set(line.split()) for line in noted.read_text().splitlines())
     assert not first, "it is not traced yet"
-    path = {file for file in set.intersection(*others) if not file.startswith("green/")} - ARRANGING
+    return {file for file in set.intersection(*others) if not file.startswith("green/")}
+
+
+def documented(heading: str) -> set[str]:
+    page = (REPOSITORY / "docs/architecture.md").read_text()
+    table = page.split(f"| Module | {heading} |")[1].partition("\n\n")[0]
+    return set(re.findall(r"^\| `([\w/]+)`", table, flags=re.MULTILINE))
+
+
+def test_plain_message_passes_through_documented_files_only(open_scene: OpenScene, tmp_path: Path) -> None:
+    (tmp_path / "traced.py").write_text(TASKS)
+    path = modules_entered(open_scene("rabbitmq", app="traced:app", log={"tasks": "DEBUG"})) - ARRANGING
     assert len(path) <= MAX_FILES, sorted(path)
-    table = (
-        (REPOSITORY / "docs/architecture.md").read_text().partition("| Module | What it does |")[2].partition("\n\n")[0]
+    assert path == documented("What it does")
+
+
+def test_celery_task_on_redis_passes_through_documented_files(open_scene: OpenScene, tmp_path: Path) -> None:
+    (tmp_path / "traced.py").write_text(
+        TASKS.replace("from greenworker import App", "from celery import Celery as App")
     )
-    assert path == set(re.findall(r"^\| `([\w/]+)`", table, flags=re.MULTILINE))
+    path = modules_entered(open_scene("redis", app="traced:app"))
+    common = {module for module in documented("What it does") if not module.startswith("broker/amqp")}
+    assert (common | documented("What it does for Celery on Redis")) - path == set(), sorted(path)
