@@ -28,6 +28,14 @@ groups:
           summary: "A task blocks {{ $labels.process }}"
           description: The log and the dashboard show the task and its stack. Give it isolation = process.
 
+      - alert: GreenworkerStuck
+        expr: max by (job, subject) (greenworker_finding{kind="stuck"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} hangs, and other tasks cannot start"
+          description: The dashboard and greenworker doctor show the line where it waits.
+
       - alert: GreenworkerQueueUnconsumed
         expr: |
           max by (job, queue) (greenworker_queue_messages) > 0
@@ -53,7 +61,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Tasks wait in {{ $labels.queue }} for {{ $value | humanizeDuration }}"
-          description: If no slot is free, start more workers or raise concurrency.
+          description: The dashboard and greenworker doctor name the tasks and the bottleneck.
 
       - alert: GreenworkerQueueGrowing
         expr: |
@@ -63,7 +71,31 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.queue }} keeps growing, and has {{ $value }} tasks"
-          description: If no slot is free, start more workers or raise concurrency.
+          description: The dashboard and greenworker doctor name the tasks and the bottleneck.
+
+      - alert: GreenworkerQueueBehind
+        expr: max by (job, subject) (greenworker_finding{kind="behind"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} needs more than 10 minutes to drain"
+          description: The dashboard and greenworker doctor name the tasks and the bottleneck.
+
+      - alert: GreenworkerScheduleMissed
+        expr: max by (job) (greenworker_finding{kind=~"overdue|no_beat"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Periodic tasks are not being sent
+          description: Check that beat runs. The dashboard shows the schedule.
+
+      - alert: GreenworkerMemoryGrowing
+        expr: max by (job, subject) (greenworker_finding{kind="memory"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The memory of {{ $labels.subject }} keeps growing"
+          description: The dashboard and greenworker doctor name the likeliest task.
 
       - alert: GreenworkerDeadLetters
         expr: max by (job, queue) (greenworker_dead_letters) > 0

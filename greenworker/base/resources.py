@@ -12,9 +12,9 @@ GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-def resident_bytes() -> int:
-    """Return the resident set size of this process in bytes."""
-    return _pages()[1] * _PAGE_BYTES
+def resident_bytes(pid: int | str = "self") -> int:
+    """Return the resident set size of a process in bytes. Raise OSError if it is gone."""
+    return _pages(pid)[1] * _PAGE_BYTES
 
 
 def available_bytes() -> int:
@@ -29,9 +29,9 @@ def available_bytes() -> int:
     return max(0, min(left))
 
 
-def _pages() -> list[int]:
+def _pages(pid: int | str = "self") -> list[int]:
     """Return the page counts total, resident, shared, text, lib and data: see proc(5)."""
-    return [*map(int, Path("/proc/self/statm").read_text().split())]
+    return [*map(int, Path(f"/proc/{pid}/statm").read_text().split())]
 
 
 def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:

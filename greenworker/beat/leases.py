@@ -275,6 +275,10 @@ class Leases:
                     found.setdefault(task.name, listed.progress[task.name])
         return found
 
+    def has_leader(self) -> bool:
+        """Return whether any node holds one of the leases that ``progress`` has read."""
+        return any(store.has_leader() for store in self._stores)
+
     def close(self) -> None:
         """Release the lease so that another node can acquire it immediately. Idempotent; never raises."""
         self.held, self.tasks = None, ()

@@ -62,6 +62,9 @@ class BeatStore(Protocol):
         Raise BrokerError if we renewed it too late, because another node may have held it in the meantime.
         """
 
+    def has_leader(self) -> bool:
+        """Return whether any node holds the lease, without asking for it."""
+
     def progress(self) -> dict[str, Progress]:
         """Return the progress of each periodic task by name. Does not require the lease."""
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, kombu_url, open_first, queue_depth
-from greenworker.broker.health import BrokerCounts, QueueCounts, ServerHealth
+from greenworker.broker.health import BrokerCounts, QueueCounts, ServerHealth, StrayQueue
 from greenworker.errors import BrokerError, SettingsError, UsageError
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.urls import scheme_of
@@ -141,6 +141,14 @@ class Driver:
             return BrokerCounts({name: QueueCounts(queue_depth(connection, name), delayed=0) for name in queues}, 0)
         finally:
             connection.release()
+
+    def sample_tasks(self, queue: str, size: int) -> list[str]:
+        """Return the task names of up to ``size`` random messages, or none if reading would count as a delivery."""
+        return []
+
+    def find_strays(self, queues: Sequence[str]) -> list[StrayQueue]:
+        """Return the queues of these names that have messages but no worker in other namespaces of this server."""
+        return []
 
     # --- stores -------------------------------------------------------------------------------------------------------
 

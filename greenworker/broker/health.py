@@ -51,6 +51,16 @@ class BrokerCounts:
     delayed: int
 
 
+@record
+class StrayQueue:
+    """Messages for a queue in a Redis ``database`` and under a key ``prefix`` where no worker is."""
+
+    name: str
+    database: int
+    prefix: str
+    depth: int
+
+
 def age_of_oldest(timestamps: Iterable[Any]) -> float | None:
     """Return the seconds since the earliest of some messages' ``timestamp`` properties. Celery does not set them."""
     known = [each for each in timestamps if isinstance(each, (int, float))]

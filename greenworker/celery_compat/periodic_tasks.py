@@ -60,7 +60,7 @@ def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
     entries = {**conf.beat_schedule, **scheduler.schedule}
     tasks = [_periodic_task(app, str(name), entry) for name, entry in entries.items()]
     # It is in INSTALLED_APPS. Many projects only name its scheduler on the command line of celery beat.
-    if "django_celery_beat.models" in sys.modules:
+    if "django_celery_beat.models" in sys.modules and (app.settings.beat.enabled or not app.hostname):
         _warn_of_django_entries()
     return tasks
 
@@ -68,8 +68,8 @@ def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
 @functools.cache
 def _warn_of_django_entries() -> None:
     logger.warning(
-        "Periodic tasks in Django's database are not sent, because only django_celery_beat's own scheduler can read "
-        "them. If you have any, add --scheduler django"
+        "Periodic tasks in Django's database are not read: only django_celery_beat's own scheduler can do that. If you "
+        "have any, beat needs --scheduler django"
     )
 
 

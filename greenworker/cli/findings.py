@@ -1,22 +1,19 @@
-"""The checks of ``greenworker doctor``. Each turns facts into findings, and does no I/O."""
+"""The checks of a deployment's configuration, which ``greenworker doctor`` adds to ``diagnosis``. They do no I/O."""
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from greenworker.app.remote.survey import Survey
-from greenworker.base.records import record
 from greenworker.base.units import MINUTE, format_duration
-from greenworker.broker.health import DISK, MEMORY, ServerHealth
+from greenworker.broker.health import ServerHealth, StrayQueue
+from greenworker.diagnosis.errors import NO_EVICTION
+from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.green.fork_watch import FORK, TERMINAL
 from greenworker.isolation.profiles import PINS, SHARED_STATE
-from greenworker.protocol.results import RETRY
 from greenworker.settings.named import AUTO, GREEN, PROCESS
-
-OK, UNKNOWN, WARNING, PROBLEM = LEVELS = "ok", "unknown", "warning", "problem"
 
 Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``
 
@@ -24,16 +21,8 @@ MAX_SKEW = 2.0  # seconds
 CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own
 MAX_CONNECTIONS = 100  # PostgreSQL's default; MySQL's is 151
 FILES_PER_SLOT = 2
-RETRY_STORM = 50  # retries without a success
 LONG_BLOCK, SHORT_RUN = 0.1, 0.01  # seconds
-MAX_NAMES = 3
-MAX_BREAKERS = 10
 
-_ALARM_FIXES = {
-    ("RabbitMQ", MEMORY): "consume or purge the longest queues, or raise vm_memory_high_watermark",
-    ("Redis", MEMORY): "consume or purge the longest queues, let results expire sooner, or raise maxmemory",
-    ("Redis", DISK): "free disk space on its machine; its log says why it cannot save",
-}
 # Part of an error message -> the fix
 _EXHAUSTED = {
     "queuepool limit": "raise SQLAlchemy's pool_size or pool_timeout",
@@ -45,39 +34,19 @@ _EXHAUSTED = {
 }
 
 
-@record
-class Finding:
-    """The result of one check. ``fix`` says what to do about a warning or a problem."""
-
-    level: str
-    check: str
-    text: str
-    fix: str = ""
-
-
-def listing(names: Iterable[str]) -> str:
-    """Join the first few names."""
-    unique = sorted(set(names))
-    return ", ".join(unique[:MAX_NAMES]) + (f" and {len(unique) - MAX_NAMES} more" if unique[MAX_NAMES:] else "")
-
-
 def check_server(role: str, url: str, health: ServerHealth) -> Iterator[Finding]:
     """Check the broker or the result backend, as ``role`` says."""
     yield Finding(OK, role, f"{health.product} {health.version or '(version unknown)'} at {url}")
-    is_redis = health.product in {"Redis", "Valkey"}
-    for alarm in health.alarms or ():
-        fix = _ALARM_FIXES.get(("Redis" if is_redis else health.product, alarm), f"free {alarm} space on its machine")
-        yield Finding(PROBLEM, "alarms", f"The {role} has a {alarm} alarm, and may accept nothing new", fix)
     if health.alarms is None:
         yield Finding(UNKNOWN, "alarms", f"The {role} does not tell whether it is short of memory or disk space")
     elif not health.alarms:
         yield Finding(OK, "alarms", f"The {role} has no memory or disk alarm")
-    if is_redis:
+    if health.product in {"Redis", "Valkey"}:
         yield from _check_eviction(role, health)
 
 
 def _check_eviction(role: str, health: ServerHealth) -> Iterator[Finding]:
-    policy, fix = health.eviction_policy, "set maxmemory-policy to noeviction, and keep caches on another server"
+    policy = health.eviction_policy
     if policy is None:
         yield Finding(UNKNOWN, "eviction", f"The {role} does not tell its maxmemory-policy; it should be noeviction")
     elif policy == "noeviction" or health.memory_limit_bytes == 0:
@@ -85,39 +54,27 @@ def _check_eviction(role: str, health: ServerHealth) -> Iterator[Finding]:
     else:
         loses_tasks = role == "broker" and policy.startswith("allkeys")
         text = f"When its memory is full, the {role} deletes {'whole queues' if loses_tasks else 'results and locks'}"
-        yield Finding(PROBLEM if loses_tasks else WARNING, "eviction", f"{text} ({policy})", fix)
-    if health.evicted_keys:
-        text = f"The {role} has evicted {health.evicted_keys:,} key(s) since it started, so data may have been lost"
-        yield Finding(WARNING, "eviction", text, fix)
+        yield Finding(PROBLEM if loses_tasks else WARNING, "eviction", f"{text} ({policy})", NO_EVICTION)
 
 
-def check_queues(found: Survey) -> Iterator[Finding]:
+def check_consumers(found: Survey) -> Iterator[Finding]:
+    """Check the empty queues. ``diagnosis`` reports those in which tasks wait."""
     for queue in found.queues:
-        name, waiting = queue.name, f"; {queue.depth:,} task(s) wait" if queue.depth else ""
-        if queue.paused:
-            yield Finding(WARNING, "queues", f"{name} is paused{waiting}", f"greenworker control resume {name}")
-        elif queue.consumers == 0:
-            fix = f"start a worker with -Q {name}, or correct the route"
-            yield Finding(PROBLEM if queue.depth else WARNING, "queues", f"No worker consumes {name}{waiting}", fix)
-        if queue.dead:
-            text = f"{name} has {queue.dead:,} dead letter(s)"
-            yield Finding(WARNING, "queues", text, f"greenworker dead list -Q {name}")
+        if queue.consumers == 0 and not (queue.depth or queue.paused):
+            fix = f"start a worker with -Q {queue.name}, or correct the route"
+            yield Finding(WARNING, "queues", f"No worker consumes {queue.name}", fix)
     if consumed := [queue.name for queue in found.queues if queue.consumers]:
         yield Finding(OK, "queues", f"Workers consume {listing(consumed)}")
 
 
-def check_breakers(found: Survey) -> Iterator[Finding]:
-    for each in found.breakers[:MAX_BREAKERS]:
-        title, key = (f"{each.name} for {each.key}", [f"key={each.key}"]) if each.key else (each.name, [])
-        state = "is open" if each.limit == 1 else f"is recovering, with {each.limit} tasks at a time"
-        text = f"The circuit breaker of {title} {state}; {each.waiting:,} task(s) wait. Last error: {each.error}"
-        fix = f"repair the service; to resume now: greenworker control close_breaker {shlex.join([each.name, *key])}"
-        yield Finding(PROBLEM if each.waiting and each.limit == 1 else WARNING, "breakers", text, fix)
-    if more := found.breakers[MAX_BREAKERS:]:
-        text = (
-            f"{len(more):,} more are open or recovering; {sum(each.waiting for each in more):,} task(s) wait for them"
+def check_strays(strays: Iterable[StrayQueue]) -> Iterator[Finding]:
+    for each in strays:
+        where = f"database {each.database} of this Redis" + (
+            f", under the key prefix {each.prefix!r}" if each.prefix else ""
         )
-        yield Finding(WARNING, "breakers", text, "repair the services")
+        text = f"{each.depth:,} task(s) wait in a queue {each.name} in {where}, where no worker is"
+        fix = "give producers and workers the same broker URL and global_keyprefix; a worker started there runs these"
+        yield Finding(WARNING, "queues", text, fix, "stray", each.name)
 
 
 def check_clocks(found: Survey) -> Iterator[Finding]:
@@ -138,7 +95,6 @@ def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
         "connections": (_check_connections, "No task has run out of connections lately"),
         "drivers": (_check_drivers, "No driver that is known to block is loaded"),
         "acks": (_check_acks, "All tasks are acknowledged after they have run"),
-        "retries": (_check_retries, "No task keeps retrying without success"),
         "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
         "isolation": (_check_moved, "No task with isolation = auto has moved to child processes"),
     }
@@ -197,18 +153,6 @@ def _check_acks(facts: Facts) -> Issues:
     if early := [name for name, task in _tasks(facts) if not task["acks_late"]]:
         text = f"These tasks are acknowledged when they start, and lost if their worker dies: {listing(early)}"
         yield WARNING, text, "set acks_late on those that are safe to run twice, or [task] acks_late = yes"
-
-
-def _check_retries(facts: Facts) -> Issues:
-    groups = [group for node in facts.values() for group in node["failures"] if group["state"] == RETRY]
-    counts: Counter[str] = Counter()
-    for group in groups:
-        counts[group["name"]] += group["streak"]
-    for name, count in counts.items():
-        if count >= RETRY_STORM:
-            last = next(group for group in groups if group["name"] == name)
-            text = f"{name} was retried {count:,} times without a success: {last['exception']}: {last['error']}"
-            yield PROBLEM, text, f"fix the cause; greenworker task {last['ids'][0]} shows a traceback"
 
 
 def _check_blocking(facts: Facts) -> Issues:

@@ -26,6 +26,7 @@ PIPED_WIDTH = 160  # columns if the output is not a terminal
 MAX_LINE_CHARS = 100  # longest reply that fits in the table of all nodes
 MIN_WIDTH_FOR_ARGUMENTS = 100  # minimum terminal width for showing task arguments
 MAX_ARGUMENTS_CHARS = 100
+MAX_GROUP_ROWS = 5  # tasks listed above a stack that they share
 MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
 NO_WRAP_FIELDS = frozenset({"id", "age"})  # fields that are never wrapped
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
@@ -174,15 +175,20 @@ def _records(reply: Any) -> Sequence[Mapping[str, Any]]:
 
 
 def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
-    """Render a table with a row per record. Multiline values, such as stack traces, follow their record's row."""
+    """Render a table with a row per record. Multiline values follow their row, or all rows with the same stack."""
     long = [name for name in records[0] if any("\n" in text_of(record[name]) for record in records)]
     short = [name for name in records[0] if name not in long]
     if not long:
         return _short_table(short, records, width)
     parts: list[RenderableType] = []
-    for record in records:
-        parts.append(_short_table(short, [record], width))
-        parts += [Padding(text_of(record[name]), (0, 0, 1, 0)) for name in long]
+    groups: dict[object, list[Mapping[str, Any]]] = {}
+    for index, record in enumerate(records):
+        groups.setdefault(record["stack"] if long == ["stack"] else index, []).append(record)
+    for group in sorted(groups.values(), key=len, reverse=True):
+        parts.append(_short_table(short, group[:MAX_GROUP_ROWS], width))
+        if len(group) > MAX_GROUP_ROWS:
+            parts.append(f"and {len(group) - MAX_GROUP_ROWS} more with this stack (--json has their ids)")
+        parts += [Padding(text_of(group[0][name]), (0, 0, 1, 0)) for name in long]
     return Group(*parts)
 
 

@@ -21,6 +21,7 @@ from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.heart import Heart
 from greenworker.control.command_table import COMMANDS
 from greenworker.control.mailbox import Mailbox
+from greenworker.control.vitals import Vitals
 from greenworker.errors import EXIT_UNAVAILABLE, GreenworkerError
 
 logger = logging.getLogger(__name__)
@@ -144,6 +145,7 @@ class ConsumerNode:
         self.cluster = consumer.cluster
         self.started_at = time.monotonic()
         self.memory_samples: deque[int] = deque(maxlen=MAX_MEMORY_SAMPLES)
+        self.vitals = Vitals(self, parts.timer)
 
     @property
     def hostname(self) -> str:

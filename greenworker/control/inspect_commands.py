@@ -198,8 +198,8 @@ def slow(node: Node, n: Annotated[int, Argument(COUNT, "number of tasks (default
 def stacks(node: Node, ids: Annotated[list[str] | None, Argument(ID, "task ids", gather=list)] = None) -> Any:
     """Show the stack traces and ages of running tasks.
 
-    The reply maps task ids to stack traces, for ``ids`` or else for the 100 longest-running tasks. Celery nodes do not
-    support this command.
+    The reply maps task ids to stack traces, for ``ids`` or else for the 100 longest-running tasks. The command line
+    groups equal stacks. Celery nodes do not support this command.
     """
     running = {request.id: request for request in node.ledger.at(Stage.RUNNING)}
     ages = {each["id"]: each for each in node.loop_watch.running(len(running) if ids else MAX_STACKS)}
@@ -434,6 +434,12 @@ def concurrency(node: Node) -> Any:
 def deployment_facts(node: Node) -> Any:
     """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
     return checkup.facts(node)
+
+
+@commands.command("inspect", internal=True)
+def vitals(node: Node) -> Any:
+    """Report what the rules in ``diagnosis`` need to find stuck tasks, backlogs and leaks."""
+    return node.vitals.report()
 
 
 @commands.inspect

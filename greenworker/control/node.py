@@ -98,6 +98,7 @@ class Node(Protocol):
     loop_watch: LoopWatch
     worker: Worker
     cluster: Cluster
+    vitals: Any  # control/vitals.Vitals, which reads this node
     started_at: float  # monotonic
     memory_samples: deque[int]  # bytes; written by memsample
 

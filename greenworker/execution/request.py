@@ -115,6 +115,7 @@ class Child(Protocol):
 
     pid: int
     crashed: bool
+    stack: Sequence[tuple[str, int, str]]
 
     def execute(self, request: Request, hooks: Any) -> Outcome: ...
 

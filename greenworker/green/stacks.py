@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 _WRAPPERS = frozenset(
     {"greenworker", "celery", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", *sys.stdlib_module_names}
 )
+Location = tuple[str, int, str]  # a frame's file, line and function
 STANDARD_ERROR = 2
 WRITE_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
 

@@ -48,6 +48,7 @@ class ReportKind(enum.IntEnum):
     BODY_ENDED = 2  # likewise, and for a body that was told to stop
     EVENT = 3  # with the event's type and fields
     DONE = 4  # with a JobResult
+    STACK = 5  # with the job's number and the locations of its body, every few seconds
 
 
 class Usage(NamedTuple):

@@ -15,7 +15,7 @@ import posix
 import signal
 import socket
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -29,6 +29,7 @@ from greenworker.errors import StopTask, TerminateTask
 from greenworker.execution.middleware import HookLists
 from greenworker.execution.outcome import Outcome, TimedOut
 from greenworker.execution.request import Request
+from greenworker.green.stacks import Location
 from greenworker.isolation.channel import INTERRUPT_SIGNAL, Job, JobResult, Receiver, ReportKind, Usage, frame
 from greenworker.isolation.fork_server import ForkServer, kill_group
 from greenworker.isolation.handoff import Handoff, handoff_failure
@@ -64,6 +65,7 @@ class ChildProcess:
         self.crashed = self.retired = self.has_job = False
         self.index = index
         self.usage: Usage | None = None
+        self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
         self.names: set[str] = set()  # of the tasks that it has run
         self._services = services
         self._number = 0  # of the current or next job
@@ -107,7 +109,7 @@ class ChildProcess:
             self._kill()
             outcome = handoff_failure(request, exc)
         finally:
-            self.has_job = False
+            self.has_job, self.stack = False, ()
             self._cancel_timers()
         outcome = handoff.conclude(request, outcome, state)
         for after_run in after:
@@ -137,6 +139,8 @@ class ChildProcess:
                 self._start_limits(request)
             elif kind == ReportKind.BODY_ENDED:
                 self._cancel_timers()
+            elif kind == ReportKind.STACK:
+                self.stack = value[1] if value[0] == self._number else ()
             else:
                 self._services.send_event(*value)
 

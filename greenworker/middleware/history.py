@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from datetime import datetime
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from greenworker.broker.publisher import Outgoing
@@ -102,6 +103,13 @@ class TaskHistory(Middleware):
         states: list[deque[Any]] = [self._successes, *self._others.copy().values()]
         for rows in states:
             yield from (PastTask(*row) for row in rows.copy() if matches(search, row[0], row[1]))
+
+    def ended_since(self, moment: float) -> Iterator[tuple[Any, ...]]:
+        """Yield the first fields of the tasks that have ended after a Unix time, in no particular order."""
+        others = (rows for state, rows in self._others.copy().items() if state != SCHEDULED)
+        states: list[deque[Any]] = [self._successes, *others]
+        for rows in states:
+            yield from takewhile(lambda row: row[5] > moment, reversed(rows.copy()))
 
     def chord_bodies(self, task_id: str) -> list[PastTask]:
         """Return the entries for a chord's body, if parts of the chord have ended here."""

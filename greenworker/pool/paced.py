@@ -178,6 +178,15 @@ class PacedPool(SlotPool):
         names = (name for name in self._holding if name.is_blocked or (is_full and name.uses_database))
         return sum(len(name.held) for name in names)
 
+    def held_by(self) -> dict[str, str]:
+        """Return what holds each name that has held tasks: its ``limit``, a connection ``pool`` or the ``database``."""
+        is_full = self.free_connections() <= 0
+        return {
+            key: "limit" if name.is_at_limit else "pool" if name.pool_waiters or is_full else "database"
+            for key, name in self._names.items()
+            if name.held and (name.is_blocked or name.uses_database)
+        }
+
     def limits(self) -> dict[str, dict[str, Any]]:
         return {
             key: {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import logging
 import traceback
+from collections.abc import Sequence
 from itertools import takewhile
 from types import FrameType
 from typing import Any
@@ -16,7 +17,7 @@ from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
 from greenworker.green.base import Backend
-from greenworker.green.stacks import get_local, stack_from
+from greenworker.green.stacks import Location, get_local, stack_from
 from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import WINDOW, Lag, percentile
 
@@ -96,15 +97,14 @@ class LoopWatch:
 
     def stack_of(self, request: Request) -> str:
         """Format a task's stack like a traceback, outermost frame first. Return "" if it is not running."""
-        return "".join(traceback.StackSummary.extract(reversed(_stack(request))).format())
+        return "".join(traceback.format_list([traceback.FrameSummary(*each) for each in reversed(locations(request))]))
 
     def log_stacks(self) -> None:
         """Log the stacks of all running tasks. Tasks with the same stack share one entry."""
         running = self._ledger.at(Stage.RUNNING)
         by_stack: dict[tuple[Any, ...], list[Request]] = {}
         for request in running:
-            key = tuple((frame.f_code, line) for frame, line in _stack(request))
-            by_stack.setdefault(key, []).append(request)
+            by_stack.setdefault(tuple(locations(request)), []).append(request)
         logger.warning("Running tasks: %d", len(running))
         for requests in sorted(by_stack.values(), key=len, reverse=True):
             names = ", ".join(map(str, requests[:SHOWN_TASKS]))
@@ -126,6 +126,13 @@ class LoopWatch:
     def _wake(self) -> None:
         self.lag.wake()
         self.blocks.wake()
+
+
+def locations(request: Request) -> Sequence[Location]:
+    """Return where a running task is, innermost first. A child's answer is up to two seconds old."""
+    if request.child is not None:
+        return request.child.stack
+    return [(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in _stack(request)]
 
 
 def _stack(request: Request) -> list[tuple[FrameType, int]]:

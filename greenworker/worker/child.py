@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from itertools import takewhile
 from types import FrameType
 from typing import Any
 
@@ -29,6 +30,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import resolve
 from greenworker.errors import StopTask
 from greenworker.execution.coroutines import MainThreadRunner
+from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import Succeeded
@@ -37,6 +39,7 @@ from greenworker.green import native
 from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
+from greenworker.green.stacks import thread_stack
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
     Job,
@@ -63,6 +66,7 @@ from greenworker.worker.timer import HeapTimer
 logger = logging.getLogger(__name__)
 
 SHORT_RUN = 0.01  # seconds
+STACK_INTERVAL = 2.0  # seconds
 FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
 
 
@@ -161,6 +165,7 @@ class ChildWorker:
             limits=True,
             start_limits=lambda request, run: run.start_body(),
         )
+        timer.call_later(STACK_INTERVAL, partial(self._report_stack, _thread.get_ident()))
         timer.start()
 
     def run(self, job: Job) -> None:
@@ -184,6 +189,17 @@ class ChildWorker:
         flush_streams()
         result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
         self.send(ReportKind.DONE, result, plain=type(outcome) is Succeeded)
+
+    def _report_stack(self, thread: int) -> None:
+        """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
+        self._timer.call_later(STACK_INTERVAL, partial(self._report_stack, thread))
+        run = self._current
+        if run is not None and run.interruptible and time.monotonic() - run.subject.started_at >= STACK_INTERVAL / 2:
+            stack = [(each.f_code.co_filename, each.f_lineno, each.f_code.co_name) for each in thread_stack(thread)]
+            body = list(takewhile(lambda location: location[0] not in BODY_CALLER_FILES, stack))
+            if len(body) < len(stack):  # otherwise the project has patched this process, and that is the timer's own
+                with suppress(OSError):  # the worker has died
+                    self.send(ReportKind.STACK, (run.number, body))
 
     def _make_request(self, job: Job) -> Request:
         settings = self._app.settings

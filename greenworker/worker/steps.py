@@ -227,6 +227,7 @@ class ConsumerBootStep(Step[WorkController]):
 
     def start(self, parent: WorkController) -> None:
         self._execution.start()
+        parent.consumer.node.vitals.start(parent.isolation.info)
 
     def close(self, parent: WorkController) -> None:
         parent.consumer.close()

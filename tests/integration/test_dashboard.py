@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from greenworker.diagnosis.model import Deployment
+from greenworker.diagnosis.rules import worst_first
 from tests.conftest import skip_or_fail
 from tests.support import browser as browser_support
 from tests.support.browser import Browser
@@ -130,7 +132,7 @@ def test_running_task_can_be_inspected_and_terminated(scene: Scene, browser: Bro
 def test_queue_can_be_paused_and_dead_letters_deleted(scene: Scene, browser: Browser) -> None:
     go(browser, "overview")
     click(browser, "Pause celery")
-    browser.wait_for(f"{text_of('faults')}.includes('celery has been paused')")
+    browser.wait_for(f"{text_of('faults')}.includes('celery is paused')")
     scene.send("rejects")
     click(browser, "Resume celery")
     go(browser, "dead")
@@ -148,7 +150,7 @@ def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Bro
     go(browser, "overview")
     scene.send("gated.blocks", str(gate))
     browser.wait_for(f"{text_of('faults')}.startsWith('Blocked')")
-    assert "gated.blocks has blocked worker for" in browser.evaluate(text_of("faults"))
+    assert "gated.blocks has blocked worker@" in browser.evaluate(text_of("faults"))
     click(browser, "Show its stack", "#faults")
     browser.wait_for(f"{text_of('details-text')}.includes('posix.open(gate')")
     browser.press("Escape")
@@ -187,15 +189,13 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
         each["lately"] = {"ended": 0, "failed": 0, "retried": 0}
     storm = {"name": "a.b", "state": "RETRY", "exception": "OSError", "count": 895, "streak": 895, "at": real["time"]}
     running = [{"id": str(number), "name": MARKUP, "process": "worker-7@here", "age": 5.0} for number in range(100)]
-    quiet = dict.fromkeys(("waiting", "ended", "failed", "retried"), 0)
-    points = [
-        {"time": real["time"] - ago, **quiet, "depths": {"queue-9": 100 * (100 - ago)}} for ago in range(95, -1, -5)
-    ]
+    much["queues"][9] |= {"depth": 10_000, "history": [(ago, 100 * (100 - ago)) for ago in range(0, 100, 5)]}
+    found = Deployment(real["time"], broker=much["broker"], queues=much["queues"], errors=[storm])
     answers = {
-        "status": {**much, "dead": [], "failures": []},
+        "status": {**much, "dead": [], "failures": [], "findings": worst_first(much, found)},
         "fleet": {"measured_at": real["time"], "nodes": [{"name": "other@there"}], "errors": [storm]},
         "running": {"total": 10_000, "running": running, "silent": []},
-        "history": {"interval": 5, "points": points},
+        "history": {"interval": 5, "points": []},
     }
     # Stub the server, and run the page's timers 10 times as fast.
     script = f"""
@@ -209,14 +209,15 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     """
     added = browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
     browser.open(browser.evaluate("location.origin"))
-    browser.wait_for(f"{text_of('faults')}.includes('queue-9 is growing by 6,000 a minute')")
+    browser.wait_for(f"{text_of('faults')}.includes('queue-9 grows by 6,000 a minute')")
     told = browser.evaluate(text_of("faults"))
-    assert told.startswith("Blocked") and "9,999 other tasks in it must wait" in told
+    assert told.startswith("Blocked") and "9,999 other task(s) in it must wait" in told
     for text in (
-        "No worker consumes the queue queue-3. 500 tasks are waiting",
-        "a.b retried 895 times with OSError without a success",
-        "Redis is out of memory",
-        "Redis has evicted 7 keys",
+        "No worker consumes queue-3; 500 task(s) wait",
+        "Fix: start a worker with -Q queue-3",
+        "a.b was retried 895 times without a success: OSError",
+        "The broker has a memory alarm",
+        "The broker has evicted 7 key(s)",
         "Results cannot be stored: Connection refused",
     ):
         assert text in told

@@ -75,8 +75,8 @@ class InspectMethods:
     def stacks(self, *ids: str | Sequence[str]) -> Any:
         """Show the stack traces and ages of running tasks.
 
-        The reply maps task ids to stack traces, for ``ids`` or else for the 100 longest-running tasks. Celery nodes
-        do not support this command.
+        The reply maps task ids to stack traces, for ``ids`` or else for the 100 longest-running tasks. The command
+        line groups equal stacks. Celery nodes do not support this command.
         """
         return self.ask("stacks", ids=_flat(ids))
 
@@ -155,6 +155,10 @@ class InspectMethods:
     def deployment_facts(self) -> Any:
         """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
         return self.ask("deployment_facts")
+
+    def vitals(self) -> Any:
+        """Report what the rules in ``diagnosis`` need to find stuck tasks, backlogs and leaks."""
+        return self.ask("vitals")
 
     def memsample(self) -> Any:
         """Sample the memory usage, and record it for memdump."""
@@ -370,9 +374,9 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
-queue_overview registered conf report clock hub isolation concurrency deployment_facts memsample memdump objgraph hello
-revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit close_breaker add_consumer cancel_consumer
-drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown
-election
+queue_overview registered conf report clock hub isolation concurrency deployment_facts vitals memsample memdump objgraph
+hello revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit close_breaker add_consumer
+cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events
+heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

@@ -89,6 +89,9 @@ class Survey:
     delayed: int
     side_queues: Sequence[SideQueue] = ()
     breakers: Sequence[BreakerReport] = ()
+    limited: Mapping[str, Mapping[str, int]] = field(
+        default_factory=dict
+    )  # queue -> task -> those that wait for a limit
 
 
 def survey(
@@ -124,8 +127,11 @@ def survey(
     sides = sorted(sides, key=lambda side: (side.key not in breakers, side.idle))[:max_side_queues]
     counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in sides)}))
     held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
+    limited: dict[str, Counter[str]] = {}
     for side in sides:
         held[side.origin] += counts.queues[side.name].depth or 0
+        if side.key not in breakers:
+            limited.setdefault(side.origin, Counter())[side.task] += counts.queues[side.name].depth or 0
     return Survey(
         health,
         found,
@@ -133,6 +139,7 @@ def survey(
         counts.delayed + held.total(),
         [side for side in sides if counts.queues[side.name].depth],
         reports(breakers, sides, counts),
+        limited,
     )
 
 

@@ -139,6 +139,15 @@ class AmqpBeatStore:
             raise self._lost(exc) from exc
         return bool(self._tokens)
 
+    def has_leader(self) -> bool:
+        try:
+            with self._connected().channel() as channel:
+                return bool(channel.queue_declare(self._queue.name, passive=True).consumer_count)
+        except NotFound:  # beat has never run
+            return False
+        except (OSError, AMQPError) as exc:
+            raise self._lost(exc) from exc
+
     def progress(self) -> dict[str, Progress]:
         return dict(self._token.progress if self._tokens else self._read_copy().progress)
 

@@ -108,6 +108,9 @@ class RedisBeatStore:
             raise LeaseExpiredError
         return self._is_leader
 
+    def has_leader(self) -> bool:
+        return bool(self._execute(("EXISTS", self._lease_key)))
+
     def progress(self) -> dict[str, Progress]:
         reply = self._execute(("HGETALL", self._progress_key))
         pairs = zip(reply[::2], reply[1::2], strict=True)

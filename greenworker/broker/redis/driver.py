@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope
-    from greenworker.broker.health import BrokerCounts, ServerHealth
+    from greenworker.broker.health import BrokerCounts, ServerHealth, StrayQueue
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -97,6 +97,18 @@ class RedisDriver(Driver):
         from greenworker.broker.redis.health import count_queues
 
         return count_queues(self.urls, self.connecting, queues)
+
+    def sample_tasks(self, queue: str, size: int) -> list[str]:
+        from greenworker.broker.redis.health import sample_tasks
+
+        return sample_tasks(self.urls, self.connecting, queue, size)
+
+    def find_strays(self, queues: Sequence[str]) -> list[StrayQueue]:
+        from greenworker.broker.redis.health import connected
+        from greenworker.broker.redis.strays import find_strays
+
+        with connected(self.urls, self.connecting) as connection:
+            return list(find_strays(connection, queues, self.connecting.reply_timeout))
 
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         from greenworker.broker.redis.beat import RedisBeatStore

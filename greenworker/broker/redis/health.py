@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import random
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,7 @@ from greenworker.errors import BrokerError
 
 FULL = 0.98  # of maxmemory; the refusals come and go as buffers are freed
 MAX_PARKED, MAX_PARKED_BYTES = 5_000, 16 * 1024 * 1024  # to count by queue, which keeps Redis busy for 10 ms
+MAX_SAMPLE_BYTES, MAX_NAME_CHARS = 1024 * 1024, 255
 
 _TIME = Script("return redis.call('TIME')")  # in a script, where workers need it too
 # KEYS: parked. ARGV: most messages, most bytes. Returns the list key of each message, or nothing beyond the limits.
@@ -33,11 +35,29 @@ for start = 0, total - 1, 20 do
 end
 return keys
 """)
+# KEYS: a queue's lists. ARGV: most bytes, then a fraction for each message. Returns the task names at those positions.
+# LINDEX walks the list, so only its oldest 100,000 messages are sampled.
+_SAMPLE = Script("""
+local sizes, total, names, bytes = {}, 0, {}, 0
+for index, key in ipairs(KEYS) do
+  sizes[index] = math.min(redis.call('LLEN', key), 100000)
+  total = total + sizes[index]
+end
+for argument = 2, #ARGV do
+  if total == 0 or bytes > tonumber(ARGV[1]) then break end
+  local position, index = math.floor(ARGV[argument] * total), 1
+  while position >= sizes[index] do position, index = position - sizes[index], index + 1 end
+  local text = redis.call('LINDEX', KEYS[index], -1 - position)
+  names[#names + 1] = string.match(text, '"task": ?"([^"]*)"')
+  bytes = bytes + #text
+end
+return names
+""")
 
 
 def read_health(urls: Sequence[str], connecting: ConnectionOptions) -> ServerHealth:
     """See Driver.health."""
-    with _connected(urls, connecting) as connection:
+    with connected(urls, connecting) as connection:
         before = time.time()
         text, clock = connection.call([("INFO",), _TIME([PARKED])], connecting.reply_timeout)
     lines = text.decode(errors="replace").splitlines() if isinstance(text, bytes) else []
@@ -64,7 +84,7 @@ def read_health(urls: Sequence[str], connecting: ConnectionOptions) -> ServerHea
 def count_queues(urls: Sequence[str], connecting: ConnectionOptions, queues: Sequence[str]) -> BrokerCounts:
     """See Driver.count_queues."""
     timeout, context = connecting.reply_timeout, "cannot count the queues"
-    with _connected(urls, connecting) as connection:
+    with connected(urls, connecting) as connection:
         layout = connection.layout
         keys = {queue: queue_keys(queue, layout) for queue in queues}
         lists = [key for own in keys.values() for key in own]
@@ -88,8 +108,18 @@ def count_queues(urls: Sequence[str], connecting: ConnectionOptions, queues: Seq
     return BrokerCounts(counts, total)
 
 
+def sample_tasks(urls: Sequence[str], connecting: ConnectionOptions, queue: str, size: int) -> list[str]:
+    """See Driver.sample_tasks."""
+    with connected(urls, connecting) as connection:
+        fractions = [f"{(part + random.random()) / (size + 0.001):.6f}" for part in range(size)]
+        sample = _SAMPLE(queue_keys(queue, connection.layout), MAX_SAMPLE_BYTES, *fractions)
+        [names] = connection.call_checked([sample], connecting.reply_timeout, f"cannot sample queue {queue}")
+    return [name.decode(errors="replace")[:MAX_NAME_CHARS] for name in names]
+
+
 @contextlib.contextmanager
-def _connected(urls: Sequence[str], connecting: ConnectionOptions) -> Iterator[RedisConnection]:
+def connected(urls: Sequence[str], connecting: ConnectionOptions) -> Iterator[RedisConnection]:
+    """Connect for a few questions, and raise BrokerError if the connection fails."""
     connection: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
     try:
         yield connection

@@ -76,6 +76,9 @@ class SqliteBeatStore:
             )
         return holder if holder == self._node else ""
 
+    def has_leader(self) -> bool:
+        return self._lease(self._open()[0].read(_LEASE_QUERY, (self._app,)))[1] > 0
+
     def progress(self) -> dict[str, Progress]:
         store, _ = self._open()
         rows = store.read("SELECT name, progress FROM beat_progress WHERE app = ?", (self._app,))

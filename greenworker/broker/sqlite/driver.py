@@ -82,6 +82,11 @@ class SqliteDriver(Driver):
 
         return count_queues(database_path(self.urls[0]), queues)
 
+    def sample_tasks(self, queue: str, size: int) -> list[str]:
+        from greenworker.broker.sqlite.health import sample_tasks
+
+        return sample_tasks(database_path(self.urls[0]), queue, size)
+
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         from greenworker.broker.sqlite.beat import SqliteBeatStore
 

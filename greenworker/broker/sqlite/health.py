@@ -25,6 +25,11 @@ _OLDEST = f"""
     SELECT head FROM contents
     WHERE id = (SELECT min((SELECT min(id) FROM {_IN_QUEUE} AND priority = level)) FROM levels)
 """
+_SAMPLE = f"""
+    SELECT substr(json_extract(head, '$.headers.task'), 1, 255) FROM contents WHERE json_valid(head) AND id IN (
+        SELECT id FROM (SELECT id FROM {_IN_QUEUE} ORDER BY priority DESC, id LIMIT 100000) ORDER BY random() LIMIT ?2
+    )
+"""
 
 
 def read_health(path: Path) -> ServerHealth:
@@ -47,6 +52,12 @@ def count_queues(path: Path, queues: Sequence[str]) -> BrokerCounts:
             for name in queues
         }
     return BrokerCounts(counts, sum(parked.values()))
+
+
+def sample_tasks(path: Path, queue: str, size: int) -> list[str]:
+    """See Driver.sample_tasks."""
+    with closing(QueueStore(path)) as store:
+        return [name for (name,) in store.read(_SAMPLE, (queue, size)) if name]
 
 
 def _oldest(store: QueueStore, queue: str) -> float | None:

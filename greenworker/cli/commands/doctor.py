@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -12,16 +13,21 @@ from rich.table import Table
 from rich.text import Text
 
 from greenworker.app.app import App
-from greenworker.app.remote.survey import Survey, ask_some, reply_timeout
+from greenworker.app.remote.survey import Survey, ask_some, impatient_driver, reply_timeout
+from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import connection_options
+from greenworker.beat.report import schedule_report
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
 from greenworker.cli import deployment, findings
-from greenworker.cli.findings import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Facts, Finding
+from greenworker.cli.findings import Facts
 from greenworker.cli.output import escape_control_chars
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import make_console, make_table
+from greenworker.diagnosis.errors import check_room
+from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
+from greenworker.diagnosis.rules import check_deployment
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.urls import broker_of
@@ -31,10 +37,17 @@ EXIT_PROBLEM = 1
 PROBE_ID = "greenworker-doctor"  # a task id that has no result
 MAX_TASKS = 30  # rows
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
+ALL_CLEAR = {
+    "stuck": "No hanging tasks keep others from starting",
+    "backlog": "No consumed queue is falling behind",
+    "retries": "No task keeps retrying without success",
+    "memory": "No worker's memory keeps growing",
+}
+ON_SCHEDULE = {"schedule": "No periodic task is overdue"}
 
 _DESCRIPTION = """\
-Check the broker, the result backend, the queues and the running workers, and name the fix for each finding. Also list
-which tasks mostly wait and which block, and the isolation that suits each. This changes nothing."""
+Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
+list which tasks mostly wait and which block, and the isolation that suits each. This changes nothing."""
 
 _EPILOG = """\
 exit codes:
@@ -86,19 +99,42 @@ def _ask_workers(app: App, found: Survey, timeout: float) -> Facts:
 def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> Iterator[Finding]:
     yield from findings.check_server("broker", mask(app.settings.broker.url), found.broker)
     if found.nodes:
-        yield Finding(OK, "workers", f"{len(found.nodes)} replied: {findings.listing(found.nodes)}")
+        yield Finding(OK, "workers", f"{len(found.nodes)} replied: {listing(found.nodes)}")
     elif found.broker.alarms:
         yield Finding(UNKNOWN, "workers", deployment.no_workers(app, found, timeout))
     else:
         fix = "start a worker, or raise --timeout if the workers are busy"
         yield Finding(PROBLEM, "workers", deployment.no_workers(app, found, timeout), fix)
     if others := [name for name in found.nodes if name not in facts]:
-        text = f"Not checked, being Celery workers, older versions or too busy: {findings.listing(others)}"
+        text = f"Not checked, being Celery workers, older versions or too busy: {listing(others)}"
         yield Finding(UNKNOWN, "workers", text)
-    yield from findings.check_queues(found)
-    yield from findings.check_breakers(found)
+    yield from findings.check_consumers(found)
+    yield from _diagnose(app, found, facts, timeout)
+    yield from findings.check_strays(impatient_driver(app.settings).find_strays([each.name for each in found.queues]))
     yield from findings.check_clocks(found)
     yield from findings.check_workers(facts, found.broker)
+
+
+def _diagnose(app: App, found: Survey, facts: Facts, timeout: float) -> Iterator[Finding]:
+    """Apply the rules that the dashboard and the metrics apply too."""
+    state = Deployment(
+        **collect_vitals(app.control, app.settings, found, reply_timeout(timeout)),
+        broker=asdict(found.broker),
+        queues=[{**asdict(queue), "oldest_age": queue.oldest} for queue in found.queues],
+        nodes={name: node.queues for name, node in found.nodes.items()},
+        breakers=[asdict(breaker) for breaker in found.breakers],
+        errors=[group for node in facts.values() for group in node["failures"]],
+        schedule={} if found.broker.alarms else schedule_report(app),
+        time=time.time(),
+    )
+    results = list(check_deployment(state))
+    for each in results:  # a task's own failures do not change the exit code
+        yield replace(each, level=WARNING) if each.check == "failures" else each
+    if fault := state.schedule.get("fault"):
+        yield Finding(UNKNOWN, "schedule", f"The periodic tasks were not checked: {fault}")
+    checked = {**(ALL_CLEAR if state.vitals else {}), **(ON_SCHEDULE if "entries" in state.schedule else {})}
+    reported = {each.check for each in results}
+    yield from (Finding(OK, check, text) for check, text in checked.items() if check not in reported)
 
 
 def _probe_backend(app: App) -> ServerHealth | None:
@@ -122,7 +158,9 @@ def _check_backend(app: App, timeout: float) -> list[Finding]:
     except ResultsError as exc:
         fix = "start it, or correct [results] url (result_backend in a Celery project)"
         return [Finding(PROBLEM, "backend", f"{url} cannot be read: {exc}", fix)]
-    return list(findings.check_server("backend", url, health)) if health else [Finding(OK, "backend", f"{url} answers")]
+    if health is None:
+        return [Finding(OK, "backend", f"{url} answers")]
+    return [*findings.check_server("backend", url, health), *check_room("backend", asdict(health), time.time())]
 
 
 def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -> None:

@@ -30,12 +30,13 @@ class Fleet:
         self.queues: dict[str, Mapping[str, Any]] = {}
         self.errors: list[dict[str, Any]] = []
         self.delayed: int | None = None
+        self.observed: Mapping[str, Any] = {}  # some fields of diagnosis.model.Deployment
 
     def update(self, answer: Mapping[str, Any]) -> None:
         """Take in a worker's answer."""
         now, before = time.time(), self.nodes
         self.forget("" if answer["nodes"] else "no node has replied")
-        self.measured_at = now
+        self.measured_at, self.observed = now, answer.get("observed", {})  # an older worker has none
         if not answer["nodes"]:  # then no queue seems to have a consumer
             return
         self.nodes = {

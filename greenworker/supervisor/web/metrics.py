@@ -23,6 +23,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 
 import greenworker
 from greenworker.base.records import record
+from greenworker.diagnosis.model import UNKNOWN
 from greenworker.protocol.metrics import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_SUM, TaskNumbers
 from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
 
@@ -118,6 +119,11 @@ def _alarms(overview: Overview) -> Values:
     return [] if raised is None else [((alarm,), alarm in raised) for alarm in sorted({"memory", "disk", *raised})]
 
 
+def _findings(overview: Overview) -> Values:
+    found = [each for each in overview.status(False)["findings"] if each["level"] != UNKNOWN]
+    return [(labels, 1) for labels in dict.fromkeys((each["kind"], each["subject"]) for each in found)]
+
+
 METRICS = (
     MetricRow(
         "greenworker_info",
@@ -132,6 +138,14 @@ METRICS = (
         "1 if a worker is consuming tasks, otherwise 0.",
         (),
         lambda overview: [((), not overview.readiness_problem())],
+    ),
+    MetricRow(
+        "greenworker_finding",
+        "gauge",
+        "1 for each problem or warning on the dashboard. Its kinds include stuck, growing, behind, late, overdue, "
+        "no_beat and memory.",
+        ("kind", "subject"),
+        _findings,
     ),
     MetricRow("greenworker_task_run_seconds", "histogram", "Task run time.", ("task",), _histogram(RUN, RUN_SUM)),
     MetricRow(
@@ -205,9 +219,9 @@ METRICS = (
     MetricRow(
         "greenworker_queue_oldest_seconds",
         "gauge",
-        "Age of the oldest message, where the broker tells, or else of those consumed recently.",
+        "Age of the oldest message. Without a timestamp, as from Celery, a lower bound from the backlog's history.",
         ("queue",),
-        _backlog("ages"),
+        _per_queue("oldest_age"),
     ),
     MetricRow(
         "greenworker_dead_letters", "gauge", "Messages in the queue's dead-letter queue.", ("queue",), _backlog("dead")

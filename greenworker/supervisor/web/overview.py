@@ -11,15 +11,20 @@ import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any
 
 import greenworker
 from greenworker.base.records import record
+from greenworker.diagnosis.model import Deployment
+from greenworker.diagnosis.queues import age_of
+from greenworker.diagnosis.rules import worst_first
+from greenworker.diagnosis.schedule import timetable
 from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, quantile, quantiles, sum_metrics
+from greenworker.protocol.results import FAILURE
 from greenworker.service.ipc import REPORT_INTERVAL
-from greenworker.supervisor.web.fleet import Fleet, reason_for
+from greenworker.supervisor.web.fleet import Fleet, reason_for, visible
 
 if TYPE_CHECKING:
     from greenworker.supervisor.child import Child
@@ -219,7 +224,7 @@ class Overview:
             running.update(each.get("running", {}))
         tasks, task_totals = self._task_stats(running)
         queues = self.queues()
-        return {
+        status: dict[str, Any] = {
             "name": name_of(workers[0]) if workers else "",
             "version": greenworker.__version__,
             "time": time.time(),
@@ -261,6 +266,42 @@ class Overview:
             "dead": [{"queue": queue, "count": count} for queue, count in self.backlog.get("dead", {}).items()],
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }
+        found = self._deployment(status, detailed)
+        return {**status, "findings": worst_first(status, found), "schedule": timetable(found)}
+
+    def _deployment(self, status: Mapping[str, Any], detailed: bool) -> Deployment:
+        """Return what the rules need. Unless ``detailed``, it has no lines of code and no texts from messages."""
+        own_failures = [
+            {**each, "name": each["task"], "state": FAILURE, "at": each["last_at"], "error": each.get("text")}
+            for each in status["failures"]
+        ]
+        return replace(
+            self._backlogs(status["queues"], detailed),
+            broker=status["broker"],
+            breakers=status["breakers"],
+            errors=visible(self.fleet.errors, detailed) if self.fleet.nodes else own_failures,
+            runs={task["name"]: task["lately"] for task in status["tasks"]},
+        )
+
+    def _backlogs(self, queues: Sequence[Mapping[str, Any]], detailed: bool = True) -> Deployment:
+        """Return the queues with their history, and what was observed at the last poll of the nodes."""
+        fleet, observed = self.fleet, dict(self.fleet.observed)
+        if not detailed:
+            observed["vitals"] = {
+                name: {**node, "tasks": {key: {**task, "line": None} for key, task in node["tasks"].items()}}
+                for name, node in observed.get("vitals", {}).items()
+            }
+        now, points = time.time(), list(self.totals.minutes.points)[::-1]
+        histories = {
+            name: [(now - point.time, point.depths.get(name, 0)) for point in points]
+            for name in (points[0].depths if points else ())
+        }
+        return Deployment(
+            now,
+            queues=[{**queue, "history": histories.get(queue["name"], ())} for queue in queues],
+            nodes={name: node["queues"] for name, node in fleet.nodes.items()},
+            **observed,
+        )
 
     def isolation(self) -> dict[str, Any]:
         """Return the child processes of all workers in total, and the tasks that run in them, with the reasons."""
@@ -324,7 +365,8 @@ class Overview:
             queue["paused"] = bool(paused[name]) if name in paused else seen.get("paused", False)
             queue["consumers"] = max(consumers[name], seen.get("consumers") or 0) or seen.get("consumers")
             queues.append({**queue, "delayed": seen.get("delayed")})
-        return queues
+        found = self._backlogs(queues)
+        return [{**queue, "oldest_age": age_of(found, each)} for queue, each in zip(queues, found.queues, strict=True)]
 
     def process(self, child: Child) -> dict[str, Any]:
         """Return the status of one worker process."""

@@ -142,8 +142,8 @@ class WorkerInspector:
         if request is None:
             return None
         stack = self._worker.loop_watch.stack_of(request)
-        if request.child is not None:
-            stack = f"No stack: the task runs in child process {request.child.pid}."
+        if request.child is not None and not stack:
+            stack = f"No stack yet: the task runs in child process {request.child.pid}."
         return {
             **_describe(request, time.monotonic(), False),
             "stack": stack or "No stack: the task has just finished or resumed.",

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from greenworker.app.remote.history import find_tasks
 from greenworker.app.remote.survey import NodeReport, Survey, ask_nodes, ask_some, survey
+from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import driver_for, publisher_options
+from greenworker.beat.report import schedule_report
 from greenworker.consumer.backlog import Backlog
 from greenworker.errors import GreenworkerError, MalformedMessage
 from greenworker.middleware.history import SCHEDULED
@@ -45,7 +47,7 @@ class Surveyor(Backlog):
             return self._backlog(survey(self._app, self._queues(), nodes=False, max_side_queues=MAX_SIDE_QUEUES))
 
     def fleet(self) -> dict[str, Any]:
-        """Return the nodes, their errors, and the queues as they see them."""
+        """Return the nodes, their errors and vitals, the queues as they see them, and the schedule."""
         with self._one_at_a_time():
             asks = self._app.settings.cluster.control
             found = survey(
@@ -58,7 +60,11 @@ class Surveyor(Backlog):
             self._last_nodes = time.monotonic(), found.nodes
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
+            observed = collect_vitals(self._app.control, self._app.settings, found, KNOWN_NODE_TIMEOUT)
+            observed["vitals"][self.consumer.node.hostname] = self.consumer.node.vitals.report()  # even without control
+            observed["schedule"] = {} if found.broker.alarms else schedule_report(self._app)
         return {
+            "observed": observed,
             "backlog": self._backlog(found),
             "nodes": {name: {key: getattr(node, key) for key in NODE_FIELDS} for name, node in found.nodes.items()},
             "queues": [asdict(queue) for queue in found.queues],

@@ -1,0 +1,31 @@
+"""Collects what the rules in ``diagnosis`` need beyond a survey."""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from typing import Any
+
+from greenworker.app.remote.control import Control
+from greenworker.app.remote.survey import Survey, ask_some, impatient_driver
+from greenworker.diagnosis.queues import MIN_BACKLOG
+from greenworker.settings.model import Settings
+
+MAX_SAMPLED_QUEUES = 5
+SAMPLE_SIZE = 50
+
+
+def collect_vitals(control: Control, settings: Settings, found: Survey, timeout: float) -> dict[str, Any]:
+    """Return the fields ``vitals``, ``samples`` and ``limited`` of a Deployment. Raise the errors of ``survey``."""
+    ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
+    replies = ask_some(control, "vitals", {}, ours, timeout)
+    long = [queue for queue in found.queues if (queue.depth or 0) >= MIN_BACKLOG and not queue.paused]
+    fullest, driver = (
+        heapq.nlargest(MAX_SAMPLED_QUEUES, long, key=lambda each: each.depth or 0),
+        impatient_driver(settings),
+    )
+    return {
+        "vitals": {name: reply for name, reply in replies.items() if "error" not in reply},
+        "samples": {queue.name: dict(Counter(driver.sample_tasks(queue.name, SAMPLE_SIZE))) for queue in fullest},
+        "limited": found.limited,
+    }

@@ -1,0 +1,260 @@
+"""What a node reports for the rules in ``diagnosis``: its tasks by name, and the history of its backlog and memory.
+
+Rule: this costs a task nothing. It reads what the worker keeps anyway, every INTERVAL and when somebody asks. It asks
+the broker only while the worker has more work than it can start.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import re
+import sysconfig
+import threading
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import greenworker
+from greenworker.app.services import driver_for, publisher_options
+from greenworker.base.clock import Timer
+from greenworker.base.resources import resident_bytes
+from greenworker.control.node import Node
+from greenworker.diagnosis.memory import MemorySample, find_leak
+from greenworker.errors import GreenworkerError
+from greenworker.execution.request import Request, Stage
+from greenworker.green.block_timer import cpu_wait
+from greenworker.green.stacks import Location
+from greenworker.isolation.children import ChildProcess
+from greenworker.pool.paced import PacedPool
+from greenworker.protocol.results import SUCCESS
+from greenworker.watchdog.loop_monitor import locations
+
+logger = logging.getLogger(__name__)
+
+INTERVAL = 15.0  # seconds
+MAX_POINTS = 120  # half an hour
+CPU_POINTS = 4  # over which the CPU share is averaged
+USUAL_POINTS = 40  # intervals with a success, for which a task's longest run is remembered
+SHORT_TREND, LONG_STEP = 22, 20  # points in which to find a fast leak; and one of how many is kept to find a slow one
+BUSY_RUNS = 1_000  # in an interval; a fast worker may have a backlog, and yet hold no task at a given moment
+MAX_QUEUES, MAX_TASKS = 100, 500  # in a reply
+MAX_STACK_NAMES, MAX_STACKS = 10, 20  # names whose stacks are read, and stacks of each
+
+# The paths of code that waits for a connection, and for a query
+_WAITS = {
+    "pool": re.compile(r"/database_pool\.py|/libraries/pools\.py|/sqlalchemy/pool/|/psycopg_pool/"),
+    "database": re.compile(
+        r"/django/db/backends/|/sqlalchemy/engine/|/psycopg|/libraries/postgres|/pymysql/|/MySQLdb/"
+    ),
+}
+_NOT_THE_TASK = (f"{Path(greenworker.__file__).parent}/", "-packages/celery/")
+_NOT_THE_PROJECT = (*_NOT_THE_TASK, "-packages/", f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+
+
+class Point(NamedTuple):
+    """The state at a monotonic time: the CPU seconds and, by queue, the tasks started so far and those waiting."""
+
+    time: float
+    cpu: float
+    taken: Counter[str]
+    backlog: Counter[str]
+
+
+class Vitals:
+    """Records a node's history in the timer's thread. Any thread may call ``report``."""
+
+    def __init__(self, node: Node, timer: Timer) -> None:
+        self._node = node
+        self._timer = timer
+        self._isolation: Callable[[], Mapping[str, Any]] | None = None
+        self._points: deque[Point] = deque(maxlen=MAX_POINTS)
+        self._recorded_at = time.time()  # of the last point, as of which the next three are
+        self._ended: Counter[str] = Counter()  # by queue
+        self._ended_at: dict[str, float] = {}  # by task name, like the next
+        self._longest: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=USUAL_POINTS))
+        self._memory: defaultdict[tuple[str, int], deque[MemorySample]] = defaultdict(lambda: deque(maxlen=MAX_POINTS))
+        self._count = 0  # of points
+        self._is_counting = False  # a thread is asking the broker
+
+    def start(self, isolation: Callable[[], Mapping[str, Any]]) -> None:
+        """Start recording, until the timer stops. ``isolation`` is ``Isolation.info``."""
+        self._isolation = isolation
+        self._points.append(Point(time.monotonic(), time.process_time() + cpu_wait(), Counter(), Counter()))
+        self._timer.call_later(INTERVAL, self._record)
+
+    def _record(self) -> None:
+        self._timer.call_later(INTERVAL, self._record)
+        node, before = self._node, self._points[-1]
+        self._ended, self._ended_at, longest = self._read_history()
+        self._recorded_at = time.time()
+        for name, seconds in longest.items():
+            self._longest[name].append(seconds)
+        backlog = Counter(request.delivery.queue for request in self._waiting())
+        self._points.append(
+            point := Point(time.monotonic(), time.process_time() + cpu_wait(), self._taken(self._ended), backlog)
+        )
+        is_busy = backlog or node.pool.busy >= node.pool.size or (point.taken - before.taken).total() >= BUSY_RUNS
+        if is_busy and not self._is_counting:
+            self._is_counting = True
+            threading.Thread(target=self._add_depths, args=(point,), name="vitals", daemon=True).start()
+        self._record_memory(dict(node.dispatcher.started))
+
+    def _read_history(self) -> tuple[Counter[str], dict[str, float], dict[str, float]]:
+        """Return the tasks ended so far by queue; and by name, the last end and this interval's longest success."""
+        ended, ended_at, longest = Counter[str](), dict(self._ended_at), dict[str, float]()
+        for _, name, queue, state, _, at, runtime, *_ in self._node.history.ended_since(self._recorded_at):
+            ended[queue] += 1
+            ended_at[name] = max(at, ended_at.get(name, 0.0))
+            if state == SUCCESS:
+                longest[name] = max(runtime, longest.get(name, 0.0))
+        # The history has only the latest of a fast worker's runs, which serve as a sample.
+        runs = sum(dict(self._node.dispatcher.started).values()) - self._node.pool.busy - self._ended.total()
+        scale = max(1.0, runs / (ended.total() or 1))
+        return self._ended + Counter({queue: int(count * scale) for queue, count in ended.items()}), ended_at, longest
+
+    def _taken(self, ended: Counter[str]) -> Counter[str]:
+        return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
+
+    def _add_depths(self, point: Point) -> None:
+        settings, queues = self._node.settings, self._queues()
+        try:
+            with closing(driver_for(settings).purger(publisher_options(settings))) as broker:
+                depths = dict(zip(queues, broker.count(queues), strict=True))
+            for queue, depth in depths.items():
+                point.backlog[queue] += depth or 0
+        except (GreenworkerError, OSError) as exc:  # the consumer reports an outage
+            logger.debug("Cannot count the queues: %s", exc)
+        finally:
+            self._is_counting = False
+
+    def _record_memory(self, runs: Mapping[str, int]) -> None:
+        assert self._isolation is not None
+        node, children, now = self._node, self._isolation(), time.monotonic()
+        running = node.ledger.at(Stage.RUNNING)
+        in_long_task = {each.child.pid for each in running if each.child and now - each.started_at > 4 * INTERVAL}
+        sizes = [0]
+        for pid in set(children["children"]) - in_long_task:
+            with suppress(OSError):  # it has just exited
+                sizes.append(resident_bytes(pid))
+        theirs = {name: count for name, count in runs.items() if name in children["tasks"]}
+        ours = {name: count for name, count in runs.items() if name not in theirs}
+        samples = {
+            "worker": MemorySample(now, resident_bytes(), len(node.ledger), ours),
+            "children": MemorySample(now, max(sizes), 0, theirs),
+        }
+        for where, sample in samples.items():
+            for step in 1, LONG_STEP:
+                if self._count % step == 0:
+                    self._memory[where, step].append(sample)
+        self._count += 1
+
+    def report(self) -> dict[str, Any]:
+        """Return the vitals as JSON-compatible data. Times are in seconds.
+
+        ``queues`` has the history of each consumed queue, latest first: how long ago, the backlog then, and the tasks
+        that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately.
+        """
+        assert self._isolation is not None
+        node, now, children = self._node, time.monotonic(), self._isolation()
+        points = list(self._points)[::-1]
+        ended, ended_at, longest = self._read_history()
+        points = points[self._is_counting :] or points  # its depths are still missing
+        taken, earlier = self._taken(ended), points[:CPU_POINTS][-1]
+        queues = {
+            queue: [
+                (round(now - each.time, 1), each.backlog[queue], max(0, taken[queue] - each.taken[queue]))
+                for each in points[: None if points[0].backlog[queue] else CPU_POINTS + 1]
+            ]
+            for queue in self._queues()
+        }
+        return {
+            "uptime": now - node.started_at,
+            "slots": node.pool.size,
+            "busy": node.pool.busy,
+            "waiting_for_child": children["waiting"],
+            "cpu": (points[0].cpu - earlier.cpu) / max(points[0].time - earlier.time, INTERVAL),
+            "queues": queues,
+            "tasks": self._tasks(ended_at, longest, children["tasks"]),
+            "leaks": self._leaks(),
+        }
+
+    def _queues(self) -> list[str]:
+        queues = self._node.consumer.queues
+        return [spec.name for spec in queues.specs if spec.name not in queues.paused][:MAX_QUEUES]
+
+    def _waiting(self) -> list[Request]:
+        """Return the requests that are due but have not started."""
+        held = self._node.ledger.at(Stage.WAITING, Stage.DEFERRED)
+        return [request for request in held if request.stage is Stage.WAITING or request.message.eta is None]
+
+    def _tasks(
+        self, ended_at: Mapping[str, float], longest: Mapping[str, float], in_children: Mapping[str, str]
+    ) -> dict[str, Any]:
+        """Describe each name. ``age`` is the median of its running tasks, and ``waited`` the longest of the others."""
+        node, now = self._node, time.monotonic()
+        running, waiting = _by_name(node.ledger.at(Stage.RUNNING)), _by_name(self._waiting())
+        held_by = node.pool.held_by() if isinstance(node.pool, PacedPool) else {}
+        names = heapq.nlargest(MAX_TASKS, {*running, *waiting, *ended_at}, key=lambda name: len(running.get(name, ())))
+        tasks = {}
+        for rank, name in enumerate(names):
+            runs, others = sorted(running[name], key=lambda request: request.started_at), waiting[name]
+            is_deferred = any(request.stage is Stage.DEFERRED for request in others)
+            tasks[name] = {
+                "running": len(runs),
+                "age": now - runs[len(runs) // 2].started_at if runs else 0.0,
+                "id": runs[0].id if runs else None,
+                "time_limit": (runs[0].soft_time_limit or runs[0].time_limit) if runs else None,
+                "in_children": name in in_children,
+                "waiting": Counter(request.delivery.queue for request in others),
+                "waited": now - min((request.received_at for request in others), default=now),
+                "held_by": "rate" if is_deferred else held_by.get(name),
+                "ended_ago": time.time() - ended_at[name] if name in ended_at else None,
+                "usual": max(
+                    [*self._longest.get(name, ()), *([longest[name]] if name in longest else [])], default=None
+                ),
+                **_where(runs[:MAX_STACKS] if rank < MAX_STACK_NAMES else ()),
+            }
+        return tasks
+
+    def _leaks(self) -> dict[str, Any]:
+        """Return the growth of the worker and of its largest child, unless a limit already contains it."""
+        worker, leaks = self._node.settings.worker, {}
+        limits = {"worker": worker.max_memory, "children": worker.max_memory_per_child or worker.max_tasks_per_child}
+        for (where, step), samples in list(self._memory.items()):
+            recent = list(samples)
+            if not limits[where] and (leak := find_leak(recent) or (step == 1 and find_leak(recent[-SHORT_TREND:]))):
+                leaks[where] = leak
+        return leaks
+
+
+def _by_name(requests: Sequence[Request]) -> defaultdict[str, list[Request]]:
+    by_name = defaultdict(list)
+    for request in requests:
+        by_name[request.name].append(request)
+    return by_name
+
+
+def _where(requests: Sequence[Request]) -> dict[str, str | None]:
+    """Return what at least half of these running tasks wait for, if that is known, and the commonest line."""
+    seen: Counter[tuple[str | None, str | None]] = Counter()
+    for request in requests:
+        stack = locations(request)
+        causes = (cause for cause, paths in _WAITS.items() if any(paths.search(each[0]) for each in stack))
+        is_computing = isinstance(request.child, ChildProcess) and request.child.is_computing()
+        seen["cpu" if is_computing else next(causes, None), _line(stack)] += 1
+    if not seen:
+        return {"waits_for": None, "line": None}
+    (cause, line), _ = max(seen.items(), key=lambda item: (item[1], item[0][0] is not None))
+    share = sum(count for (each, _), count in seen.items() if each == cause) / seen.total()
+    return {"waits_for": cause if share >= 0.5 else None, "line": line}
+
+
+def _line(stack: Sequence[Location]) -> str | None:
+    """Return the innermost line of the project's code or, if that is installed like a library, the task's own."""
+    own = [each for each in stack if not any(part in each[0] for part in _NOT_THE_PROJECT)]
+    own = own or [each for each in reversed(stack) if not any(part in each[0] for part in _NOT_THE_TASK)]
+    return "{}:{} ({})".format(*own[0]) if own else None

@@ -1,0 +1,179 @@
+"""Finds queues that nobody consumes or that fall behind, with the tasks that fill them and the bottleneck."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
+
+from greenworker.base.units import MINUTE
+from greenworker.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Row, span
+
+MIN_BACKLOG = 100  # tasks; fewer are no finding unless they are late
+MIN_PERIOD, GROWTH_PERIOD = MINUTE, 2 * MINUTE  # for which a backlog must have lasted, and in which to look for growth
+MIN_GROWTH = 1.05
+LONG_WAIT, LONG_DRAIN = 5 * MINUTE, 10 * MINUTE
+PATIENT_RUNS = 5  # a task is not late before this many of its queue's could have run in a row
+CPU_BOUND = 0.8  # of one CPU
+
+History = Sequence[Sequence[float]]  # seconds ago and a depth, latest first
+
+# The bottleneck and its fix, by what a node says that the tasks wait for
+BOTTLENECKS = {
+    "rate": ("the rate_limit of {task}", "raise it: greenworker control rate_limit {task} RATE"),
+    "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
+    "pool": (
+        "the database pool",
+        "shorten the transactions, or raise [worker] database_connections or the pool's size",
+    ),
+    "database": ("a row lock or a slow query", "shorten that transaction or query; more workers will not help"),
+    "cpu": ("CPU", "add cores or machines, and use them with --processes or more workers"),
+    "children": ("the number of child processes", "raise [worker] children, or add workers"),
+    "slots": ("the number of slots", "raise concurrency (-c), or add workers"),
+}
+
+
+def check_queues(found: Deployment) -> Iterator[Finding]:
+    for queue in found.queues:
+        name, waiting = queue["name"], f"; {queue['depth']:,} task(s) wait" if queue["depth"] else ""
+        if queue["paused"]:
+            text, fix = f"{name} is paused{waiting}", f"greenworker control resume {name}"
+            yield Finding(WARNING, "queues", text, fix, "paused", name, ("resume", name))
+        elif queue["consumers"] == 0 and waiting:
+            fix = f"start a worker with -Q {name}, or correct the route"
+            yield Finding(PROBLEM, "queues", f"No worker consumes {name}{waiting}", fix, "no_consumer", name)
+        else:
+            yield from _check_backlog(found, queue)
+            yield from _check_limits(found, name)
+        if queue["dead"]:
+            text, fix = f"{name} has {queue['dead']:,} dead letter(s)", f"greenworker dead list -Q {name}"
+            yield Finding(WARNING, "queues", text, fix, "dead", name, ("dead", name))
+
+
+def _check_backlog(found: Deployment, queue: Row) -> Iterator[Finding]:
+    name, held = queue["name"], _held(found, queue["name"])
+    backlog, history = (queue["depth"] or 0) + held.total(), _history(found, queue)
+    if not backlog:
+        return
+    lasted = max((ago for ago, _ in takewhile(lambda point: point[1] >= MIN_BACKLOG, history)), default=0.0)
+    period = min(max(lasted, MIN_PERIOD), LONG_WAIT)
+    taken, growth, age = _taken(found, name, period), _growth(history, backlog), age_of(found, queue) or 0.0
+    drain = backlog / taken * period if taken else None
+    tasks = Counter(found.samples.get(name) or held)
+    longest = max((found.usual(key) or task["age"] for key in tasks for task in found.task(key)), default=0.0)
+    if growth and (drain is None or drain > MIN_PERIOD):
+        kind, state = "growing", f"grows by {growth:,.0f} a minute"
+    elif drain and lasted >= MIN_PERIOD and backlog >= MIN_BACKLOG and drain > LONG_DRAIN:
+        kind, state = "behind", f"needs {span(drain)} to drain"
+    elif age > max(LONG_WAIT, PATIENT_RUNS * longest):
+        kind, state = "late", "is late"
+    else:
+        return
+    text = f"{name} {state}; {backlog:,} task(s) wait" + (f", the oldest for {span(age)}" if age >= MIN_PERIOD else "")
+    if tasks:
+        text += ": " + ", ".join(f"{count / tasks.total():.0%} {key}" for key, count in tasks.most_common(MAX_NAMES))
+    cause, fix = _bottleneck(found, name, tasks)
+    yield Finding(WARNING, "backlog", text + cause, fix, kind, name)
+
+
+def _check_limits(found: Deployment, queue: str) -> Iterator[Finding]:
+    """Check the tasks that have left ``queue`` to wait for a cluster-wide limit."""
+    for name, count in found.limited.get(queue, {}).items():
+        rate = sum(task["running"] / task["usual"] for task in found.task(name) if task["usual"])
+        if count >= MIN_BACKLOG and rate and count / rate > LONG_DRAIN:
+            text = f"{count:,} task(s) of {name} need up to {span(count / rate)}. The bottleneck is their limit"
+            fix = f"raise max_running or the rate of {name}; more workers will not help"
+            yield Finding(WARNING, "backlog", text, fix, "behind", f"{name} in {queue}")
+
+
+def age_of(found: Deployment, queue: Row) -> float | None:
+    """Return the seconds for which a queue's oldest task has waited, at least.
+
+    Celery's messages have no timestamp. But if more waited at some time than have started since, one still does.
+    """
+    name, ages = queue["name"], [queue["oldest_age"] or 0.0]
+    if queue["depth"] or _held(found, name):
+        for ago, depth in _history(found, queue):
+            if (taken := _taken(found, name, ago)) is not None and depth > taken:
+                ages.append(ago)
+    return max(ages) or None
+
+
+def _consumers(found: Deployment, queue: str) -> list[Row]:
+    return [node for node in found.vitals.values() if queue in node["queues"]]
+
+
+def _held(found: Deployment, queue: str) -> Counter[str]:
+    """Count by name the queue's tasks that wait in workers."""
+    held: Counter[str] = Counter()
+    for node in _consumers(found, queue):
+        held.update({name: task["waiting"][queue] for name, task in node["tasks"].items() if queue in task["waiting"]})
+    return held
+
+
+def _history(found: Deployment, queue: Row) -> History:
+    """Return the longest record of a queue's present backlog. The nodes' are taken at more regular times."""
+    records = [[point[:2] for point in node["queues"][queue["name"]]] for node in _consumers(found, queue["name"])]
+    unbroken = [list(takewhile(lambda point: point[1], each)) for each in records or [queue.get("history", ())]]
+    return max(unbroken, key=len)
+
+
+def _taken(found: Deployment, queue: str, period: float) -> float | None:
+    """Return how many of a queue's tasks have started in ``period`` seconds, or None if a node does not say."""
+    if not found.nodes or any(queue in queues and name not in found.vitals for name, queues in found.nodes.items()):
+        return None
+    total = 0.0
+    for node in _consumers(found, queue):
+        points = node["queues"][queue]
+        if not points or points[-1][0] < MIN_PERIOD / 2:
+            return None
+        # Before its start, the node that it has replaced probably worked as fast.
+        ago, _, taken = next((point for point in points if point[0] >= period), points[-1])
+        total += taken * max(1.0, period / ago)
+    return total
+
+
+def _growth(history: History, backlog: int) -> float:
+    """Return the growth a minute, or 0 unless it has been steady and goes on."""
+    points = [point for point in history if point[0] <= GROWTH_PERIOD]
+    if len(points) < 4 or points[-1][0] - points[0][0] < 0.9 * MIN_PERIOD:
+        return 0.0
+    last, *_, first = steps = [points[(len(points) - 1) * step // 3] for step in range(4)]
+    is_steady = all(later[1] > earlier[1] for later, earlier in pairwise(steps)) and backlog > steps[1][1]
+    if not is_steady or last[1] < MIN_GROWTH * first[1] + MIN_BACKLOG:
+        return 0.0
+    return (last[1] - first[1]) / (first[0] - last[0]) * MINUTE
+
+
+def _bottleneck(found: Deployment, queue: str, tasks: Mapping[str, int]) -> tuple[str, str]:
+    """Return a sentence about what most nodes say keeps the queue's tasks from starting, and the fix."""
+    causes = Counter(filter(None, (_cause(node, queue, tasks) for node in _consumers(found, queue))))
+    if not causes:
+        return "", "add workers; greenworker inspect stacks shows what the running tasks wait for"
+    key, task, line = causes.most_common(1)[0][0]
+    cause, fix = (text.format(task=task) for text in BOTTLENECKS[key])
+    return f". The bottleneck is {cause}" + (
+        f", in {task} at {line}" if line and key in {"pool", "database"} else ""
+    ), fix
+
+
+def _cause(node: Row, queue: str, sample: Mapping[str, int]) -> tuple[str, str, str] | None:
+    tasks, is_full = node["tasks"], node["busy"] >= node["slots"]
+    if not tasks:
+        return None
+    if is_full:  # the tasks in the slots matter, whatever waits
+        name = max(tasks, key=lambda key: tasks[key]["running"])
+    else:
+        name = max(tasks, key=lambda key: (tasks[key]["waiting"].get(queue, 0), sample.get(key, 0)))
+    task = tasks[name]
+    signs = {task["held_by"], task["waits_for"]}
+    holds = {
+        "rate": "rate" in signs,
+        "cpu": "cpu" in signs or (node["cpu"] >= CPU_BOUND and not task["in_children"]),
+        "pool": "pool" in signs,
+        "database": "database" in signs,
+        "slots": is_full,
+        "children": task["in_children"] and node["waiting_for_child"],
+        "limit": "limit" in signs,
+    }
+    return next(((key, name, task["line"]) for key, applies in holds.items() if applies), None)

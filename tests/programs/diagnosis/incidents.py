@@ -1,0 +1,48 @@
+"""A Celery project in which incidents can be staged. The rules count seconds instead of minutes."""
+
+import os
+import time
+
+from celery import Celery
+
+from greenworker.beat import report
+from greenworker.control import vitals
+from greenworker.diagnosis import memory, queues, schedule, stuck
+
+vitals.INTERVAL = 0.1
+stuck.STUCK_AFTER = stuck.MIN_WAIT = queues.MIN_PERIOD = memory.MIN_PERIOD = report.GRACE = schedule.GRACE = 1.0
+queues.LONG_DRAIN = 10.0
+
+app = Celery("shop", broker=os.environ["BROKER"])
+app.conf.beat_schedule = {"often": {"task": "shop.tick", "schedule": 1.0}}
+kept = []
+
+
+@app.task(name="shop.tick")
+def tick():
+    pass
+
+
+def wait(gate):
+    while not os.path.exists(gate):
+        time.sleep(0.2)
+
+
+@app.task(name="shop.green")
+def green(gate):
+    wait(gate)
+
+
+@app.task(name="shop.child")
+def child(gate):
+    wait(gate)
+
+
+@app.task(name="shop.slow")
+def slow():
+    time.sleep(0.3)
+
+
+@app.task(name="shop.leak")
+def leak():
+    kept.append(b"x" * 4_000_000)
