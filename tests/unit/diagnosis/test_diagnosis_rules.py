@@ -17,9 +17,19 @@ NOW = 1_800_000_000.0
 
 def task(waiting=0, **fields):
     return {
-        "running": 4, "age": 0.1, "id": "1", "time_limit": None, "in_children": False, "usual": 0.2,
-        "waiting": {"q": waiting} if waiting else {}, "waited": 100.0 if waiting else 0.0, "ended_ago": 0.1,
-        "held_by": None, "waits_for": None, "line": "shop.py:7 (fetch)", **fields,
+        "running": 4,
+        "age": 0.1,
+        "id": "1",
+        "time_limit": None,
+        "in_children": False,
+        "usual": 0.2,
+        "waiting": {"q": waiting} if waiting else {},
+        "waited": 100.0 if waiting else 0.0,
+        "ended_ago": 0.1,
+        "held_by": None,
+        "waits_for": None,
+        "line": "shop.py:7 (fetch)",
+        **fields,
     }
 
 
@@ -30,8 +40,15 @@ def hung(age=90.0, waiting=8, **fields):
 def node(tasks, backlog=lambda ago: 0, rate=10.0, uptime=3_600.0, **fields):
     history = [(ago, backlog(ago), rate * ago) for ago in range(5, int(min(uptime, 1_800)), 15)]
     return {
-        "uptime": uptime, "slots": 4, "busy": sum(each["running"] for each in tasks.values()), "cpu": 0.1,
-        "waiting_for_child": 0, "queues": {"q": history}, "tasks": tasks, "leaks": {}, **fields,
+        "uptime": uptime,
+        "slots": 4,
+        "busy": sum(each["running"] for each in tasks.values()),
+        "cpu": 0.1,
+        "waiting_for_child": 0,
+        "queues": {"q": history},
+        "tasks": tasks,
+        "leaks": {},
+        **fields,
     }
 
 
