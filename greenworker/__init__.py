@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from greenworker.app import App, AsyncResult, GroupResult, Signature, Task, shared_task
     from greenworker.app import Signature as signature  # noqa: N813 - Celery's name
+    from greenworker.app.middleware import TaskCall, TaskMiddleware, TaskOutcome
     from greenworker.app.signature import chain, chord, chunks, group
     from greenworker.errors import (
         BulkError,
@@ -39,6 +40,9 @@ __all__ = [
     "Signature",
     "SoftTimeLimitExceeded",
     "Task",
+    "TaskCall",
+    "TaskMiddleware",
+    "TaskOutcome",
     "__version__",
     "chain",
     "chord",
@@ -62,6 +66,9 @@ _LAZY_IMPORTS = {
     "BulkError": "greenworker.errors",
     "AsyncResult": "greenworker.app",
     "Task": "greenworker.app",
+    "TaskCall": "greenworker.app.middleware",
+    "TaskMiddleware": "greenworker.app.middleware",
+    "TaskOutcome": "greenworker.app.middleware",
     "shared_task": "greenworker.app",
     "Ignore": "greenworker.errors",
     "MaxRetriesExceededError": "greenworker.errors",

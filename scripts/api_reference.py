@@ -25,7 +25,8 @@ options of tasks and calls, and `greenworker control --help` the remote-control 
 SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Apps": {
         "greenworker.App": """task register_task autodiscover_tasks send_task bulk signature AsyncResult schedule
-            add_periodic_task control events control_command inspect_command settings set_current close""",
+            add_periodic_task add_middleware control events control_command inspect_command settings set_current
+            close""",
         "greenworker.shared_task": "",
         "greenworker.crontab": "",
         "greenworker.django.Backend": "",
@@ -53,6 +54,9 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
             time_limit add_consumer cancel_consumer purge shutdown election broadcast connected""",
     },
     "Extension points": {
+        "greenworker.TaskMiddleware": "before_task after_task on_skipped",
+        "greenworker.TaskCall": "",
+        "greenworker.TaskOutcome": "",
         "greenworker.bootsteps.Step": "include_if create start close stop terminate info",
         "greenworker.bootsteps.StartStopStep": "",
         "greenworker.bootsteps.ConsumerStep": "get_consumers",
@@ -64,7 +68,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
     },
 }
 # The constructors of other classes are not for users, or belong to other libraries.
-CONSTRUCTED = {"App", "Signature", "chain", "group", "chord", "chunks"}
+CONSTRUCTED = {"App", "Signature", "chain", "group", "chord", "chunks", "TaskCall", "TaskOutcome"}
 SOURCE_REFERENCE = re.compile(r"\s\((see\s)?(app|consumer)/[\w/.]+\)")
 
 

@@ -21,6 +21,7 @@ from greenworker.app.builtin_tasks import add_builtin_tasks
 from greenworker.app.client import Client
 from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.limits import unique_of
+from greenworker.app.middleware import TaskMiddleware, overridden_hooks
 from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.periodic import PeriodicTask, new_periodic_task
 from greenworker.app.process import app_again, current_app, join_process, set_current, share
@@ -128,6 +129,7 @@ class App(Client):
         self.node_commands = NodeCommands(reserved=NAMES)
         self.periodic_tasks: list[PeriodicTask] = []  # in definition order
         self.steps = {"worker": StepList(), "consumer": StepList()}
+        self.middleware: list[TaskMiddleware] = []
         self._task_class = _task_class(task_cls)
         self._discoveries = [Discovery(tuple(include), None)]
         if self.has_builtin_tasks:
@@ -254,6 +256,16 @@ class App(Client):
         task = new_periodic_task(self, name or repr(call), call, schedule, location=_caller_location())
         self.periodic_tasks.append(task)
         return task.name
+
+    def add_middleware(self, middleware: TaskMiddleware) -> None:
+        """Have workers call ``middleware`` around every task, inside that of ``[worker] middleware`` and earlier calls.
+
+        Call this when the App's module is imported. Child processes get a copy. Raises TypeError if it has no hooks.
+        """
+        if not isinstance(middleware, TaskMiddleware):
+            raise TypeError(f"add_middleware expects an instance of a TaskMiddleware subclass, got {middleware!r}")
+        overridden_hooks(type(middleware))
+        self.middleware.append(middleware)
 
     def inspect_command(self, function: Function) -> Function:
         """Decorator: register a read-only remote-control command, named after the function.

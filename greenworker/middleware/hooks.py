@@ -37,56 +37,18 @@ logger = logging.getLogger(__name__)
 HOOK_TIMEOUT = 30.0  # seconds; hooks are meant for bookkeeping, not for real work
 
 
-class Hooks(Middleware):
-    """Calls the hooks of all tasks that have any."""
-
-    runs_in_child = True
+class HookRunner:
+    """Calls the project's hooks under the rules above."""
 
     def __init__(
-        self,
-        tasks: Registry[Task],
-        timer: Timer,
-        coroutines: CoroutineRunner,
-        *,
-        limits: bool,
-        timeout: float = HOOK_TIMEOUT,
+        self, timer: Timer, coroutines: CoroutineRunner, *, limits: bool, timeout: float = HOOK_TIMEOUT
     ) -> None:
         """``limits`` says whether the pool can interrupt a running job."""
-        self._tasks = tasks
         self._calls = TimedCalls(timer, timeout, limits=limits)
         self._coroutines = coroutines
 
-    @property
-    def enabled(self) -> bool:
-        return any(task.hooks or _may_have_hooks(task.Request) for task in self._tasks.values())
-
-    def before_run(self, request: Request) -> None:
-        if request.hooks:
-            accepted = functools.partial(request.on_accepted, os.getpid(), request.started_at)
-            self._call_all([HookCall("Request.on_accepted", accepted)], request)
-        if request.task.hooks:
-            self._call_all(hooks.before(request.task, request.message), request)
-
-    def after_run(self, request: Request, outcome: Outcome) -> None:
-        if not request.task.hooks and not request.hooks:
-            return
-        discard_pending_throws()  # a time limit may have fired just as the body finished
-        if outcome.state not in hooks.AFTER:
-            return
-        if request.task.hooks:
-            self._call_task_hooks(request, outcome)
-        if request.hooks:
-            self._call_all(_request_hooks(request, outcome), request)
-
-    def _call_task_hooks(self, request: Request, outcome: Outcome) -> None:
-        error, value, info = outcome.error, outcome.value, None
-        if error is not None:
-            value, info = error, ExceptionInfo(error, outcome.traceback)
-        if isinstance(outcome, Retried):
-            value = outcome.retry.exc  # None if the task gave no reason
-        self._call_all(hooks.after(request.task, request.message, outcome.state, value, info), request)
-
-    def _call_all(self, calls: Iterable[HookCall], request: Request) -> None:
+    def call_all(self, calls: Iterable[HookCall], request: Request) -> None:
+        """Make the calls in the slot of ``request``. Never raise."""
         run = request.run
         assert run is not None
         for name, call in calls:
@@ -106,6 +68,46 @@ class Hooks(Middleware):
         returned = call()
         if inspect.iscoroutine(returned):
             self._coroutines.run(returned)
+
+
+class Hooks(Middleware):
+    """Calls the hooks of all tasks that have any."""
+
+    runs_in_child = True
+
+    def __init__(self, tasks: Registry[Task], runner: HookRunner) -> None:
+        self._tasks = tasks
+        self._runner = runner
+
+    @property
+    def enabled(self) -> bool:
+        return any(task.hooks or _may_have_hooks(task.Request) for task in self._tasks.values())
+
+    def before_run(self, request: Request) -> None:
+        if request.hooks:
+            accepted = functools.partial(request.on_accepted, os.getpid(), request.started_at)
+            self._runner.call_all([HookCall("Request.on_accepted", accepted)], request)
+        if request.task.hooks:
+            self._runner.call_all(hooks.before(request.task, request.message), request)
+
+    def after_run(self, request: Request, outcome: Outcome) -> None:
+        if not request.task.hooks and not request.hooks:
+            return
+        discard_pending_throws()  # a time limit may have fired just as the body finished
+        if outcome.state not in hooks.AFTER:
+            return
+        if request.task.hooks:
+            self._call_task_hooks(request, outcome)
+        if request.hooks:
+            self._runner.call_all(_request_hooks(request, outcome), request)
+
+    def _call_task_hooks(self, request: Request, outcome: Outcome) -> None:
+        error, value, info = outcome.error, outcome.value, None
+        if error is not None:
+            value, info = error, ExceptionInfo(error, outcome.traceback)
+        if isinstance(outcome, Retried):
+            value = outcome.retry.exc  # None if the task gave no reason
+        self._runner.call_all(hooks.after(request.task, request.message, outcome.state, value, info), request)
 
 
 def before_start_timed_out(exc: OvertimeError) -> TimeoutError:

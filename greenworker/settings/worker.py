@@ -33,7 +33,7 @@ NO_PREFORK_POOL = (
     "greenworker has no prefork pool. One process runs thousands of tasks at once, and those that block move to child "
     "processes; -P threads --isolation process patches nothing and runs every task in a child, as prefork does"
 )
-_STEPS = Names(
+_CLASSES = Names(
     "MODULE:CLASS,...",
     "names such as package.module:Class separated by commas",
     r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*",
@@ -224,8 +224,13 @@ class WorkerSettings:
     )
     steps: tuple[str, ...] = setting(
         (),
-        _STEPS,
+        _CLASSES,
         "Custom boot steps that start once. See docs/extending.md.",
+    )
+    middleware: tuple[str, ...] = setting(
+        (),
+        _CLASSES,
+        "Subclasses of greenworker.TaskMiddleware that run around every task, outermost first. See docs/extending.md.",
     )
     reload: bool = setting(
         False,
@@ -278,6 +283,6 @@ class ConsumerSettings:
 
     steps: tuple[str, ...] = setting(
         (),
-        _STEPS,
+        _CLASSES,
         "Custom boot steps that start with each broker connection. See docs/extending.md.",
     )

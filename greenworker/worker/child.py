@@ -1,7 +1,7 @@
 """The main loop of a child process, which runs one task at a time in its main thread. It is not monkey-patched.
 
-The child has the same executor as the worker, and the middleware that runs the project's code: signals, hooks and
-releases. The worker keeps the delivery, the time limits and all settlement (``isolation/children``).
+The child has the same executor as the worker, and the middleware that runs the project's code. The worker keeps the
+delivery, the time limits and all settlement (``isolation/children``).
 """
 
 from __future__ import annotations
@@ -52,14 +52,13 @@ from greenworker.isolation.channel import (
 )
 from greenworker.isolation.fork_server import ForkServer, flush_streams
 from greenworker.middleware.django_caches import reuse_cache_connections
-from greenworker.middleware.hooks import Hooks
+from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import uses_django, worker_releases
-from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
-from greenworker.worker.execution import DeadChannel
+from greenworker.worker.execution import DeadChannel, ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process
 from greenworker.worker.timer import HeapTimer
 
@@ -151,8 +150,8 @@ class ChildWorker:
         start_context = StartContext()
         start_context.capture(alone=True)
         self._middleware = MiddlewareStack()
-        hooks = Hooks(app.tasks, timer, self.coroutines, limits=True)
-        self._middleware.use([start_context, Signals(clock, lambda: None), hooks, releases])
+        runner = HookRunner(timer, self.coroutines, limits=True)
+        self._middleware.use(ordered_middleware(worker, start_context, runner, releases))
         unused: Any = None  # only ``perform`` needs these, and the worker calls that
         self._executor = engine.executor(
             **dict.fromkeys(("settler", "revocations", "on_overdue", "on_stuck"), unused),

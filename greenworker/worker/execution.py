@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.context import CURRENT
@@ -45,10 +45,11 @@ from greenworker.limits.rate_limits import RateLimits
 from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.failures import MarkFailures
 from greenworker.middleware.history import TaskHistory
-from greenworker.middleware.hooks import Hooks
+from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.middleware.max_running import RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
-from greenworker.middleware.release import uses_django, worker_releases
+from greenworker.middleware.project import ProjectMiddleware, project_middleware
+from greenworker.middleware.release import Releases, uses_django, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
@@ -74,7 +75,7 @@ class Execution:
     """Owns the services. ``tasks`` holds those for incoming messages; consumer steps use the other public ones."""
 
     def __init__(self, worker: WorkController) -> None:
-        """Raise the errors of ``prepare_tasks``, or SettingsError if ``release`` is invalid."""
+        """Raise the errors of ``prepare_tasks``, or SettingsError if ``release`` or ``middleware`` is invalid."""
         self._worker = worker
         self._app = app = worker.app
         prepare_tasks(app)
@@ -119,7 +120,10 @@ class Execution:
             send_event=self.events.send,
             restart=worker.restart,
         )
-        self._middleware.use(self._ordered_middleware())
+        runner = HookRunner(worker.timer, self._coroutines, limits=worker.capabilities.limits)
+        self._middleware.use(
+            ordered_middleware(worker, self.start_context, runner, self._releases, self._worker_middleware())
+        )
 
         rates = self._limits.rates
         directory = state_directory(worker.settings)
@@ -207,15 +211,14 @@ class Execution:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""
         self._poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
 
-    def _ordered_middleware(self) -> Iterator[Middleware]:
-        """Yield the middleware for every task run, outermost first. Add new middleware here.
+    def _worker_middleware(self) -> Iterator[Middleware]:
+        """Yield the middleware that stays in the worker, outermost first. Add new middleware here.
 
         Middleware that can prevent a task from starting comes before middleware that reports the start. Middleware that
         holds a contended resource comes before the user code that needs it: a permit is released only after the task's
         connections are.
         """
-        worker, app, limits = self._worker, self._app, self._worker.capabilities.limits
-        yield self.start_context  # all other middleware may call the project's code
+        worker, app = self._worker, self._app
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
         yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
@@ -231,9 +234,6 @@ class Execution:
         if worker.measures is not None:
             yield worker.measures
         yield StartedResults(app.tasks, self.results, worker.hostname)
-        yield Signals(worker.clock, lambda: worker.consumer)  # around the hooks, as in Celery
-        yield Hooks(app.tasks, worker.timer, self._coroutines, limits=limits)
-        yield self._releases
 
     def _make_settler(self, dead_letters: DeadLetters) -> Settler:
         worker, engine = self._worker, self._worker.engine
@@ -305,6 +305,23 @@ class Execution:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
         for limiter in self._limits.limiters:
             limiter.on_release(request)
+
+
+def ordered_middleware(
+    worker: WorkController,
+    context: StartContext,
+    runner: HookRunner,
+    releases: Releases,
+    worker_only: Iterable[Middleware] = (),
+) -> Iterator[Middleware]:
+    """Yield all middleware of a worker or, without ``worker_only``, of a child process, outermost first."""
+    yield context  # all other middleware may call the project's code
+    yield from worker_only
+    for each in project_middleware(worker.app):  # around the signals, which Celery's tracer sends itself
+        yield ProjectMiddleware(each, runner)
+    yield Signals(worker.clock, lambda: worker.consumer)  # around the hooks, as in Celery
+    yield Hooks(worker.app.tasks, runner)
+    yield releases
 
 
 def _prepare_project(worker: WorkController, context: StartContext, shared_state: SharedState) -> None:

@@ -20,6 +20,7 @@ from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.errors import SettingsError, StopTask
 from greenworker.execution.request import Request
 from greenworker.green.base import Backend
+from greenworker.middleware.project import find_middleware
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.paced import PacedPool
 from greenworker.pool.size import PoolSize
@@ -276,7 +277,7 @@ def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
 
 
 def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, Iterable[Any]] | None = None) -> None:
-    """Validate the user-defined steps without instantiating them, and the tasks' sections, which built-in steps read.
+    """Validate the user-defined steps and middleware without instantiating them, and the tasks' sections.
 
     Raise SettingsError listing every problem, or the AppError of ``prepare_tasks``.
 
@@ -292,6 +293,10 @@ def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, I
             )
         except SettingsError as exc:
             problems += exc.problems
+    try:
+        find_middleware(settings.worker.middleware, has_app=app is not None)
+    except SettingsError as exc:
+        problems += exc.problems
     try:
         if app is not None:
             prepare_tasks(app)

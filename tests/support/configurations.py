@@ -77,7 +77,7 @@ def _recorded(task: Any, body: Callable[..., Any], file: str, *, blocks: bool) -
 
     @functools.wraps(body)
     def recorded(*args: Any, **kwargs: Any) -> Any:
-        if path := _path_of(task):
+        if path := path_of(task):
             with Path(file).open("ab", buffering=0) as runs:
                 runs.write(json.dumps([task.name, path, os.getpid()]).encode() + b"\n")
             if os.getpid() in blocks_in:
@@ -90,7 +90,7 @@ def _recorded(task: Any, body: Callable[..., Any], file: str, *, blocks: bool) -
     return recorded
 
 
-def _path_of(task: Any) -> str | None:
+def path_of(task: Any) -> str | None:
     """Return which tracer is running ``task``, or None if this is a direct or an eager call, as of an errback."""
     frame: Any = sys._getframe()
     found = []

@@ -31,6 +31,7 @@ _TEXTS = {
     "release": "django, sqlalchemy:shop.db:Session, shop.db:give_back",
     "autoscale": "200,20",
     "class": "backlog, shop.agents:Own",
+    "middleware": "shop.audit:Audit, shop.audit:Timing",
     "steps": "shop.steps:Audit, shop.steps:Other.Inner",
     "queues": "alpha, beta",
     "exclude_queues": "alpha, beta",

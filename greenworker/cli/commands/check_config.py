@@ -18,8 +18,8 @@ SUMMARY = "Validate the settings and report every error."
 
 _DESCRIPTION = """\
 Load the settings as a worker would with the same flags, files and environment, and report all errors at once, sorted by
-FILE:LINE. This opens no connections and prints no secrets. The only modules it imports are those of boot steps
-([worker] steps, [consumer] steps).
+FILE:LINE. This opens no connections and prints no secrets. The only modules it imports are those of boot steps and
+middleware ([worker] steps, [consumer] steps, [worker] middleware).
 
 With --import, it also imports the app and checks the settings in its code. For a Celery project, it lists each setting
 and what it maps to, or why it has no effect."""
@@ -62,8 +62,8 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _check_steps(settings: Settings, app: App | None) -> None:
-    """Validate the boot steps in the settings and those of ``app``. Raise SettingsError if any is invalid."""
-    if settings.worker.steps or settings.consumer.steps or app is not None:
+    """Validate the boot steps and middleware of the settings and of ``app``. Raise SettingsError if any is invalid."""
+    if settings.worker.steps or settings.consumer.steps or settings.worker.middleware or app is not None:
         from greenworker.worker.steps import check_steps  # imported lazily: it imports the worker
 
         add_cwd_to_path()

@@ -5,7 +5,7 @@ import time
 from greenworker import App, Task
 from greenworker.base.clock import SystemClock
 from greenworker.execution.outcome import Succeeded
-from greenworker.middleware.hooks import Hooks
+from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.worker.timer import HeapTimer
 from tests.support.execution import make_request
 from tests.support.patched import POOL
@@ -26,7 +26,7 @@ app = App("tests")
 app.task(base=Hangs, name="tests.hangs")(lambda: None)
 timer = HeapTimer(SystemClock())
 timer.start()
-hooks = Hooks(app.tasks, timer, None, limits=True, timeout=0.2)
+hooks = Hooks(app.tasks, HookRunner(timer, None, limits=True, timeout=0.2))
 ended = []
 
 

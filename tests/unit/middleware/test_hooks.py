@@ -15,7 +15,7 @@ from greenworker.errors import StopTask, TimeLimitExceeded
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import interrupt
 from greenworker.execution.outcome import Failed, Ignored, Outcome, Rejected, Requeued, Retried, Succeeded, TimedOut
-from greenworker.middleware.hooks import HOOK_TIMEOUT, Hooks
+from greenworker.middleware.hooks import HOOK_TIMEOUT, HookRunner, Hooks
 from greenworker.settings import Settings
 from tests.support.bench import Bench
 from tests.support.execution import in_force, make_executor, make_request, raising
@@ -60,7 +60,7 @@ class HooksBench(Bench):
     def __init__(self, coroutines: CoroutineRunner) -> None:
         super().__init__()
         self.app = App("tests", settings=Settings())
-        self.middleware = in_force(Hooks(self.app.tasks, self.timer, coroutines, limits=True))
+        self.middleware = in_force(Hooks(self.app.tasks, HookRunner(self.timer, coroutines, limits=True)))
         self.executor = make_executor(timer=self.timer, clock=self.clock, coroutines=coroutines)
 
     def task(self, body: Callable[..., Any], **options: Any) -> Hooked:
