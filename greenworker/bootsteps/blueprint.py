@@ -151,7 +151,7 @@ class Blueprint(Generic[Parent]):
 
     @property
     def steps(self) -> tuple[Step[Parent], ...]:
-        """The included steps, in boot order. Empty before ``apply``."""
+        """The included steps, in boot order. During ``apply``, those that have been created so far."""
         return self._steps
 
     def step(self, name: str) -> Step[Parent]:
@@ -166,9 +166,10 @@ class Blueprint(Generic[Parent]):
         self._instances = [
             self._call_step("be instantiated", each, _instantiate, each, parent) for each in self._classes
         ]
-        self._steps = tuple(
-            [step for step in self._instances if self._call_step("be created", type(step), step.include, parent)]
-        )
+        self._steps = ()
+        for step in self._instances:
+            if self._call_step("be created", type(step), step.include, parent):
+                self._steps += (step,)
         logger.debug("%s blueprint: %s", self.name, " -> ".join(step.name for step in self._steps))
         return self
 

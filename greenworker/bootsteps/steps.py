@@ -14,8 +14,8 @@ Parent = TypeVar("Parent")
 class Step(Generic[Parent]):
     """One component of a worker or consumer, which is its ``parent``.
 
-    Unlike in Celery, a plain Step can also start and stop. Steps share state through attributes that the parent's class
-    declares.
+    Unlike in Celery, a plain Step can also start and stop. A step keeps its own state, and finds what earlier steps
+    provide in attributes of the parent.
     """
 
     name: ClassVar[str] = ""  # defaults to module.Class

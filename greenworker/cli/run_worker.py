@@ -11,6 +11,7 @@ import resource
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from typing import cast
 
 import greenworker
 from greenworker.app.app import App
@@ -51,7 +52,7 @@ from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.node_name import NodeName
-from greenworker.worker.steps import BEAT_INDEX, STEPS, check_steps
+from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
 
 logger = logging.getLogger(__name__)
 
@@ -187,7 +188,7 @@ def _start_reporting(
     channel.on_worker_exit = controller.on_worker_exit
     channel.on_replaced = controller.on_replaced
     controller.handover.check()  # in case the notification came before this
-    controller.on_block = channel.on_sample
+    cast(PoolStep, controller.blueprint.step(PoolStep.name)).on_sample = channel.on_sample
     controller.report_now = channel.report_now
     return channel.report_now
 

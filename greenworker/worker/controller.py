@@ -12,25 +12,20 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
-
-from kombu.clocks import LamportClock
+from typing import Any, Generic, Protocol, TypeVar
 
 from greenworker.app.app import App
 from greenworker.base.clock import Clock, SystemClock, Timer
 from greenworker.base.node_names import node_name
-from greenworker.base.resources import available_bytes, resident_bytes
+from greenworker.base.resources import resident_bytes
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.order import load_user_steps
 from greenworker.broker.delivery import QueueSpec
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.ledger import MAX_LOST_ACKS, UNCONFIRMED_AGE, Ledger
 from greenworker.execution.request import Request, Stage
-from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
-from greenworker.execution.state_table import StateTable
 from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
 from greenworker.isolation.fork_server import ForkServer
@@ -66,44 +61,55 @@ from greenworker.worker.shutdown import Shutdown
 
 logger = logging.getLogger(__name__)
 
-# By default, [worker] prefetch_bytes is the available memory divided by this. A message is held both raw and decoded,
-# which takes three times its size if it contains long strings, and ten times if it contains many numbers.
-PREFETCH_MEMORY_DIVISOR = 12
-MIN_PREFETCH_BYTES = 1024 * 1024
+T = TypeVar("T")
+
 SETTLE_TIMEOUT = 1.0  # seconds to reconnect and settle finished tasks, so that other workers do not rerun them
 EXIT_TIMEOUT = 5.0  # seconds for the interpreter to exit after shutdown; it waits for threads left by tasks
+
+
+class TaskExecution(Protocol):
+    """What the controller and the pool step use of ``worker/execution``, which imports this module."""
+
+    running: RunningTasks
+
+    def prepare_project(self) -> None: ...
+
+    def recover(self) -> None: ...
+
+    def blame(self, task_id: str) -> None: ...
+
+
+class FromStep(Generic[T]):
+    """An attribute of the worker that the boot step ``step`` owns, under the same name."""
+
+    def __init__(self, step: str) -> None:
+        self._step = step
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, worker: WorkController | None, owner: type) -> T:
+        if worker is None or all(step.name != self._step for step in worker.blueprint.steps):
+            raise AttributeError(f"the worker has no {self._name} until its boot step {self._step} is created")
+        value: T = getattr(worker.blueprint.step(self._step), self._name)
+        vars(worker)[self._name] = value  # so that the message path reads an ordinary attribute
+        return value
 
 
 class WorkController:
     """Builds the parts of a worker and runs its consumer in the calling thread.
 
-    Any code may read the following attributes. They are set by:
-
-    * the constructor: app, settings, engine, hostname, family, backend, capabilities, clock, prefetch_bytes, ledger,
-      isolation, handover, measures (None if no metrics are served);
-    * the step of the same name, in its ``create``: timer, hub, queues, pool, consumer;
-    * the pool step: pool_size, loop_watch;
-    * the state_db step: revocations, paused_queues, changed_at, changed_limits, changed_queues, logical_clock;
-    * the consumer step: dispatcher, running, blame, recover, prepare_project.
+    Each boot step keeps its own state, and sets nothing here. Other steps, users' included, find what it provides
+    through ``hub`` and the attributes below.
     """
 
-    timer: Timer
-    queues: dict[str, QueueSpec]
-    pool: Pool
-    pool_size: PoolSize
-    loop_watch: LoopWatch
-    revocations: Revocations
-    paused_queues: StateTable
-    changed_at: StateTable  # see ControlState in consumer/consumer
-    changed_limits: StateTable
-    changed_queues: StateTable
-    logical_clock: LamportClock
-    consumer: Consumer
-    running: RunningTasks
-    dispatcher: Dispatcher
-    blame: Callable[[str], None]  # see Execution.blame
-    recover: Callable[[], None]
-    prepare_project: Callable[[], None]
+    timer = FromStep[Timer]("timer")
+    queues = FromStep[dict[str, QueueSpec]]("queues")
+    pool = FromStep[Pool]("pool")
+    pool_size = FromStep[PoolSize]("pool")
+    loop_watch = FromStep[LoopWatch]("pool")
+    consumer = FromStep[Consumer]("consumer")
+    execution = FromStep[TaskExecution]("consumer")
 
     def __init__(
         self,
@@ -135,16 +141,11 @@ class WorkController:
         self.backend: Backend = get_backend(settings.worker.pool)
         self.capabilities = CAPABILITIES[settings.worker.pool]
         self.clock: Clock = SystemClock()
-        prefetch_bytes = settings.worker.prefetch_bytes or max(
-            MIN_PREFETCH_BYTES, available_bytes() // PREFETCH_MEMORY_DIVISOR
-        )
-        self.prefetch_bytes = prefetch_bytes // (settings.worker.processes or 1)
         prefetched = math.ceil(settings.worker.slots.maximum * settings.worker.prefetch_multiplier)
         self.ledger = Ledger(
             unconfirmed_limit=max(MAX_LOST_ACKS, prefetched + settings.worker.deferred_limit),
             unconfirmed_age=max(UNCONFIRMED_AGE, 3 * settings.broker.heartbeat),
         )
-        self.hub: Any = None
         self.consumer_steps = load_user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
         self._announce = on_ready
         self._was_ready = False  # written by the consumer loop
@@ -163,9 +164,7 @@ class WorkController:
             "Worker", steps, load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
         )
         self.blocker = Blocker()
-        self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy
         self.report_now: Callable[[], None] = lambda: None  # reports to the supervisor, if there is one
-        self.stop_beat: Callable[[], None] = lambda: None  # set by the beat step, if beat runs in a child
         http = settings.http
         self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)
@@ -177,7 +176,7 @@ class WorkController:
         self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
-            self.running,
+            self.execution.running,
             self.ledger,
             timeout=settings.worker.shutdown_timeout,
             acked_timeout=self._acked_timeout(),
@@ -185,6 +184,11 @@ class WorkController:
             exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
         )
+
+    @property
+    def hub(self) -> Any:
+        """kombu's event loop, or None if the worker has none: see worker/hub."""
+        return next((vars(step)["hub"] for step in self.blueprint.steps if step.name == "hub"), None)
 
     def _build(self) -> None:
         """Create the steps, start the fork server, and prepare this process for tasks."""
@@ -196,7 +200,7 @@ class WorkController:
             self.isolation.server.start()
             if self.isolation.in_worker:
                 worker_process_init.send(self.hostname)
-        self.prepare_project()
+        self.execution.prepare_project()
 
     def run(self) -> int:
         """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""
@@ -250,7 +254,7 @@ class WorkController:
             ending=self.shutdown.begun and not self.restart_wanted,
             reloading=self.restart_wanted or self._restarter.in_progress,
             running=running,
-            started=sum(self.dispatcher.started.values()),
+            started=sum(self.consumer.parts.services.dispatcher.started.values()),
             late=late,
             remote_shutdown=self._remote_shutdown,
             fresh_memory=self._fresh_memory,
@@ -333,7 +337,7 @@ class WorkController:
     def on_worker_exit(self) -> None:
         """Handle the exit of another worker process of this supervisor."""
         self.handover.check()
-        self.call_soon(self.recover)
+        self.call_soon(self.execution.recover)
 
     def on_replaced(self) -> None:
         """Leave this node's name and its place in the cluster to the successor."""

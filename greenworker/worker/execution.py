@@ -12,9 +12,12 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from kombu.clocks import LamportClock
+
 from greenworker.app.context import CURRENT
 from greenworker.app.services import open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
+from greenworker.base.resources import available_bytes
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, Settlement
 from greenworker.broker.events import EventBuffer, EventDispatcher
@@ -58,9 +61,11 @@ from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
 from greenworker.pool.paced import PacedPool
 from greenworker.protocol.message import Limits, as_sent, decode_task
+from greenworker.settings import Settings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 from greenworker.worker.limits import WorkerLimits
+from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
@@ -68,16 +73,22 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+# By default, [worker] prefetch_bytes is the available memory divided by this. A message is held both raw and decoded,
+# which takes three times its size if it contains long strings, and ten times if it contains many numbers.
+PREFETCH_MEMORY_DIVISOR = 12
+MIN_PREFETCH_BYTES = 1024 * 1024
 MAX_REPORTS = 3  # attempts to report one lost task; its errback may be what crashes the process
 
 
 class Execution:
     """Owns the services. ``tasks`` holds those for incoming messages; consumer steps use the other public ones."""
 
-    def __init__(self, worker: WorkController) -> None:
+    def __init__(self, worker: WorkController, state: StateDB) -> None:
         """Raise the errors of ``prepare_tasks``, or SettingsError if ``release`` or ``middleware`` is invalid."""
         self._worker = worker
         self._app = app = worker.app
+        self._revocations = state.revocations
+        self.prefetch_bytes = _prefetch_bytes(worker.settings)
         prepare_tasks(app)
         self.start_context = StartContext()
         self._releases = worker_releases(worker.settings, worker.timer, limits=worker.capabilities.limits)
@@ -88,7 +99,7 @@ class Execution:
         self._replacer = Replacer(app.publisher)
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
-        self.events = _event_dispatcher(worker, self.broadcasts)
+        self.events = _event_dispatcher(worker, self.broadcasts, state.logical_clock)
         app.use_results(self.results)
         app.use_worker(
             self._coroutines.run,
@@ -116,7 +127,7 @@ class Execution:
             timer=worker.timer,
             key=inflight_key(worker),
             queues=worker.queues,
-            prefetch_bytes=worker.prefetch_bytes,
+            prefetch_bytes=self.prefetch_bytes,
             send_event=self.events.send,
             restart=worker.restart,
         )
@@ -138,9 +149,7 @@ class Execution:
         dispatcher = self._make_dispatcher(executor, rates)
         if self._children is not None:
             self._children.dispatcher = dispatcher
-        self.task_limits = TaskLimits(
-            app.tasks, rates, dispatcher.rate_changed, worker.changed_limits, worker.changed_at
-        )
+        self.task_limits = TaskLimits(app.tasks, rates, dispatcher.rate_changed, state.changed_limits, state.changed_at)
         if self._limits.breakers is not None:
             self.task_limits.close_breakers = self._limits.breakers.close
         self._removed_limits = RemovedLimits(
@@ -259,7 +268,7 @@ class Execution:
             middleware=self._middleware,
             settler=self._settler,
             ledger=worker.ledger,
-            revocations=worker.revocations,
+            revocations=self._revocations,
             on_overdue=self.running.settle_overdue,
             on_stuck=self._release_permit,
             limits=worker.capabilities.limits,
@@ -274,14 +283,14 @@ class Execution:
             running=self.running,
             settler=self._settler,
             ledger=worker.ledger,
-            revocations=worker.revocations,
+            revocations=self._revocations,
             rates=rates,
             middleware=self._middleware,
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
             deferred_limit=worker.settings.worker.deferred_limit,
-            deferred_bytes=worker.prefetch_bytes // 2,  # leave room for the other messages
+            deferred_bytes=self.prefetch_bytes // 2,  # leave room for the other messages
             can_park=self._app.publisher.can_park,
             queues=worker.queues,
         )
@@ -340,7 +349,12 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
         )
 
 
-def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDispatcher:
+def _prefetch_bytes(settings: Settings) -> int:
+    total = settings.worker.prefetch_bytes or max(MIN_PREFETCH_BYTES, available_bytes() // PREFETCH_MEMORY_DIVISOR)
+    return total // (settings.worker.processes or 1)
+
+
+def _event_dispatcher(worker: WorkController, broadcasts: Publisher, logical_clock: LamportClock) -> EventDispatcher:
     settings = worker.settings.events
     # A native lock costs a tenth of a green one. It is safe here because no greenlet switches while it holds the lock.
     make_lock = worker.backend.original("_thread", "allocate_lock")
@@ -348,7 +362,7 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDis
         broadcasts,
         worker.settings.broker.url[0],
         worker.hostname,
-        worker.logical_clock,
+        logical_clock,
         task_events=settings.tasks,
         buffer=EventBuffer(settings.buffer_limit, settings.buffer_bytes, make_lock),
     )

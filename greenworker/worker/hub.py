@@ -42,19 +42,20 @@ class HubStep(Step["WorkController"]):
     def create(self, parent: WorkController) -> None:
         from kombu.asynchronous import Hub as KombuHub
 
-        parent.hub = KombuHub()  # type: ignore[no-untyped-call]
-        parent.hub.close()  # ``start`` reopens it; it must hold no descriptors until then
+        hub: Any = KombuHub()  # type: ignore[no-untyped-call]
+        hub.close()  # ``start`` reopens it; it must hold no descriptors until then
+        self.hub = hub
 
     def start(self, parent: WorkController) -> None:
         from kombu.asynchronous import set_event_loop
 
-        parent.hub.reset()
-        set_event_loop(parent.hub)
+        self.hub.reset()
+        set_event_loop(self.hub)
 
     def stop(self, parent: WorkController) -> None:
         from kombu.asynchronous import set_event_loop
 
-        parent.hub.close()
+        self.hub.close()
         set_event_loop(None)
 
 

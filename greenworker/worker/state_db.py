@@ -10,7 +10,6 @@ There is one SQLite file per node name, in the state directory. Rules:
 
 from __future__ import annotations
 
-import functools
 import itertools
 import json
 import logging
@@ -187,40 +186,37 @@ def _change(database: Database, removed: Sequence[tuple[str, str]], put: Iterato
 
 
 class StateDB(Step["WorkController"]):
-    """Persists the node's control state across restarts: revokes, paused queues, changed limits, the logical clock.
-
-    These are ``worker.revocations``, ``worker.paused_queues``, ``worker.changed_limits`` and ``worker.logical_clock``.
-    """
+    """Persists the node's control state: revokes, paused queues, changed limits and the logical clock."""
 
     name: ClassVar[str] = "state_db"
     requires: ClassVar[tuple[str, ...]] = ("timer",)
 
     def create(self, parent: WorkController) -> None:
         self._file = StateFile(state_file(state_directory(parent.settings), parent.hostname))
-        parent.revocations = Revocations(self._file.table("revoked"), self._file.table("revoked_stamps"))
-        parent.paused_queues = self._file.table("paused_queues")
-        parent.changed_at = self._file.table("told")
-        parent.changed_limits = self._file.table("changed_limits")
-        parent.changed_queues = self._file.table("changed_queues")
-        parent.logical_clock = LamportClock()
+        self.revocations = Revocations(self._file.table("revoked"), self._file.table("revoked_stamps"))
+        self.paused_queues = self._file.table("paused_queues")
+        self.changed_at = self._file.table("told")  # see ControlState in consumer/consumer
+        self.changed_limits = self._file.table("changed_limits")
+        self.changed_queues = self._file.table("changed_queues")
+        self.logical_clock = LamportClock()
         self._saved_clock = self._file.table("logical_clock")
         self._ticker: Ticker | None = None
 
     def start(self, parent: WorkController) -> None:
         self._file.open()
-        parent.logical_clock.adjust(self._saved_clock.entries.get("value", 0))
-        self._save_clock(parent)
-        self._ticker = Ticker(parent.timer, SAVE_INTERVAL, functools.partial(self._save_clock, parent))
+        self.logical_clock.adjust(self._saved_clock.entries.get("value", 0))
+        self._save_clock()
+        self._ticker = Ticker(parent.timer, SAVE_INTERVAL, self._save_clock)
 
     def stop(self, parent: WorkController) -> None:
         ticker, self._ticker = self._ticker, None
         if ticker is not None:
             ticker.stop()
-            self._saved_clock.put({"value": parent.logical_clock.value})
+            self._saved_clock.put({"value": self.logical_clock.value})
         self._file.close()
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
-        return {"file": str(self._file.path), "revoked": len(parent.revocations.listing())}
+        return {"file": str(self._file.path), "revoked": len(self.revocations.listing())}
 
-    def _save_clock(self, parent: WorkController) -> None:
-        self._saved_clock.put({"value": parent.logical_clock.value + CLOCK_AHEAD})
+    def _save_clock(self) -> None:
+        self._saved_clock.put({"value": self.logical_clock.value + CLOCK_AHEAD})

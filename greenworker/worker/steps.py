@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from greenworker.app.app import App
 from greenworker.app.task_sections import prepare_tasks
@@ -58,10 +58,10 @@ class QueuesStep(Step[WorkController]):
         if not worker.consumed_queues:
             got = f"{', '.join(worker.queues) or 'none'} excluding {', '.join(worker.exclude_queues) or 'nothing'}"
             raise SettingsError([f"[worker] queues: expected at least one queue, got {got}"])
-        parent.queues = {name: parent.app.queue_spec(name) for name in worker.consumed_queues}
+        self.queues = {name: parent.app.queue_spec(name) for name in worker.consumed_queues}
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
-        return {name: queue.type for name, queue in parent.queues.items()}
+        return {name: queue.type for name, queue in self.queues.items()}
 
 
 def make_pool(
@@ -105,12 +105,13 @@ class PoolStep(Step[WorkController]):
 
     name: ClassVar[str] = "pool"
     requires: ClassVar[tuple[str, ...]] = ("timer",)
+    on_sample: Callable[[int, float, float], None] | None = None  # set if a supervisor is listening: see BlockPolicy
 
     def create(self, parent: WorkController) -> None:
         worker = parent.settings.worker
         parent.backend.install_context_inheritance()
         parent.backend.track_timeouts()
-        parent.pool = (
+        self.pool = (
             make_paced_pool(parent)
             if parent.capabilities.green
             else make_pool(
@@ -122,16 +123,17 @@ class PoolStep(Step[WorkController]):
                 keep_alive=parent.keep_alive,
             )
         )
-        parent.pool_size = PoolSize(parent.pool, worker.autoscale, parent.wake)
+        self.pool_size = PoolSize(self.pool, worker.autoscale, parent.wake)
         hang_after = parent.settings.guardian.hang_after
 
         def blame(task_id: str) -> None:
-            parent.blame(task_id)  # not set until the consumer step is created
+            parent.execution.blame(task_id)  # the consumer step creates that later
 
         hangs = HangWatch(parent.backend, hang_after, parent.blocker, blame)
 
         def on_sample(thread: int, now: float, due: float) -> None:
-            parent.on_block(thread, now, due)
+            if self.on_sample is not None:
+                self.on_sample(thread, now, due)
             hangs.check(thread, now, due)  # may terminate the process
 
         def expire(request: Request | None) -> bool:
@@ -149,31 +151,31 @@ class PoolStep(Step[WorkController]):
             on_sample=on_sample,
             advice=parent.isolation.advice,
         )
-        parent.loop_watch = LoopWatch(parent.backend, parent.ledger, parent.timer, parent.clock, block_policy)
+        self.loop_watch = LoopWatch(parent.backend, parent.ledger, parent.timer, parent.clock, block_policy)
 
     def start(self, parent: WorkController) -> None:
-        parent.pool.start()
-        parent.loop_watch.start()
+        self.pool.start()
+        self.loop_watch.start()
 
     def close(self, parent: WorkController) -> None:
-        parent.pool.close()
+        self.pool.close()
 
     def stop(self, parent: WorkController) -> None:
-        parent.pool.stop()
-        parent.loop_watch.stop()
+        self.pool.stop()
+        self.loop_watch.stop()
 
     def terminate(self, parent: WorkController) -> None:
-        parent.loop_watch.stop()
-        parent.pool.close()
-        parent.pool.terminate(StopTask())
+        self.loop_watch.stop()
+        self.pool.close()
+        self.pool.terminate(StopTask())
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
-        pool = parent.pool
+        pool = self.pool
         return {
             "size": pool.size,
             "busy": pool.busy,
             "waiting": pool.waiting,
-            "loop": parent.loop_watch.snapshot(),
+            "loop": self.loop_watch.snapshot(),
             "isolation": parent.isolation.info(),
         }
 
@@ -192,9 +194,7 @@ class Beat(StartStopStep[WorkController]):
 
         if parent.isolation.server is None:
             return make_scheduler(parent)
-        process = BeatProcess(parent, parent.isolation.server, BEAT_INDEX)
-        parent.stop_beat = process.stop
-        return process
+        return BeatProcess(parent, parent.isolation.server, BEAT_INDEX)
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {"sends": bool(self.service.leads), "tasks": len(self.service.tasks)}
@@ -207,19 +207,15 @@ class ConsumerBootStep(Step[WorkController]):
     requires: ClassVar[tuple[str, ...]] = ("timer", "hub", "queues", "pool", "state_db")
 
     def create(self, parent: WorkController) -> None:
-        self._execution = Execution(parent)
-        parent.running = self._execution.running
-        parent.dispatcher = self._execution.tasks.dispatcher
-        parent.blame = self._execution.blame
-        parent.recover = self._execution.recover
-        parent.prepare_project = self._execution.prepare_project
+        state = cast(StateDB, parent.blueprint.step(StateDB.name))
+        self.execution = Execution(parent, state)
 
         def on_ready(consumer: Consumer) -> None:
-            self._execution.connected()
+            self.execution.connected()
             parent.on_ready(consumer)
 
-        parent.consumer = Consumer(
-            _worker_parts(parent, self._execution),
+        self.consumer = Consumer(
+            _worker_parts(parent, state, self.execution),
             CONSUMER_STEPS,
             make_node=ConsumerNode,
             user_steps=parent.consumer_steps,
@@ -227,23 +223,24 @@ class ConsumerBootStep(Step[WorkController]):
         )
 
     def start(self, parent: WorkController) -> None:
-        self._execution.start()
-        parent.consumer.node.vitals.start(parent.isolation.info)
+        self.execution.start()
+        self.consumer.node.vitals.start(parent.isolation.info)
 
     def close(self, parent: WorkController) -> None:
-        parent.consumer.close()
+        self.consumer.close()
 
     def stop(self, parent: WorkController) -> None:
-        parent.consumer.stop()
-        parent.consumer.shared_revokes.finish()
-        parent.stop_beat()  # before its fork server
-        self._execution.stop()
+        self.consumer.stop()
+        self.consumer.shared_revokes.finish()
+        if parent.isolation.server is not None and parent.settings.beat.enabled:
+            parent.blueprint.step(Beat.name).stop(parent)  # its process, before the fork server kills it
+        self.execution.stop()
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
-        return parent.consumer.blueprint.info(parent.consumer)
+        return self.consumer.blueprint.info(self.consumer)
 
 
-def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
+def _worker_parts(worker: WorkController, state: StateDB, execution: Execution) -> WorkerParts:
     """Return the parts of the worker that the consumer may use."""
     return WorkerParts(
         app=worker.app,
@@ -257,20 +254,20 @@ def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
         pool=worker.pool,
         pool_size=worker.pool_size,
         loop_watch=worker.loop_watch,
-        prefetch_bytes=worker.prefetch_bytes,
+        prefetch_bytes=execution.prefetch_bytes,
         queues=worker.queues,
         services=execution.tasks,
         results=execution.results,
         history=execution.history,
-        revocations=worker.revocations,
-        paused_queues=worker.paused_queues,
-        changed_at=worker.changed_at,
+        revocations=state.revocations,
+        paused_queues=state.paused_queues,
+        changed_at=state.changed_at,
         # The supervisor, or else this process, outlives reloads and recycling but not a restart of the service.
         queue_changes=QueueChanges(
-            worker.changed_queues, this_process() if worker.family == worker.hostname else worker.family
+            state.changed_queues, this_process() if worker.family == worker.hostname else worker.family
         ),
         task_limits=execution.task_limits,
-        logical_clock=worker.logical_clock,
+        logical_clock=state.logical_clock,
         broadcasts=execution.broadcasts,
         events=execution.events,
     )

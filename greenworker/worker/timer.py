@@ -218,10 +218,10 @@ class TimerStep(Step["WorkController"]):
     name: ClassVar[str] = "timer"
 
     def create(self, parent: WorkController) -> None:
-        self._timer = parent.timer = HeapTimer(parent.clock)
+        self.timer = HeapTimer(parent.clock)
 
     def start(self, parent: WorkController) -> None:
-        self._timer.start()
+        self.timer.start()
 
     def stop(self, parent: WorkController) -> None:
-        self._timer.stop()
+        self.timer.stop()

@@ -58,6 +58,20 @@ def stress_step(
         _own_failure_leaves_nothing(step_class, make_parent(), running, break_start)
 
 
+def stress_step_state(
+    step_class: type[Step[Any]], make_parent: Callable[[], Any], running: Callable[[Any], bool]
+) -> None:
+    """Like ``stress_step``, but ``running`` gets the step, for one that owns what it provides to its parent."""
+    created = []
+
+    class Recorded(step_class):  # type: ignore[misc,valid-type]
+        def create(self, parent: Any) -> None:
+            created.append(self)
+            super().create(parent)
+
+    stress_step(Recorded, make_parent, lambda parent: running(created[-1]))
+
+
 def stress_thread(name: str, start: Callable[[], object], stop: Callable[[], object], *, rounds: int = 20) -> None:
     """Assert that ``start`` and ``stop`` honor the contract of greenworker/base/threads.py for the thread ``name``."""
 

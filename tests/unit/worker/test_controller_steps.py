@@ -22,7 +22,7 @@ from greenworker.consumer.steps import ConnectionStep, Evloop, Revokes, Tasks
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
 from greenworker.pool.base import PoolClosedError
 from greenworker.settings import load_settings
-from greenworker.signals import worker_shutting_down
+from greenworker.signals import worker_init, worker_shutting_down
 from greenworker.worker.autoreload import Autoreload
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import HubStep
@@ -30,7 +30,7 @@ from greenworker.worker.steps import STEPS, Beat, ConsumerBootStep, PoolStep, Qu
 from greenworker.worker.timer import TimerStep
 from tests.support.execution import make_request
 from tests.support.polling import wait_until
-from tests.support.stress import stress_step
+from tests.support.stress import stress_step, stress_step_state
 
 TIMEOUT = 5.0
 MakeController = Callable[..., WorkController]
@@ -78,27 +78,48 @@ def test_finished_tasks_are_remembered_until_heartbeat_detects_lost_connection(m
 @pytest.mark.parametrize("step", [step for step in (*STEPS, *CONSUMER_STEPS) if "stop" in vars(step)])
 def test_every_step_that_can_stop_is_stressed(step: type[Step[Any]]) -> None:
     tests = "".join(path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py"))
-    assert re.search(rf"stress_step\(\s*\w*{step.__name__}\b", tests)
+    assert re.search(rf"stress_step(_state)?\(\s*\w*{step.__name__}\b", tests)
+
+
+def test_steps_set_nothing_on_the_controller(make_controller: MakeController) -> None:
+    controller = make_controller(broker_url="amqp://guest:guest@127.0.0.1:1//")
+    before = dict(vars(controller))
+    for step_class in STEPS:
+        step_class().include(controller)
+    assert vars(controller) == before
+
+
+def test_step_attributes_are_missing_until_their_step_is_created(make_controller: MakeController) -> None:
+    seen = []
+
+    def look(sender: WorkController, **kwargs: object) -> None:
+        seen.append((hasattr(sender, "timer"), hasattr(sender, "pool"), sender.hub))
+
+    worker_init.connect(look)
+    controller = make_controller()
+    worker_init.disconnect(look)
+    look(controller)
+    assert seen == [(False, False, None), (True, True, None)]
 
 
 def test_timer_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
-    def running(controller: WorkController) -> bool:
+    def running(step: TimerStep) -> bool:
         called = threading.Event()
-        entry = controller.timer.call_later(0.0, called.set)
+        entry = step.timer.call_later(0.0, called.set)
         alive = has_thread("greenworker-timer")
         if alive:
             assert called.wait(TIMEOUT), "the timer's thread is there, but calls nothing"
         entry.cancel()
         return alive
 
-    stress_step(TimerStep, make_controller, running)
+    stress_step_state(TimerStep, make_controller, running)
 
 
 def test_hub_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
-    def running(controller: WorkController) -> bool:
-        return controller.hub._poller is not None  # accessing .poller would create one
+    def running(step: HubStep) -> bool:
+        return step.hub._poller is not None  # accessing .poller would create one
 
-    stress_step(HubStep, lambda: make_controller(broker_url="amqp://guest:guest@127.0.0.1:1//"), running)
+    stress_step_state(HubStep, lambda: make_controller(broker_url="amqp://guest:guest@127.0.0.1:1//"), running)
 
 
 @pytest.mark.parametrize("url", ["amqp://guest:guest@127.0.0.1:1//", None])
@@ -124,17 +145,17 @@ def test_beat_step_keeps_start_stop_contract(make_controller: MakeController) ->
 
 
 def test_pool_step_keeps_start_stop_contract(make_controller: MakeController) -> None:
-    def running(controller: WorkController) -> bool:
+    def running(step: PoolStep) -> bool:
         ran = threading.Event()
         try:
-            controller.pool.submit(lambda run: ran.set())
+            step.pool.submit(lambda run: ran.set())
         except PoolClosedError:
             wait_until(lambda: not has_thread("greenworker-slot"), TIMEOUT, "the threads of a closed pool to end")
             return False
         assert ran.wait(TIMEOUT), "the pool takes jobs, but runs none"
         return True
 
-    stress_step(PoolStep, make_controller, running)
+    stress_step_state(PoolStep, make_controller, running)
 
 
 def test_pool_terminate_does_not_wait_for_its_jobs(make_controller: MakeController) -> None:
@@ -148,12 +169,12 @@ def test_pool_terminate_does_not_wait_for_its_jobs(make_controller: MakeControll
         begun.set()
         goes_on.wait(TIMEOUT)
 
-    run = controller.pool.submit(job)
+    run = step.pool.submit(job)
     assert begun.wait(TIMEOUT)
     step.terminate(controller)
     assert not run.ended
     goes_on.set()
-    assert controller.pool.join(TIMEOUT)
+    assert step.pool.join(TIMEOUT)
 
 
 def test_autoreload_step_keeps_start_stop_contract(make_controller: MakeController) -> None:

@@ -16,7 +16,7 @@ from greenworker.worker.state_db import CLOCK_AHEAD, SAVE_INTERVAL, StateDB, Sta
 from greenworker.worker.steps import STEPS
 from tests.support.greenproc import run_python
 from tests.support.programs import load_program
-from tests.support.stress import stress_step
+from tests.support.stress import stress_step_state
 
 MakeController = Callable[[], WorkController]
 
@@ -62,34 +62,35 @@ def written(path: Path, name: str) -> list[str]:
 def test_state_db_step_keeps_start_stop_contract(make_controller: MakeController, path: Path) -> None:
     probes = iter(range(1_000))
 
-    def running(controller: WorkController) -> bool:
+    def running(step: StateDB) -> bool:
         probe = f"probe {next(probes)}"
-        controller.revocations.revoke([probe])
+        step.revocations.revoke([probe])
         return path.exists() and probe in written(path, "revoked")
 
-    stress_step(StateDB, make_controller, running)
+    stress_step_state(StateDB, make_controller, running)
 
 
 def test_state_is_restored_after_kill(make_controller: MakeController) -> None:
     first = make_controller()
     step = first.blueprint.step("state_db")
     step.start(first)
-    first.revocations.revoke(["a", "b", "c"])
-    first.revocations.revoke(["a"])
-    first.revocations.revoke_stamped(["tenant=x"])
-    first.paused_queues.put({"mail": "now", "slow": "now"})
-    first.paused_queues.remove("slow")
-    first.changed_limits.put({"shop.add": {"rate_limit": "1/s"}})
-    first.logical_clock.adjust(5_000)
+    step.revocations.revoke(["a", "b", "c"])
+    step.revocations.revoke(["a"])
+    step.revocations.revoke_stamped(["tenant=x"])
+    step.paused_queues.put({"mail": "now", "slow": "now"})
+    step.paused_queues.remove("slow")
+    step.changed_limits.put({"shop.add": {"rate_limit": "1/s"}})
+    step.logical_clock.adjust(5_000)
     # The step is not stopped, which leaves the file as a SIGKILL would.
 
     second = make_controller()
-    second.blueprint.step("state_db").start(second)
-    assert second.revocations.listing() == ["b", "c", "a"]
-    assert second.revocations.stamps() == ["tenant=x"]
-    assert second.paused_queues.entries == {"mail": "now"}
-    assert second.changed_limits.entries == {"shop.add": {"rate_limit": "1/s"}}
-    second.blueprint.step("state_db").stop(second)
+    restored = second.blueprint.step("state_db")
+    restored.start(second)
+    assert restored.revocations.listing() == ["b", "c", "a"]
+    assert restored.revocations.stamps() == ["tenant=x"]
+    assert restored.paused_queues.entries == {"mail": "now"}
+    assert restored.changed_limits.entries == {"shop.add": {"rate_limit": "1/s"}}
+    restored.stop(second)
     step.stop(first)
 
 
@@ -98,8 +99,8 @@ def test_logical_clock_is_monotonic_across_restarts(make_controller: MakeControl
         controller = make_controller()
         step = controller.blueprint.step("state_db")
         step.start(controller)
-        began = controller.logical_clock.value
-        ended = controller.logical_clock.adjust(began + ticks)
+        began = step.logical_clock.value
+        ended = step.logical_clock.adjust(began + ticks)
         if not killed:
             step.stop(controller)
         return began, ended
