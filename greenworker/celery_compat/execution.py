@@ -1,6 +1,6 @@
 """Runs a Celery project's tasks: Celery's tracer wraps the body, and greenworker's limits and settlement wrap both.
 
-Plain tasks bypass the tracer (``fast_path``). For all others, the tracer sends the task signals, calls the hooks,
+Most tasks bypass the tracer (``fast_path``). For all others, the tracer sends the task signals, calls the hooks,
 stores the result and sends linked tasks. Celery's Request (``requests``) does the same for outcomes that the tracer
 does not see: time limits, revokes, and tasks that exit the process. The classes here are only adapters between those
 two and greenworker.
@@ -29,7 +29,7 @@ from celery.app.task import Context
 from greenworker.app.context import CURRENT
 from greenworker.broker.delivery import Delivery
 from greenworker.celery_compat.client import CeleryClient
-from greenworker.celery_compat.fast_path import PlainTracer, count_accepted
+from greenworker.celery_compat.fast_path import FastTracer, count_accepted
 from greenworker.celery_compat.handoff import CeleryHandoff
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
@@ -93,8 +93,8 @@ class CeleryExecutor(TaskExecutor):
 
     def _trace(self, request: CeleryRequest, run: Run) -> Outcome:
         tracer = self._tracer(request.task.celery)
-        if type(tracer) is PlainTracer:  # otherwise it is Celery's, or is wrapped
-            return self._run_plain(tracer, request, run)
+        if type(tracer) is FastTracer:  # otherwise it is Celery's, or is wrapped
+            return self._run_fast(tracer, request, run)
         celery = request.celery
         celery.on_accepted(os.getpid(), time.monotonic())
         request.start_limits = self._start_limits
@@ -110,7 +110,7 @@ class CeleryExecutor(TaskExecutor):
             celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
 
-    def _run_plain(self, tracer: PlainTracer, request: CeleryRequest, run: Run) -> Outcome:
+    def _run_fast(self, tracer: FastTracer, request: CeleryRequest, run: Run) -> Outcome:
         request.start_limits = self._start_limits
         count_accepted(request)
         try:
@@ -162,7 +162,9 @@ def _exception_info(exc: BaseException) -> ExceptionInfo:
 
 def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
     """Return the outcome for an exception, taking into account whether Celery's Request rejected the message."""
-    if isinstance(exc, celery_errors.Reject) and (exc.requeue or request.acks_late):  # otherwise it is a plain failure
+    if isinstance(exc, celery_errors.Reject) and (
+        exc.requeue or request.acks_late
+    ):  # otherwise it is an ordinary failure
         return Rejected(str(exc.reason), exc.requeue)
     if request.trace.requeue is not None:
         return Rejected(str(exc), request.trace.requeue)
@@ -185,7 +187,7 @@ class CelerySettler(Settler):
         super().settle(request, outcome)
 
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
-        """Return the write of a plain task's record, if it has one. Celery's code has stored every other result."""
+        """Return the write of the fast path's record, if it made one. Celery's code has stored every other result."""
         state = cast(CeleryRequest, request).trace
         record, state.record = state.record, None
         return None if record is None else partial(self._write, record)

@@ -1,6 +1,6 @@
-"""The fast path for plain tasks of a Celery project. It bypasses Celery's tracer, which costs more than most tasks do.
+"""The fast path for most tasks of a Celery project. It bypasses Celery's tracer, which costs more than most tasks do.
 
-``reason_for_celery_tracer`` decides which tasks are plain. All other tasks go through Celery's tracer.
+``reason_for_celery_tracer`` decides which tasks take it. All other tasks go through Celery's tracer.
 
 Invariants:
 
@@ -61,14 +61,14 @@ prerun, postrun, success = signals.task_prerun, signals.task_postrun, signals.ta
 
 
 def select_tracer(task: Any, celery_tracer: Any) -> Any:
-    """Return the tracer to use for ``task``: a PlainTracer if possible, or else ``celery_tracer``."""
+    """Return the tracer to use for ``task``: a FastTracer if possible, or else ``celery_tracer``."""
     reason = reason_for_celery_tracer(task)
     logger.debug("Task %s uses %s", task.name, f"Celery's tracer: {reason}" if reason else "the fast path")
-    return celery_tracer if reason else PlainTracer(task, celery_tracer)
+    return celery_tracer if reason else FastTracer(task, celery_tracer)
 
 
 def reason_for_celery_tracer(task: Any) -> str:
-    """Return why a Celery task needs Celery's tracer, or "" if it is plain."""
+    """Return why a Celery task needs Celery's tracer, or "" if it can take the fast path."""
     if reason := reason_for_fallback():
         return reason
     conf, loader, backend = task.app.conf, type(task.app.loader), task.backend
@@ -93,8 +93,8 @@ def reason_for_celery_tracer(task: Any) -> str:
     return next((reason for reason, applies in reasons.items() if applies), "")
 
 
-class PlainTracer:
-    """Replaces ``celery_tracer``, the tracer that Celery built for a plain task."""
+class FastTracer:
+    """Replaces ``celery_tracer``, the tracer that Celery built for the task."""
 
     def __init__(self, task: Any, celery_tracer: Any) -> None:
         self._task = task
@@ -133,7 +133,7 @@ class PlainTracer:
         args, kwargs = message.args, message.kwargs
         value = final_state = None
         started_at = time.monotonic()
-        request.runs_plainly = True
+        request.on_fast_path = True
         try:
             if prerun.receivers:
                 prerun.send(sender=task, task_id=message.id, task=task, args=args, kwargs=kwargs)
@@ -170,7 +170,7 @@ class PlainTracer:
                     retval=value,
                     state=final_state,
                 )
-            request.runs_plainly = False
+            request.on_fast_path = False
 
     def _store(self, request: CeleryRequest, value: Any, stores: bool) -> None:
         """Store and count the result now if signal receivers may read it. Otherwise the settler batches that."""

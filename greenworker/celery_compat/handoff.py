@@ -106,14 +106,14 @@ class CeleryHandoff(Handoff):
         request = cast(CeleryRequest, request)
         if not _has_own_request(request):
             count_accepted(request)
-            request.runs_plainly = True  # which lists it in celery.worker.state
+            request.on_fast_path = True  # which lists it in celery.worker.state
             return None
         request.celery.on_accepted(pid, monotonic())
         return {key: value for key, value in request.celery.request_dict.items() if key not in IN_MESSAGE}
 
     def conclude(self, request: Request, outcome: Outcome, state: TraceReport | None) -> Outcome:
         request = cast(CeleryRequest, request)
-        request.runs_plainly = False
+        request.on_fast_path = False
         if state is None:
             return outcome
         trace = request.trace = state.trace

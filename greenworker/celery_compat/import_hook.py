@@ -1,4 +1,4 @@
-"""Installs greenworker's tracer for plain tasks (``fast_path``) into Celery before anything can wrap Celery's tracer.
+"""Installs greenworker's tracer (``fast_path``) into Celery before anything can wrap Celery's tracer.
 
 Sentry and others replace ``celery.app.trace.build_tracer`` with a wrapper, often while the project is being imported,
 so ours must be installed as soon as that module is loaded. This file must not import Celery, because the app about to
@@ -18,7 +18,7 @@ TRACE_MODULE = "celery.app.trace"
 
 
 def replace_build_tracer() -> None:
-    """Patch ``build_tracer`` to support plain tasks when Celery is imported, or immediately if it already is.
+    """Patch ``build_tracer`` to support the fast path when Celery is imported, or immediately if it already is.
 
     Do nothing if ``build_tracer`` has already been wrapped.
     """

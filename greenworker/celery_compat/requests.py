@@ -96,16 +96,16 @@ class CeleryRequest(Request):
 
     * ``announced``: Celery's strategy has logged the message and sent task_received.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
-    * ``runs_plainly``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
+    * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
     """
 
-    __slots__ = ("__weakref__", "_celery", "_celery_context", "announced", "runs_plainly", "start_limits", "trace")
+    __slots__ = ("__weakref__", "_celery", "_celery_context", "announced", "on_fast_path", "start_limits", "trace")
 
     task: CeleryTask
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.announced = self.runs_plainly = False
+        self.announced = self.on_fast_path = False
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
         self._celery: Any = None
@@ -171,7 +171,7 @@ class CeleryRequest(Request):
 
     @property
     def celery_context(self) -> Any:
-        """A plain task's ``self.request``. Created on first use."""
+        """A fast-path task's ``self.request``. Created on first use."""
         if self._celery_context is None:
             message = self.message
             self._celery_context = Context(
@@ -181,17 +181,17 @@ class CeleryRequest(Request):
 
     @property
     def has_children(self) -> bool:
-        """Whether a plain task has sent other tasks."""
+        """Whether a fast-path task has sent other tasks."""
         return self._celery_context is not None and bool(self._celery_context.children)
 
     @property
     def body_ignores_result(self) -> bool:
-        """Whether a plain task has set ``self.request.ignore_result``."""
+        """Whether a fast-path task has set ``self.request.ignore_result``."""
         return self._celery_context is not None and bool(self._celery_context.ignore_result)
 
     @property
     def linked_context(self) -> Any:
-        """A plain task's ``self.request`` if it has callbacks or a chain, or the task has changed its chord."""
+        """A fast-path task's ``self.request`` if it has callbacks or a chain, or the task has changed its chord."""
         context, message = self._celery_context, self.message
         if context is None:
             return self.celery_context if message.callbacks or message.chain else None

@@ -1,7 +1,7 @@
-"""Makes plain tasks (``fast_path``) visible in Celery's records of running tasks, by lookup instead of registration.
+"""Makes tasks on the fast path visible in Celery's records of running tasks, by lookup instead of registration.
 
 For each run, Celery's tracer pushes the task and its request onto stacks and pops them afterwards. The stacks here
-instead add the plain task running in the current slot as a virtual bottom item. Celery's set of active requests is
+instead add the task that is running in the current slot as a virtual bottom item. Celery's set of active requests is
 extended in the same way.
 """
 
@@ -20,13 +20,13 @@ from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Stage
 
-LocalStack: Any = getattr(threads, "_LocalStack", object)  # without it, no task is plain (``versions``)
+LocalStack: Any = getattr(threads, "_LocalStack", object)  # without it, there is no fast path (``versions``)
 
 
-def plain_run() -> CeleryRequest | None:
-    """Return the current request if it is a plain run, or None if there is none or Celery's tracer runs it."""
+def fast_path_request() -> CeleryRequest | None:
+    """Return the current request if it is on the fast path, or else None."""
     request = CURRENT.get()
-    return request if isinstance(request, CeleryRequest) and request.runs_plainly else None
+    return request if isinstance(request, CeleryRequest) and request.on_fast_path else None
 
 
 class VirtualStack(LocalStack):  # type: ignore[misc]
@@ -62,7 +62,7 @@ class VirtualTaskStack(VirtualStack):
 
     @property
     def bottom(self) -> Any:
-        request = plain_run()
+        request = fast_path_request()
         return None if request is None else request.task.celery
 
 
@@ -71,12 +71,12 @@ class VirtualRequestStack(VirtualStack):
 
     @property
     def bottom(self) -> Any:
-        request = plain_run()
+        request = fast_path_request()
         return request.celery_context if request is not None and request.task.celery.request_stack is self else None
 
 
 def patch_stacks(task: Any) -> bool:
-    """Make the stacks for ``task`` include its plain runs. Return False if their type does not allow it.
+    """Make the stacks for ``task`` include its fast-path runs. Return False if their type does not allow it.
 
     The stacks are patched in place, because many modules hold references to them and their bound methods.
     """
@@ -89,14 +89,14 @@ def patch_stacks(task: Any) -> bool:
 
 
 class ActiveRequests(WeakSet[Any]):
-    """``celery.worker.state.active_requests``, extended with the running plain tasks."""
+    """``celery.worker.state.active_requests``, extended with the tasks on the fast path."""
 
     ledger: Ledger
 
     def __iter__(self) -> Iterator[Any]:
         yield from super().__iter__()
         for request in self.ledger.at(Stage.RUNNING):
-            if isinstance(request, CeleryRequest) and request.runs_plainly:
+            if isinstance(request, CeleryRequest) and request.on_fast_path:
                 yield request
 
     def __len__(self) -> int:
@@ -107,6 +107,6 @@ class ActiveRequests(WeakSet[Any]):
 
 
 def patch_active_requests(ledger: Ledger) -> None:
-    """Make Celery's active requests include the plain runs in ``ledger``. Patched in place: it is already imported."""
+    """Add the fast-path runs in ``ledger`` to Celery's active requests. Patched in place: it is already imported."""
     state.active_requests.__class__ = ActiveRequests
     state.active_requests.ledger = ledger

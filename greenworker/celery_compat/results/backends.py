@@ -221,8 +221,8 @@ def _without_retries(method: Any) -> Any:
 
     That decorator makes three attempts and logs a traceback for each.
     """
-    plain = getattr(method, "__wrapped__", None)
-    return method if plain is None else partial(plain, method.__self__)
+    wrapped = getattr(method, "__wrapped__", None)
+    return method if wrapped is None else partial(wrapped, method.__self__)
 
 
 class NoBackend(SharedBackend):

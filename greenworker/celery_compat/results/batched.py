@@ -1,4 +1,4 @@
-"""Stores the results of plain tasks in batches through greenworker's writer, in Celery's document format.
+"""Stores the fast path's results in batches through greenworker's writer, in Celery's document format.
 
 Only Redis and rpc have a writer. For other backends, and for results that only Celery's code can store,
 ``document_writer`` and ``DocumentWriter.record`` return None, and Celery's backend stores each result individually.

@@ -82,7 +82,7 @@ class CeleryResults:
     """A ResultStore (results/store.py) on top of Celery's backend.
 
     ``store`` stores nothing, because Celery's tracer and Request have already done so. In a worker, the results of
-    plain tasks go to ``writer``, if there is one.
+    the fast path go to ``writer``, if there is one.
     """
 
     enabled = False
@@ -105,7 +105,7 @@ class CeleryResults:
         outage = vars(self._celery.backend).get("outage")  # it exists once a result was stored
         if self.writer is None:
             return outage.fault if outage else ""
-        # Plain tasks bypass Celery's backend, so nothing may ever end an outage that it has seen.
+        # The fast path bypasses Celery's backend, so nothing may ever end an outage that it has seen.
         return self.writer.store.fault or (outage.fault if outage and outage.failing_for else "")
 
     @property

@@ -97,10 +97,10 @@ class CeleryBench(Bench):
         return str(self.celery.backend.get_task_meta(self.task_id, cache=False)["status"])
 
 
-@pytest.fixture(params=["plain", "celerys"])
+@pytest.fixture(params=["fast", "celerys"])
 def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> CeleryBench:
     """Run each test with the fast path enabled, and with Celery's tracer for all tasks."""
-    if request.param == "plain":
+    if request.param == "fast":
         monkeypatch.setattr(trace, "build_tracer", trace.build_tracer)  # restored at teardown
         replace_build_tracer()
     return CeleryBench()
