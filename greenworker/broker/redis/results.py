@@ -43,7 +43,8 @@ POLL_INTERVAL = 5.0  # seconds between polls for a result, in case its pub/sub m
 SUSPECT_BYTES = 1024 * 1024  # a larger record may be why Redis, or a proxy in front of it, closes the connection
 SUSPECT_TRIES = 3
 
-# KEYS: the task's key. ARGV: document, TTL in seconds (0: none).
+# KEYS: the task's key. ARGV: document, TTL in seconds (0: none), and optionally any third value, which makes the script
+# return -1 and do nothing if it cannot tell the status of an existing value in JSON.
 # Returns 0 if an existing SUCCESS was kept, otherwise 1. If the result was stored but could not be published, returns
 # the error text; waiters then find the result by polling.
 # json, msgpack and pickle (protocols 2 and 4+) write the status first. yaml sorts the keys, but there the status is the
@@ -58,6 +59,7 @@ if not final and string.find(head, '^children:') then
     final = string.find(redis.call('GET', KEYS[1]), '\nstatus: SUCCESS\n', 1, true)
 end
 if final then return 0 end
+if ARGV[3] and head ~= '' and not string.find(head, '^{"status": ?"%u+"') then return -1 end
 if ARGV[2] == '0' then redis.call('SET', KEYS[1], ARGV[1]) else redis.call('SETEX', KEYS[1], ARGV[2], ARGV[1]) end
 local reply = redis.pcall('PUBLISH', KEYS[1], ARGV[1])
 return type(reply) == 'table' and reply.err or 1

@@ -28,6 +28,8 @@ FALLBACK_POLL_INTERVAL = 2.0  # seconds until the first poll, in case a notifica
 REDIS_TIMEOUT, REDIS_CONNECT_TIMEOUT = 10.0, 5.0
 MAX_BUFFERED_REPLIES = 8_192  # rpc results buffered until they are read; the same limit as Celery's
 
+_USES_SCRIPT: ContextVar[bool] = ContextVar("uses_script", default=False)  # True if STORE checks for an earlier result
+
 
 class ListeningBackend(SyncBackendMixin, SharedBackend):  # type: ignore[misc]
     """Base mixin for backends that push notifications.
@@ -57,24 +59,6 @@ class ListeningBackend(SyncBackendMixin, SharedBackend):  # type: ignore[misc]
             yield task_id, meta
 
 
-# Stores and publishes a result, or returns 0 if the task has already succeeded. Returns -1 without doing anything if
-# the existing value is not one of Celery's JSON documents, which start with the state. If the Redis user may not
-# publish, the result is still stored for clients that poll.
-_STORE = """
-local found = redis.call('GET', KEYS[1])
-if found then
-    local state = string.match(found, '^{"status": "(%u+)"')
-    if not state then return -1 end
-    if state == 'SUCCESS' then return 0 end
-end
-redis.call('SET', KEYS[1], ARGV[1])
-if tonumber(ARGV[2]) > 0 then redis.call('EXPIRE', KEYS[1], ARGV[2]) end
-redis.pcall('PUBLISH', KEYS[1], ARGV[1])
-return 1
-"""
-_USES_SCRIPT: ContextVar[bool] = ContextVar("uses_script", default=False)  # True if _STORE checks for an earlier result
-
-
 class SharedRedis(ListeningBackend):
     """The mixin for Redis, including TLS, Sentinel and Cluster. All waiters share one extra connection.
 
@@ -97,12 +81,8 @@ class SharedRedis(ListeningBackend):
         if "path" not in params:
             params["socket_connect_timeout"] = params.get("socket_connect_timeout") or REDIS_CONNECT_TIMEOUT
 
-    @cached_property
-    def _store(self) -> Any:
-        return self.client.register_script(_STORE)
-
-    def _run_store(self, *arguments: Any) -> Any:
-        """Run _STORE with its key and arguments. Return its reply, or the error if scripts seem to be refused.
+    def _run_store(self, key: bytes, value: Any, seconds: int) -> Any:
+        """Run the STORE script. Return its reply, or the error if scripts seem to be refused.
 
         Like Celery's own writes, it goes in a pipeline: Sentry records the arguments of single commands, which here
         are the tasks' return values.
@@ -110,11 +90,13 @@ class SharedRedis(ListeningBackend):
         from redis.exceptions import NoScriptError
 
         from greenworker.broker.redis.groups import may_refuse_scripts
+        from greenworker.broker.redis.results import STORE
 
+        arguments = (1, key, value, seconds, "known only")  # the project's encoder may write the status elsewhere
         with self.client.pipeline(transaction=False) as pipeline:
-            (reply,) = pipeline.evalsha(self._store.sha, 1, *arguments).execute(raise_on_error=False)
+            (reply,) = pipeline.evalsha(STORE.sha, *arguments).execute(raise_on_error=False)
             if isinstance(reply, NoScriptError):
-                (reply,) = pipeline.eval(_STORE, 1, *arguments).execute(raise_on_error=False)
+                (reply,) = pipeline.eval(STORE.text, *arguments).execute(raise_on_error=False)
         if isinstance(reply, Exception) and not may_refuse_scripts(reply):
             raise reply
         return reply
@@ -137,8 +119,8 @@ class SharedRedis(ListeningBackend):
         refused = False
         if _USES_SCRIPT.get():
             reply = self._run_store(key, value, int(seconds or 0))
-            refused = not isinstance(reply, int)
-            if not refused and reply >= 0:
+            refused = isinstance(reply, Exception)
+            if not refused and reply != -1:
                 return
             found = self.client.get(key)
             if found and self.decode_result(found)["status"] == SUCCESS:
