@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 import uuid
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from amqp.exceptions import ChannelError
@@ -59,21 +61,30 @@ class RpcResults(BufferedResults):
         self._broker = broker
         self._publisher = publisher
         self._delivery_mode = PERSISTENT if options.persistent else TRANSIENT
-        self._replies = ReplyQueue(str(uuid.uuid4()), broker.connect, self._on_reply, expires=options.expires)
-        self._lock = threading.Lock()  # guards the two fields below
+        self._name = name = str(uuid.uuid4())
+        queue = Queue(  # type: ignore[no-untyped-call]
+            name,
+            Exchange(""),  # type: ignore[no-untyped-call]
+            name,
+            durable=True,
+            auto_delete=True,
+            expires=options.expires,
+        )
+        self._replies = ReplyQueue(lambda: queue, broker.connect, self._on_reply)
+        self._lock = threading.Lock()  # guards the cache
         self._cache = ReplyCache()
-        self._waits: dict[str, list[_Wait]] = {}
 
     def start(self) -> None:
         """Start the writer. The publisher connects on first use, and the reply queue in ``reply_to``."""
         self.writer.start()
 
     def reply_to(self) -> str:
-        return self._replies.ensure()
+        self._replies.ensure(READY_TIMEOUT)
+        return self._name
 
     def stop(self) -> None:
         self.writer.stop()
-        self._replies.stop()
+        self._replies.stop(JOIN_TIMEOUT)
 
     # --- writing (in the writer's thread) ---------------------------------------------------------------------------
 
@@ -114,32 +125,21 @@ class RpcResults(BufferedResults):
     def get(self, task_id: str) -> ResultMeta | None:
         with self._lock:
             reply = self._cache.read(task_id)
-        return self._read(task_id, reply)
+        if reply is None:
+            return None
+        return self.decode_document(task_id, reply.document, reply.content_type, reply.content_encoding)
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
-        wait = _Wait()
-        with self._lock:
-            wait.meta = self._read(task_id, self._cache.read(task_id))
-            if wait.meta is not None and is_final(wait.meta):
-                return wait.meta
-            self._waits.setdefault(task_id, []).append(wait)
-        try:
-            wait.finished.wait(timeout)
-        finally:
-            with self._lock:
-                self._waits[task_id].remove(wait)
-                if not self._waits[task_id]:
-                    del self._waits[task_id]
-        return require_final(wait.meta, task_id, timeout)
+        deadline = time.monotonic() + timeout
+        with self._replies.listening(task_id) as next_state:
+            meta = self.get(task_id)
+            while not is_final(meta) and (remaining := deadline - time.monotonic()) > 0:
+                meta = next_state(remaining) or meta
+        return require_final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
         with self._lock:
             self._cache.forget(task_id)
-
-    def _read(self, task_id: str, reply: Reply | None) -> ResultMeta | None:
-        if reply is None:
-            return None
-        return self.decode_document(task_id, reply.document, reply.content_type, reply.content_encoding)
 
     def _on_reply(self, task_id: str, document: bytes | str, content_type: str, content_encoding: str) -> None:
         """Handle a reply, in the reply queue's thread. Raise ResultsError if the message is not a result."""
@@ -149,18 +149,7 @@ class RpcResults(BufferedResults):
             if known is not None and (known.status == SUCCESS or (known.status in READY_STATES and not is_final(meta))):
                 return  # an older state that arrived late
             self._cache.put(meta.task_id, Reply(meta.status, document, content_type, content_encoding))
-            for wait in self._waits.get(meta.task_id, ()):
-                wait.meta = meta  # pass it directly, because it may be evicted before the waiter wakes up
-                if is_final(meta):
-                    wait.finished.set()
-
-
-class _Wait:
-    """A caller waiting for a result. ``meta`` is the latest state."""
-
-    def __init__(self) -> None:
-        self.finished = threading.Event()
-        self.meta: ResultMeta | None = None
+        self._replies.notify(meta.task_id, meta)  # pass it directly: it may be evicted before the waiter wakes up
 
 
 class Reply(NamedTuple):
@@ -224,40 +213,68 @@ class ReplyCache:
                 self._evicted.popitem(last=False)
 
 
-class ReplyQueue:
-    """The reply queue ``name``, consumed by one thread on behalf of all waiters in the process.
+class _Waiter:
+    """A caller that waits for a task's states. ``state`` is the latest."""
 
-    Any greenlet or thread may call ``ensure``.
+    def __init__(self) -> None:
+        self.state: Any = None
+        self.arrived = threading.Event()
+        self.arrived.set()  # a state may have arrived just before
+
+    def next_state(self, timeout: float) -> Any:
+        self.arrived.wait(timeout)
+        self.arrived.clear()
+        return self.state
+
+
+class ReplyQueue:
+    """A reply queue, consumed by one thread on behalf of all waiters in the process, of an App or a Celery project.
+
+    Safe to use from any greenlet or thread.
     """
 
-    def __init__(self, name: str, connect: Callable[[], Any], on_reply: OnReply, *, expires: float | None) -> None:
-        """``connect`` opens a kombu connection. ``on_reply`` runs in the queue's thread and may raise ResultsError."""
-        self.name = name
+    def __init__(self, queue: Callable[[], Queue], connect: Callable[[], Any], on_reply: OnReply) -> None:
+        """``connect`` opens a kombu connection. ``on_reply`` runs in the queue's thread, and calls ``notify``."""
+        self._queue = queue
         self._connect = connect
         self._on_reply = on_reply
-        self._queue = Queue(  # type: ignore[no-untyped-call]
-            name,
-            Exchange(""),  # type: ignore[no-untyped-call]
-            name,
-            durable=True,
-            auto_delete=True,
-            expires=expires,
-        )
         self._thread = LoopThread("replies", self._serve)
         self._ready = threading.Event()
         self._error: Exception | None = None  # the last connection error; written by the thread
+        self._lock = threading.Lock()  # guards ``_waiters``
+        self._waiters: dict[str, list[_Waiter]] = {}
 
-    def ensure(self) -> str:
-        """Ensure that the queue exists and is consumed, and return its name. Raise BrokerError after READY_TIMEOUT."""
+    def ensure(self, timeout: float) -> None:
+        """Ensure that the queue exists and is consumed. Raise BrokerError after ``timeout`` seconds."""
         if not self._ready.is_set():
             self._thread.start()
-            if not self._ready.wait(READY_TIMEOUT):
+            if not self._ready.wait(timeout):
                 raise BrokerError(f"cannot declare this process's reply queue for results: {self._error}")
-        return self.name
 
-    def stop(self) -> None:
+    def stop(self, timeout: float) -> None:
         """Stop the thread, after which the broker deletes the queue. ``ensure`` recreates it."""
-        self._thread.stop(JOIN_TIMEOUT)
+        self._thread.stop(timeout)
+
+    @contextmanager
+    def listening(self, task_id: str) -> Iterator[Callable[[float], Any]]:
+        """Yield a function that waits up to some seconds for ``notify``, and returns the latest state or None."""
+        waiter = _Waiter()
+        with self._lock:
+            self._waiters.setdefault(task_id, []).append(waiter)
+        try:
+            yield waiter.next_state
+        finally:
+            with self._lock:
+                self._waiters[task_id].remove(waiter)
+                if not self._waiters[task_id]:
+                    del self._waiters[task_id]
+
+    def notify(self, task_id: str, state: Any) -> None:
+        """Pass a task's new state to its waiters."""
+        with self._lock:
+            for waiter in self._waiters.get(task_id, ()):
+                waiter.state = state
+                waiter.arrived.set()
 
     def _serve(self) -> None:
         delays = backoff(RECONNECT_DELAY, RECONNECT_DELAY_MAX)
@@ -281,7 +298,7 @@ class ReplyQueue:
 
     def _consume(self, connection: Any) -> None:
         consumer = Consumer(  # type: ignore[no-untyped-call]
-            connection.channel(), queues=[self._queue], on_message=self._on_message, no_ack=True
+            connection.channel(), queues=[self._queue()], on_message=self._on_message, no_ack=True
         )
         consumer.consume()  # type: ignore[no-untyped-call]
         self._ready.set()
@@ -298,5 +315,5 @@ class ReplyQueue:
         task_id = str((message.properties or {}).get("correlation_id"))
         try:
             self._on_reply(task_id, message.body, message.content_type, message.content_encoding)
-        except ResultsError as exc:
+        except Exception as exc:  # a project's serializer may raise anything
             logger.error("A message on the reply queue is not a result: %s", exc)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -14,12 +13,11 @@ from typing import Any
 from celery.app.defaults import DEFAULTS
 from celery.backends.base import SyncBackendMixin
 from celery.utils.functional import LRUCache
-from kombu.mixins import ConsumerMixin
+from kombu.serialization import loads
 
-from greenworker.base.threads import LoopThread
 from greenworker.celery_compat.requests import own_request
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT, Pause, SharedBackend
-from greenworker.errors import ResultsError
+from greenworker.errors import BrokerError, ResultsError
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import PENDING, SUCCESS
 
@@ -232,8 +230,12 @@ class SharedRpc(ListeningBackend):
     """The mixin for rpc://, where the broker delivers each result to the process that sent the task."""
 
     def __init__(self, **kwargs: Any) -> None:
+        from greenworker.broker.rpc import ReplyQueue
+
         super().__init__(**kwargs)
-        self._replies = ReplyConsumer(self)
+        self._latest: Any = LRUCache(limit=MAX_BUFFERED_REPLIES)  # by task id
+        self._replies = ReplyQueue(lambda: self.binding, self._connect, self._on_reply)
+        self._is_consuming = False
 
     def store_result(self, *args: Any, **kwargs: Any) -> Any:
         return self.outage.retry(partial(super().store_result, *args, **kwargs))
@@ -241,75 +243,36 @@ class SharedRpc(ListeningBackend):
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Ensure that the reply queue exists before the result arrives. A retry replies to the original caller."""
         if own_request(task_id) is None:
-            self._replies.start()
+            self._start_consuming()
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
-        return self._replies.latest.get(task_id) or {"status": PENDING, "result": None}
+        return self._latest.get(task_id) or {"status": PENDING, "result": None}
 
     def close(self) -> None:
-        self._replies.should_stop = True
+        self._replies.stop(0.0)
 
     def forget(self, task_id: str) -> None:
-        self._replies.latest.pop(task_id, None)
+        self._latest.pop(task_id, None)
 
     def listening(self, task_id: str) -> AbstractContextManager[Pause]:
-        self._replies.start()
+        self._start_consuming()
         return self._replies.listening(task_id)
 
+    def _start_consuming(self) -> None:
+        """Wait for the queue only the first time, so that a later outage does not override the caller's timeout."""
+        if not self._is_consuming:
+            try:
+                self._replies.ensure(OUTAGE_TIMEOUT.get())
+            except BrokerError as exc:
+                raise ResultsError(f"rpc://: {exc}") from exc
+            self._is_consuming = True
 
-class ReplyConsumer(ConsumerMixin):
-    """Consumes the reply queue in a thread, which starts when this process first sends a task."""
+    def _connect(self) -> Any:
+        connection = self.app.connection_for_read()
+        return connection.ensure_connection(max_retries=len(connection.alt))  # which tries each broker of a list
 
-    def __init__(self, backend: SharedRpc) -> None:
-        self.latest: Any = LRUCache(limit=MAX_BUFFERED_REPLIES)  # by task id
-        self._backend = backend
-        self._ready = threading.Event()
-        self._lock = threading.Lock()  # guards ``_waiting``
-        self._thread = LoopThread("replies", self.run)
-        self._waiting: dict[str, list[threading.Event]] = {}
-
-    @cached_property
-    def connection(self) -> Any:
-        return self._backend.app.connection_for_read()
-
-    def start(self) -> None:
-        """Start consuming and wait until the queue exists. Raise ResultsError on timeout."""
-        if self._ready.is_set():
-            return
-        self._thread.start()
-        if not self._ready.wait(timeout := OUTAGE_TIMEOUT.get()):
-            raise ResultsError(f"rpc://: the broker did not create the reply queue within {timeout:g} s")
-
-    def get_consumers(self, Consumer: Any, channel: Any) -> list[Any]:  # noqa: N803 - kombu's name
-        backend = self._backend
-        return [Consumer([backend.binding], callbacks=[self._on_reply], no_ack=True, accept=backend.accept)]
-
-    def on_consume_ready(self, *args: Any, **kwargs: Any) -> None:
-        self._ready.set()
-
-    def _on_reply(self, body: Any, message: Any) -> None:
-        meta = self._backend.meta_from_decoded(body)
-        self.latest[meta["task_id"]] = meta
-        with self._lock:
-            for arrived in self._waiting.get(meta["task_id"], ()):
-                arrived.set()
-
-    @contextmanager
-    def listening(self, task_id: str) -> Iterator[Pause]:
-        """See SharedBackend.listening."""
-        arrived = threading.Event()
-        arrived.set()  # the reply may have just arrived
-        with self._lock:
-            self._waiting.setdefault(task_id, []).append(arrived)
-
-        def pause(seconds: float) -> None:
-            arrived.wait(seconds)
-            arrived.clear()
-
-        try:
-            yield pause
-        finally:
-            with self._lock:
-                self._waiting[task_id].remove(arrived)
-                if not self._waiting[task_id]:
-                    del self._waiting[task_id]
+    def _on_reply(self, task_id: str, document: bytes | str, content_type: str, content_encoding: str) -> None:
+        body = loads(document, content_type, content_encoding, accept=self.accept)  # type: ignore[no-untyped-call]
+        meta = self.meta_from_decoded(body)
+        self._latest[meta["task_id"]] = meta
+        self._replies.notify(meta["task_id"], meta)

@@ -14,11 +14,11 @@ threads = [
 ]
 for thread in threads:
     thread.start()
-wait_until(lambda: len(app.results._waits) == 1000, 20, "all to wait")
+wait_until(lambda: len(app.results._replies._waiters) == 1000, 20, "all to wait")
 for number in range(1000):
     app.results.store(ResultMeta(str(number), SUCCESS, number, reply_to=address), lambda: None)
 for thread in threads:
     thread.join(40)
 assert got == set(range(1000)), len(got)
-assert not app.results._waits
+assert not app.results._replies._waiters
 app.close()
