@@ -37,7 +37,7 @@ from greenworker.limits.store import LimitStore
 from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
 from greenworker.protocol.signing import sign
-from greenworker.results.store import ResultStore
+from greenworker.results.store import ResultReader, ResultStore
 from greenworker.settings.fallback import fallback_warning
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
@@ -168,8 +168,13 @@ class Client(ABC):
         self._resources.publisher.set(publisher)
 
     @property
-    def results(self) -> ResultStore:
-        """The result store. Raises ResultsError or StateFolderError if it cannot be opened."""
+    def results(self) -> ResultReader:
+        """The results of the App's tasks. Raises ResultsError or StateFolderError if their store cannot be opened."""
+        return self.result_store
+
+    @property
+    def result_store(self) -> ResultStore:
+        """Where greenworker stores the App's results. Raises like ``results``."""
         return self._resources.access(self._resources.results.get)
 
     def flush_results(self, timeout: float) -> None:

@@ -15,7 +15,7 @@ from greenworker.app.remote.control import Control
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta
 from greenworker.results.groups import GroupStore
-from greenworker.results.store import ResultStore
+from greenworker.results.store import ResultReader
 
 MAX_SINGLE_WAIT = 5.0  # seconds; longer waits are split up, so that an interrupt or a time limit can end them
 OUTAGE_TIMEOUT = 30.0  # seconds to keep waiting while the store is unreachable, since it may be restarting
@@ -27,7 +27,7 @@ class HasResults(Protocol):
     """The part of an App that a result uses."""
 
     @property
-    def results(self) -> ResultStore:
+    def results(self) -> ResultReader:
         """The result store."""
 
     @property

@@ -395,9 +395,9 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             return  # an eager run stores only its result
         message = self.request.message
         if message is not None and message.id == task_id:
-            self.app.results.store(ResultMeta.of(message, state, meta))
+            self.app.result_store.store(ResultMeta.of(message, state, meta))
         else:
-            self.app.results.store(ResultMeta(task_id, state, meta))
+            self.app.result_store.store(ResultMeta(task_id, state, meta))
 
     def send_event(self, type_: str, **fields: Any) -> None:
         """Send an event for this run, such as ``task-progress``, to monitors. The fields must be JSON-serializable.

@@ -31,6 +31,7 @@ from greenworker.celery_compat.signals import WorkerSignals, set_up_project_logg
 from greenworker.celery_compat.speedups import install_shortcuts
 from greenworker.celery_compat.tasks import wrap_task
 from greenworker.celery_compat.versions import reason_for_fallback
+from greenworker.results.store import NullResults
 from greenworker.service.agents import connect_new_relic
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
@@ -52,6 +53,15 @@ class CeleryApp(CeleryClient):
         super().__init__(celery, name)
         self._revoke_writer = ThreadPoolExecutor(1, "revoked")  # the thread starts on first use
 
+    @property
+    def results(self) -> CeleryResults:
+        return self._resources.access(lambda: CeleryResults(self.celery))
+
+    @property
+    def result_store(self) -> NullResults:
+        """None is needed: Celery's tracer and Request store the results, and the fast path has ``results_writer``."""
+        return NullResults()
+
     def import_tasks(self) -> None:
         """Import all task modules, as Celery's worker does. Import errors propagate."""
         self.celery.loader.init_worker()
@@ -65,7 +75,6 @@ class CeleryApp(CeleryClient):
         else:
             share_backend(self.celery, settings.results.connections)
         self.engine = replace(self.engine, cold_delay=float(self.celery.conf.get("worker_soft_shutdown_timeout") or 0))
-        self.use_results(CeleryResults(self.celery))
         self.register_tasks()
         return settings
 

@@ -34,7 +34,7 @@ from greenworker.celery_compat.handoff import CeleryHandoff
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.batched import document_writer
-from greenworker.celery_compat.results.store import CeleryResults
+from greenworker.celery_compat.results.store import CeleryPendingResults
 from greenworker.celery_compat.running_tasks import patch_active_requests
 from greenworker.celery_compat.tasks import make_interruptible
 from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
@@ -180,6 +180,8 @@ def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
 class CelerySettler(Settler):
     """A settler that first reports an outcome to Celery's Request, unless that already knows it."""
 
+    app: CeleryClient
+
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
         if not request.trace.reported:
@@ -194,7 +196,7 @@ class CelerySettler(Settler):
 
     def _write(self, record: Record, stored: Callable[[], None]) -> None:
         record.stored = stored
-        cast(CeleryResults, self.results).write(record)
+        self.app.results_writer.store.writer.put(record)
 
     def successors(self, request: Request) -> Sequence[Link]:
         """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
@@ -203,7 +205,7 @@ class CelerySettler(Settler):
         return successors
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
-        writer = cast(CeleryResults, self.results).writer
+        writer = self.app.results_writer
         return None if writer is None or writer.chords is None else (writer.chords, writer.store)
 
     def parts(self, request: Request, outcome: Outcome) -> list[TaskMessage]:
@@ -223,7 +225,7 @@ class CelerySettler(Settler):
         context = Context({name: getattr(message, name) for name in REFUSED_FIELDS}, delivery_info={}, **embed(message))
         if message.errbacks:  # otherwise leave them out of an extended result, as Celery does
             context.update(task=message.task, args=message.args, kwargs=message.kwargs)
-        backend = cast(Any, self.app).celery.backend
+        backend = self.app.celery.backend
         failure = celery_errors.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
         try:
             backend.mark_as_failure(message.id, failure, request=context)
@@ -336,9 +338,9 @@ class CeleryTaskLog(TaskLog):
             super().on_outcome(request, outcome)
 
 
-def _results(app: CeleryClient) -> CeleryResults:
+def _results(app: CeleryClient) -> CeleryPendingResults:
     app.results_writer = document_writer(app, app.celery)
-    return CeleryResults(app.celery, app.results_writer)
+    return CeleryPendingResults(app.celery, app.results_writer)
 
 
 ENGINE = Engine(

@@ -26,7 +26,7 @@ from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import count_accepted
 from greenworker.celery_compat.requests import CeleryRequest, CeleryTask, TraceState
 from greenworker.celery_compat.results.batched import document_writer
-from greenworker.celery_compat.results.store import CeleryResults, share_backend
+from greenworker.celery_compat.results.store import share_backend
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.errors import WorkerLostError
 from greenworker.execution.links import Link
@@ -151,7 +151,6 @@ class CeleryHandoff(Handoff):
             celery._local = threading.local()  # holds Celery's own backend and reply queue of each thread
         else:
             share_backend(celery, app.settings.results.connections)
-        app.use_results(CeleryResults(celery))
         app.results_writer = document_writer(app, celery)  # never started: it only builds records
         if app.results_writer is not None:
             app.results_writer.chords = None  # a part is counted here, because its return value stays here

@@ -23,7 +23,7 @@ from greenworker.green.base import LoopWaiter
 from greenworker.middleware.history import TaskHistory
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
-from greenworker.results.store import ResultStore
+from greenworker.results.store import PendingResults
 from greenworker.service.handover import Handover
 from greenworker.settings import Settings
 from greenworker.watchdog.loop_monitor import LoopWatch
@@ -52,7 +52,7 @@ class WorkerParts:
     prefetch_bytes: int  # limit on the total size of prefetched messages
     queues: dict[str, QueueSpec]  # every queue consumed so far; written by the loop
     services: TaskServices
-    results: ResultStore
+    results: PendingResults
     history: TaskHistory
 
     # State that operators change by remote control

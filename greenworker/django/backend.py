@@ -69,7 +69,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
 
     def _store(self, result: Any) -> None:
         """Store a new task's record and wait for that. Written later, it could overwrite the worker's."""
-        store, stored, timeout = self.app.results, threading.Event(), self.app.settings.broker.publish_timeout
+        store, stored, timeout = self.app.result_store, threading.Event(), self.app.settings.broker.publish_timeout
         if not store.full:
             store.store(records.record_of(result), stored.set)
             if stored.wait(self.app.outage_timeout or timeout):

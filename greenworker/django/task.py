@@ -56,8 +56,8 @@ class DjangoTask(Task):
         result.worker_ids[:0] = [""] * (context.retries + 1 - len(result.worker_ids))  # Django counts attempts by these
         if keeps_results(self.app.settings):
             stored = threading.Event()
-            self.app.results.store(records.record_of(result), stored.set)
-            if not self.app.results.fault:  # a body that never yields would keep the writer from running
+            self.app.result_store.store(records.record_of(result), stored.set)
+            if not self.app.result_store.fault:  # a body that never yields would keep the writer from running
                 any(map(stored.wait, RUNNING_WAITS))
         api.signals.task_started.send(type(result.task.get_backend()), task_result=result)
 
@@ -78,7 +78,7 @@ class DjangoTask(Task):
         records.add_error(result, exc or einfo.exception, einfo.traceback)
         records.update(result, status=records.Status.READY)
         if keeps_results(self.app.settings):
-            self.app.results.store(records.record_of(result))
+            self.app.result_store.store(records.record_of(result))
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: ExceptionInfo
@@ -86,7 +86,7 @@ class DjangoTask(Task):
         result, frames = self.task_result(self.request), exc.__traceback__
         records.finish(result, ResultMeta(task_id, FAILURE, exc, einfo.traceback))
         if keeps_results(self.app.settings):
-            self.app.results.store(records.record_of(result))
+            self.app.result_store.store(records.record_of(result))
         try:
             raise exc
         except BaseException:  # receivers, Django's own included, read the error from sys.exc_info()

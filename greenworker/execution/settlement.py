@@ -413,7 +413,7 @@ class Settler:
 
     def recount(self, message: TaskMessage) -> bool:
         """Return whether a task has a final result. If so, count it for its chord, which a crash may have prevented."""
-        meta = self.results.get(message.id)
+        meta = self.app.results.get(message.id)
         if meta is None or not is_final(meta):
             return False
         self.count_now([message], meta.status, meta.result)

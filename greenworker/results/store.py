@@ -1,4 +1,4 @@
-"""The result store interface, the base class of the real stores, and the null store.
+"""The interfaces for reading and storing results, the base class of the real stores, and the null store.
 
 All stores guarantee:
 
@@ -46,12 +46,31 @@ class ResultsOptions:
     spill_folder: Path | None = None
 
 
-class ResultStore(Protocol):
-    """Stores and reads results. Safe to use from any greenlet or thread between ``start`` and ``stop``."""
+class ResultReader(Protocol):
+    """What a client needs of the results, whoever stores them. Safe to use from any greenlet or thread."""
 
     @property
-    def enabled(self) -> bool:
-        """Whether ``store`` saves anything. If not, callers can skip it."""
+    def groups(self) -> GroupStore | None:
+        """Where groups are saved and chords are counted, or None if this store can do neither."""
+
+    def reply_to(self) -> str | None:
+        """Return this process's rpc reply queue, after making sure that it is being consumed.
+
+        Return None for all other stores. Raises BrokerError.
+        """
+
+    def get(self, task_id: str) -> ResultMeta | None:
+        """Return the latest state of a task, or None if there is none. Raises ResultsError."""
+
+    def wait(self, task_id: str, timeout: float) -> ResultMeta:
+        """Wait for a task to finish and return its result. Raises ResultTimeoutError or ResultsError."""
+
+    def forget(self, task_id: str) -> None:
+        """Delete everything stored for a task. Raises ResultsError."""
+
+
+class PendingResults(Protocol):
+    """The results that a worker has yet to write, whether its own code or Celery's has made them."""
 
     @property
     def full(self) -> bool:
@@ -69,12 +88,19 @@ class ResultStore(Protocol):
     def failing_for(self) -> float:
         """Seconds for which results have been waiting for the store to recover, or 0."""
 
-    @property
-    def groups(self) -> GroupStore | None:
-        """Where groups are saved and chords are counted, or None if this store can do neither."""
-
     def start(self) -> None:
         """Open the store and start its writer. Raise StateFolderError or ResultsError if it is unusable."""
+
+    def stop(self) -> None:
+        """Flush for a few seconds at most, then close. Idempotent, and safe to call before ``start``."""
+
+
+class ResultStore(ResultReader, PendingResults, Protocol):
+    """Stores and reads results, between ``start`` and ``stop``."""
+
+    @property
+    def enabled(self) -> bool:
+        """Whether ``store`` saves anything. If not, callers can skip it."""
 
     def store(self, meta: ResultMeta, stored: Callable[[], None] | None = None) -> None:
         """Queue a result for writing. Raise EncodeError if it cannot be encoded.
@@ -84,26 +110,8 @@ class ResultStore(Protocol):
         Without it, the method blocks while the store is ``full``.
         """
 
-    def reply_to(self) -> str | None:
-        """Return this process's rpc reply queue, after making sure that it is being consumed.
-
-        Return None for all other stores. Raises BrokerError.
-        """
-
-    def get(self, task_id: str) -> ResultMeta | None:
-        """Return the latest state of a task, or None if there is none. Raises ResultsError."""
-
-    def wait(self, task_id: str, timeout: float) -> ResultMeta:
-        """Wait for a task to finish and return its result. Raises ResultTimeoutError or ResultsError."""
-
-    def forget(self, task_id: str) -> None:
-        """Delete everything stored for a task. Raises ResultsError."""
-
     def flush(self, timeout: float) -> bool:
         """Wait until all results are written. Return False if that takes more than ``timeout`` seconds."""
-
-    def stop(self) -> None:
-        """Flush for a few seconds at most, then close. Idempotent, and safe to call before ``start``."""
 
 
 class BufferedResults:

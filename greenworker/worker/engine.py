@@ -13,12 +13,13 @@ from greenworker.execution.links import LinkBuilder
 from greenworker.execution.settlement import Settler
 from greenworker.isolation.handoff import Handoff
 from greenworker.middleware.reporting import TaskLog
-from greenworker.results.store import ResultStore
+from greenworker.results.store import PendingResults
 
 
-def own_results(app: App) -> ResultStore:
-    """Open the store at ``[results] url`` for a worker."""
-    return results_store(app.settings, lambda: app.publisher, create=True)
+def own_results(app: App) -> PendingResults:
+    """Make the store at ``[results] url`` the App's, and return it for a worker to start."""
+    app.use_results(store := results_store(app.settings, lambda: app.publisher, create=True))
+    return store
 
 
 @record
@@ -30,7 +31,7 @@ class Engine:
     links: type[LinkBuilder] = LinkBuilder
     task_log: type[TaskLog] = TaskLog
     handoff: Callable[[Any], Handoff] = Handoff
-    results: Callable[[Any], ResultStore] = own_results
+    results: Callable[[Any], PendingResults] = own_results
     connection_reuse: Callable[[Any], int] = lambda app: 0  # tasks that may inherit each other's database session
     acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks
     cold_delay: float = 0.0  # seconds that a cold shutdown waits for running tasks

@@ -100,7 +100,6 @@ class Execution:
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
         self.events = _event_dispatcher(worker, self.broadcasts, state.logical_clock)
-        app.use_results(self.results)
         app.use_worker(
             self._coroutines.run,
             lambda kind, fields: self._hub_calls.call(lambda: self.events.send(kind, fields)),
@@ -242,16 +241,16 @@ class Execution:
         yield self.history
         if worker.measures is not None:
             yield worker.measures
-        yield StartedResults(app.tasks, self.results, worker.hostname)
+        yield StartedResults(app.tasks, app.result_store, worker.hostname)
 
     def _make_settler(self, dead_letters: DeadLetters) -> Settler:
         worker, engine = self._worker, self._worker.engine
         errbacks = TimedCalls(worker.timer, ERRBACK_TIMEOUT, limits=worker.capabilities.limits)
         return engine.settler(
             app=self._app,
-            results=self.results,
+            results=self._app.result_store,
             replacer=self._replacer,
-            links=engine.links(self._app, self.results, clock=worker.clock, errbacks=errbacks),
+            links=engine.links(self._app, self._app.result_store, clock=worker.clock, errbacks=errbacks),
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,

@@ -50,6 +50,7 @@ class SettlerBench:
         self.app = make_app()
         self.source = RecordingSource()
         self.results = RecordingResults()
+        self.app.use_results(self.results)  # type: ignore[arg-type]
         self.replacer = replacer or InstantReplacer()
         self.ledger = Ledger()
         self.events = RecordingEvents()

@@ -1,4 +1,4 @@
-"""Shares one Celery result backend among all tasks of a worker, and adapts it to greenworker's ResultStore.
+"""Shares one Celery result backend among all tasks of a worker, and adapts it to greenworker's interfaces.
 
 Celery creates a backend per thread, and therefore per green thread, which takes longer than most tasks do.
 """
@@ -20,7 +20,6 @@ from greenworker.celery_compat.results.backends import NoBackend, SharedBackend,
 from greenworker.celery_compat.results.batched import DocumentWriter
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 from greenworker.protocol.results import PENDING, ResultMeta
-from greenworker.results.record import Record
 from greenworker.settings.secrets import mask_url
 
 CONNECTIONS = 10  # the default of [results] connections
@@ -78,64 +77,63 @@ def _shared_class(kind: Any) -> Any:
     return type(kind.__name__, (mixin, kind), {"kind": kind})
 
 
-class CeleryResults:
-    """A ResultStore (results/store.py) on top of Celery's backend.
+class CeleryPendingResults:
+    """Implements PendingResults (results/store.py) for Celery's backend, and for the fast path's ``writer``."""
 
-    ``store`` stores nothing, because Celery's tracer and Request have already done so. In a worker, the results of
-    the fast path go to ``writer``, if there is one.
-    """
-
-    enabled = False
-    groups = None
-
-    def __init__(self, celery: Any, writer: DocumentWriter | None = None) -> None:
-        self.writer = writer
+    def __init__(self, celery: Any, writer: DocumentWriter | None) -> None:
+        self._store = None if writer is None else writer.store
         self._celery = celery
 
     @property
     def full(self) -> bool:
-        return self.writer is not None and self.writer.store.full
+        return self._store is not None and self._store.full
 
     @property
     def waiting(self) -> int:
-        return 0 if self.writer is None else self.writer.store.waiting
+        return 0 if self._store is None else self._store.waiting
 
     @property
     def fault(self) -> str:
         outage = vars(self._celery.backend).get("outage")  # it exists once a result was stored
-        if self.writer is None:
+        if self._store is None:
             return outage.fault if outage else ""
         # The fast path bypasses Celery's backend, so nothing may ever end an outage that it has seen.
-        return self.writer.store.fault or (outage.fault if outage and outage.failing_for else "")
+        return self._store.fault or (outage.fault if outage and outage.failing_for else "")
 
     @property
     def failing_for(self) -> float:
         outage = vars(self._celery.backend).get("outage")
-        return max(self.writer.store.failing_for if self.writer else 0.0, outage.failing_for if outage else 0.0)
+        return max(self._store.failing_for if self._store else 0.0, outage.failing_for if outage else 0.0)
 
     def start(self) -> None:
         """Start the writer, and probe the backend in the background so that an outage is logged immediately."""
-        if self.writer is not None:
-            self.writer.store.writer.start()
+        if self._store is not None:
+            self._store.writer.start()
         if isinstance(self._celery.backend, SharedBackend):
             threading.Thread(target=self._celery.backend.probe, name="results-probe", daemon=True).start()
 
+    def stop(self) -> None:
+        """Stop the writer and the listener. The backend's other connections close when the process exits."""
+        if self._store is not None:
+            self._store.writer.stop()
+        if isinstance(self._celery.backend, SharedBackend):
+            self._celery.backend.close()
+
+
+class CeleryResults:
+    """Implements ResultReader (results/store.py) on top of Celery's backend."""
+
+    groups = None
+
+    def __init__(self, celery: Any) -> None:
+        self._celery = celery
+
     def reply_to(self) -> str | None:
-        """See ResultStore.reply_to."""
         backend = self._celery.backend
         if not isinstance(backend, SharedRpc):
             return None
         backend.on_task_call(None, "")
         return str(self._celery.thread_oid)
-
-    def store(self, meta: ResultMeta, stored: Callable[[], None] | None = None) -> None:
-        if stored is not None:
-            stored()
-
-    def write(self, record: Record) -> None:
-        """Queue a record that ``writer`` has built."""
-        assert self.writer is not None
-        self.writer.store.writer.put(record)
 
     def get(self, task_id: str) -> ResultMeta | None:
         found = _read(task_id, self._celery.backend.get_task_meta)
@@ -146,16 +144,6 @@ class CeleryResults:
 
     def forget(self, task_id: str) -> None:
         self._celery.backend.forget(task_id)
-
-    def flush(self, timeout: float) -> bool:
-        return self.writer is None or self.writer.store.flush(timeout)
-
-    def stop(self) -> None:
-        """Stop the writer and the listener. The backend's other connections close when the process exits."""
-        if self.writer is not None:
-            self.writer.store.writer.stop()
-        if isinstance(self._celery.backend, SharedBackend):
-            self._celery.backend.close()
 
 
 def _read(task_id: str, read: Callable[[str], Any]) -> ResultMeta:

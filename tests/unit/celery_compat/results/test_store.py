@@ -151,7 +151,7 @@ def test_wait_returns_result_stored_later(backend: str, tmp_path: Path, request:
     done.join(10.0)
     store.forget("1")
     assert store.get("1") is None
-    store.stop()
+    celery.backend.close()
 
 
 @pytest.mark.parametrize("before", ["STARTED", "half-way", "FAILURE", "SUCCESS"])
