@@ -7,15 +7,6 @@ from tests.support.greenproc import each_pool, in_full_each_pool
 from tests.support.programs import load_program
 
 
-@each_pool
-def test_prefetch_limit_is_shared_by_all_classic_queues(pool: str, rabbitmq_url: str) -> None:
-    run(
-        pool,
-        load_program("amqp_prefetch/shared_limit"),
-        rabbitmq_url,
-    )
-
-
 @in_full_each_pool
 def test_quorum_windows_resize_under_load_without_loss_or_duplicates(pool: str, rabbitmq_url: str) -> None:
     run(

@@ -12,15 +12,6 @@ from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ
 
 
-@each_pool
-def test_message_arrives_unchanged_and_is_acked(pool: str, rabbitmq_url: str) -> None:
-    run(
-        pool,
-        load_program("amqp_source/round_trip"),
-        rabbitmq_url,
-    )
-
-
 @pytest.mark.timing
 @each_pool
 def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, rabbitmq_url: str) -> None:
@@ -39,35 +30,6 @@ def test_wakeup_while_awaiting_reply_is_not_lost(pool: str, rabbitmq_url: str) -
     run(
         pool,
         load_program("amqp_source/wakeup_during_reply"),
-        rabbitmq_url,
-    )
-
-
-@each_pool
-def test_out_of_order_settlements_settle_each_message_once(pool: str, rabbitmq_url: str) -> None:
-    run(
-        pool,
-        load_program("amqp_source/out_of_order_settlements"),
-        rabbitmq_url,
-    )
-
-
-@each_pool
-@pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_close_requeues_only_unsettled_messages(pool: str, kind: str, rabbitmq_url: str) -> None:
-    run(
-        pool,
-        load_program("amqp_source/close"),
-        rabbitmq_url,
-        kind,
-    )
-
-
-@each_pool
-def test_nothing_is_delivered_after_stop(pool: str, rabbitmq_url: str) -> None:
-    run(
-        pool,
-        load_program("amqp_source/stop"),
         rabbitmq_url,
     )
 

@@ -16,18 +16,6 @@ from greenworker.broker.redis.keys import SESSIONS, UNACKED, UNACKED_INDEX, queu
 from tests.support.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 
 
-def test_two_sources_share_a_queue_and_each_message_is_delivered_once(redis_url: str) -> None:
-    with consuming(redis_url, prefetch=20) as one, consuming(redis_url, prefetch=20) as two:
-        publish(redis_url, range(500))
-        numbers: list[int] = []
-        while len(numbers) < 500:
-            for consumer in (one, two):
-                consumer.source.pump(0.05)
-                numbers += consumer.numbers
-                consumer.ack_all()
-        assert sorted(numbers) == list(range(500))
-
-
 def test_messages_of_dead_source_are_restored_in_order_after_lease(redis_url: str) -> None:
     publish(redis_url, range(300))
     dead = Consumer(redis_url, prefetch=150, lease_timeout=1.0)

@@ -36,14 +36,6 @@ def proxied(url: str) -> tuple[Proxy, str]:
     return proxy, f"redis://127.0.0.1:{proxy.port}/{database}"
 
 
-def test_messages_are_queued_when_publish_returns(redis_url: str, publisher: RedisPublisher) -> None:
-    publisher.publish([outgoing(number) for number in range(1_234)])
-    assert Keys(redis_url).waiting() == 1_234
-    with consuming(redis_url, prefetch=2_000) as consumer:
-        assert [number_of(delivery) for delivery in consumer.take(1_234)] == list(range(1_234))
-        consumer.ack_all()
-
-
 def test_batch_markers_do_not_accumulate(redis_url: str, publisher: RedisPublisher) -> None:
     for number in range(50):
         publisher.publish([outgoing(number)])
@@ -169,16 +161,6 @@ def test_delivery_stays_unacked_if_replacement_cannot_be_queued(redis_url: str, 
         keys.redis.delete("other")
         publisher.replace([Replacement(delivery, outgoing(11, QueueSpec("other")))])
         assert (keys.unacked, keys.waiting("other")) == (0, 1)
-
-
-def test_early_acked_delivery_is_still_replaced(redis_url: str, publisher: RedisPublisher) -> None:
-    publish(redis_url, [1])
-    with consuming(redis_url, prefetch=1) as consumer:
-        [delivery] = consumer.take(1)
-        delivery.ack()
-        consumer.source.flush()
-        publisher.replace([Replacement(delivery, outgoing(11))])
-        assert [number_of(each) for each in consumer.take(1)] == [11]
 
 
 def test_disconnects_during_publish_cause_no_loss_or_duplicates(redis_url: str) -> None:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 from redis.exceptions import ResponseError
 
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.redis.consumer.prefetch import BATCH
 from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import UNACKED, UNACKED_INDEX
@@ -20,30 +18,8 @@ from greenworker.errors import BrokerError
 from tests.support.greenproc import POOLS, run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
+from tests.support.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.tiers import quick_only
-
-
-def test_message_arrives_unchanged_and_is_acked(redis_url: str) -> None:
-    queue = QueueSpec("q", exchange="shop", exchange_type="topic", routing_key="orders.#")
-    sent = outgoing(1, queue, priority=5, reply_to="me")
-    publisher = open_publisher(redis_url)
-    with consuming(redis_url, [queue]) as consumer:
-        publisher.publish([type(sent)(sent.envelope, "orders.new", exchange="shop", queue=queue)])
-        [delivery] = consumer.take(1)
-        assert delivery.envelope == sent.envelope
-        assert (delivery.queue, delivery.exchange, delivery.routing_key) == ("q", "shop", "orders.new")
-        assert delivery.redelivered is False
-        assert consumer.source.unsettled == 1
-        assert Keys(redis_url).unacked == 1
-        assert delivery.ack() is True
-        assert delivery.requeue() is False
-        consumer.source.flush()
-        assert consumer.source.unsettled == 0
-        assert Keys(redis_url).unacked == 0
-    publisher.close()
-    assert delivery.channel.closed
-    assert Keys(redis_url).left() == {"_kombu.binding.shop", "_kombu.binding_permanent.shop"}
 
 
 def test_unacked_stores_message_verbatim(redis_url: str) -> None:
@@ -135,21 +111,6 @@ def test_undelivered_messages_are_requeued_when_consuming_stops(
         assert consumer.source.unsettled == 0
 
 
-def test_requeued_message_is_marked_as_redelivered(redis_url: str) -> None:
-    publish(redis_url, [1, 2], priority=6)
-    with consuming(redis_url) as consumer:
-        first, second = consumer.take(2)
-        first.requeue()
-        [again] = consumer.take(1)
-        assert again.redelivered
-        assert again.envelope == first.envelope
-        assert again.tag != first.tag
-        again.ack()
-        second.ack()
-        consumer.source.flush()
-    assert Keys(redis_url).left() == set()
-
-
 def test_priorities_follow_kombu_order(redis_url: str) -> None:
     publisher = open_publisher(redis_url)
     publisher.publish([outgoing(priority, priority=priority) for priority in (9, 0, 3, 5, 6, 2)])
@@ -184,21 +145,6 @@ def test_strict_order_serves_first_queue_first_even_if_second_is_full(redis_url:
         publish(redis_url, [99], first)
         [delivery] = consumer.take(1)
         assert delivery.queue == "first", "the second queue's window is full of unsettled messages"
-
-
-def test_queues_can_be_added_and_cancelled(redis_url: str) -> None:
-    with consuming(redis_url, [QUEUE]) as consumer:
-        publish(redis_url, [1], QueueSpec("q2"))
-        consumer.pump_for(0.2)
-        assert consumer.got == []
-        consumer.source.add_queue(QueueSpec("q2"))  # "q" is a prefix of it, and Redis refuses overlapping prefixes
-        assert [delivery.queue for delivery in consumer.take(1)] == ["q2"]
-        consumer.source.cancel_queue("q")
-        publish(redis_url, [2])
-        consumer.pump_for(0.2)
-        assert consumer.got == []
-        publish(redis_url, [3], QueueSpec("q2"))
-        assert [delivery.queue for delivery in consumer.take(1)] == ["q2"]
 
 
 def test_close_flushes_acks_after_failed_reconnect(redis_url: str) -> None:
@@ -250,37 +196,6 @@ def test_flushed_script_is_reloaded(redis_url: str) -> None:
         assert Keys(redis_url).unacked == 1
 
 
-def test_concurrent_acks_settle_each_message_once(redis_url: str) -> None:
-    publish(redis_url, range(2_000))
-    with consuming(redis_url, prefetch=2_000) as consumer:
-        consumer.pump_until(lambda: len(consumer.got) == 2_000)
-        won: list[bool] = []
-
-        def settle() -> None:
-            for delivery in consumer.got:
-                won.append(delivery.settle(Settlement.ACK))
-
-        threads = [threading.Thread(target=settle) for _ in range(4)]
-        for thread in threads:
-            thread.start()
-        consumer.pump_until(lambda: consumer.source.unsettled == 0)
-        for thread in threads:
-            thread.join(10.0)
-    assert won.count(True) == 2_000, "each was settled by one of them"
-    assert Keys(redis_url).left() == set()
-
-
 def test_a_fanout_queue_is_refused(redis_url: str) -> None:
     with pytest.raises(BrokerError, match="queue f: tasks cannot be consumed from a fanout exchange"):
         Consumer(redis_url, [QueueSpec("f", exchange="all", exchange_type="fanout")])
-
-
-def test_closed_source_leaks_no_file_descriptors(redis_url: str) -> None:
-    def count() -> int:
-        return len(list(Path("/proc/self/fd").iterdir()))
-
-    Consumer(redis_url).close()
-    before = count()
-    for _ in range(5):
-        Consumer(redis_url).close()
-    wait_until(lambda: count() <= before)

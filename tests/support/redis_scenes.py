@@ -5,79 +5,27 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
+from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing, PublisherOptions
-from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import PARKED, UNACKED, UNACKED_INDEX, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.publisher import RedisPublisher
-from greenworker.broker.source import SourceOptions
-from greenworker.green.native import NativeWaiter
-from tests.support.amqp_scenes import envelope, number_of
-from tests.support.polling import wait_until
+from tests.support.amqp_scenes import envelope
 from tests.support.redis_server import client
-
-QUEUE = QueueSpec("q")
-DEADLINE = 20.0
+from tests.support.sources import QUEUE, PumpedSource
 
 
-class Consumer:
-    """A source that uses native threads, and its deliveries."""
-
-    def __init__(
-        self,
-        url: str,
-        queues: Sequence[QueueSpec] = (QUEUE,),
-        prefetch: int = 100,
-        *,
-        connecting: ConnectionOptions | None = None,
-        **options: Any,
-    ) -> None:
-        self.got: list[Delivery] = []
-        waiter = NativeWaiter()
-        self.source = RedisSource(
-            url, connecting or ConnectionOptions(), self.got.append, waiter, SourceOptions(**options)
-        )
-        self.source.start(queues, prefetch)
-
-    @property
-    def numbers(self) -> list[int]:
-        return [number_of(delivery) for delivery in self.got]
-
-    def pump_until(self, condition: Callable[[], object], timeout: float = DEADLINE) -> None:
-        """Pump until ``condition`` holds. Fail after ``timeout`` seconds."""
-        wait_until(condition, timeout, state=lambda: f"{len(self.got)} delivered", step=lambda: self.source.pump(0.2))
-
-    def pump_for(self, seconds: float) -> None:
-        """Pump for ``seconds``, to check that nothing more arrives or to keep the source working."""
-        deadline = time.monotonic() + seconds
-        while (left := deadline - time.monotonic()) > 0:
-            self.source.pump(min(left, 0.1))
-
-    def take(self, count: int, timeout: float = DEADLINE) -> list[Delivery]:
-        """Wait for the next ``count`` deliveries, and remove and return them."""
-        self.pump_until(lambda: len(self.got) >= count, timeout)
-        taken, self.got[:] = self.got[:count], self.got[count:]
-        return taken
-
-    def ack_all(self) -> None:
-        for delivery in self.got:
-            delivery.ack()
-        self.got.clear()
-        self.source.flush()
+class Consumer(PumpedSource):
+    """A RedisSource that the test pumps."""
 
     def die(self) -> None:
         """Simulate a killed process: close the connections without any cleanup."""
         self.source._connection.close()
         self.source.closed = True
-
-    def close(self) -> None:
-        self.source.close()
 
 
 @contextlib.contextmanager

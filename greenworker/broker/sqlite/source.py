@@ -268,6 +268,8 @@ class SqliteSource:
     # --- the loop -----------------------------------------------------------------------------------------------
 
     def pump(self, timeout: float) -> None:
+        if self.closed:
+            raise ConnectionLostError("the broker connection is closed")
         with _as_connection_loss():
             self._maintenance.run(self._order.names)
             if self._projects is not None and self._projects.refresh(self._order.names):

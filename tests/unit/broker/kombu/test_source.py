@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
+from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.broker.drivers import make_driver, open_any
 from greenworker.broker.kombu.driver import KombuPublisher
 from greenworker.broker.kombu.source import KombuSource
 from greenworker.broker.listener import Listener
-from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
+from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError, PublishError
 from greenworker.green.backends import get_backend
 from tests.support.polling import wait_until
@@ -84,86 +84,6 @@ def pump_until(source: KombuSource, condition: Callable[[], bool]) -> None:
     wait_until(condition, step=lambda: source.pump(0.2))
 
 
-def test_message_is_delivered_unchanged(
-    publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
-) -> None:
-    publisher.publish([Outgoing(envelope(7), queue.name, queue=queue)])
-    got: list[Delivery] = []
-    source = open_source(got)
-    source.start([queue], 10)
-    pump_until(source, lambda: bool(got))
-    delivery = got[0]
-    sent = envelope(7)
-    assert json.loads(delivery.envelope.body) == [[7], {}, {}]
-    assert delivery.envelope.content_type == sent.content_type
-    assert delivery.envelope.content_encoding == sent.content_encoding
-    assert delivery.envelope.headers == sent.headers
-    assert {key: delivery.envelope.properties[key] for key in sent.properties} == dict(sent.properties)
-    assert (delivery.queue, delivery.routing_key, delivery.exchange) == (queue.name, queue.name, "")
-    assert not delivery.redelivered
-    assert source.unsettled == 1
-
-
-def test_unsettled_deliveries_never_exceed_prefetch(
-    publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
-) -> None:
-    publisher.publish([Outgoing(envelope(number), queue.name, queue=queue) for number in range(20)])
-    got: list[Delivery] = []
-    source = open_source(got)
-    source.start([queue], 4)
-    pump_until(source, lambda: len(got) == 4)
-    source.pump(0.2)
-    assert source.unsettled == len(got) == 4
-    source.set_prefetch(6)
-    pump_until(source, lambda: len(got) == 6)
-    settled = 0
-    while settled < 20:
-        for delivery in got[settled:]:
-            delivery.ack()
-        settled = len(got)
-        pump_until(source, lambda at=settled: len(got) > at or at == 20)
-        assert source.unsettled <= 6
-    source.flush()
-    assert source.unsettled == 0
-
-
-def test_requeued_and_unsettled_messages_are_redelivered(
-    publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
-) -> None:
-    publisher.publish([Outgoing(envelope(number), queue.name, queue=queue) for number in range(3)])
-    first: list[Delivery] = []
-    source = open_source(first)
-    source.start([queue], 3)
-    pump_until(source, lambda: len(first) == 3)
-    first[0].ack()
-    source.stop()
-    first[1].requeue()
-    source.close()
-    assert source.closed
-    second: list[Delivery] = []
-    again = open_source(second)
-    again.start([queue], 3)
-    pump_until(again, lambda: len(second) == 2)
-    kept = {delivery.envelope.headers["id"] for delivery in first[1:]}  # the filesystem keeps no order
-    assert {delivery.envelope.headers["id"] for delivery in second} == kept
-    with pytest.raises(ConnectionLostError):
-        source.pump(0.1)
-
-
-def test_replace_publishes_new_message_and_settles_delivery(
-    publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
-) -> None:
-    publisher.publish([Outgoing(envelope(1), queue.name, queue=queue)])
-    got: list[Delivery] = []
-    source = open_source(got)
-    source.start([queue], 1)
-    pump_until(source, lambda: bool(got))
-    publisher.replace([Replacement(got[0], Outgoing(envelope(2), queue.name, queue=queue))])
-    pump_until(source, lambda: len(got) == 2)
-    assert got[1].envelope.headers["id"] == "2"
-    assert source.unsettled == 1
-
-
 def test_message_with_celery_expiration_can_be_republished(publisher: KombuPublisher, queue: QueueSpec) -> None:
     """The property holds milliseconds as a string, but kombu's producer expects seconds as a number."""
     sent = envelope(1)
@@ -195,24 +115,6 @@ def test_publish_to_unreachable_broker_times_out() -> None:
     with pytest.raises(PublishError, match="not published"):
         publisher.publish([Outgoing(envelope(1), "celery")], timeout=0.5)
     assert time.monotonic() - began < 5
-
-
-def test_fetch_gets_messages_from_unconsumed_queue(
-    publisher: KombuPublisher, open_source: Callable[[list[Delivery]], KombuSource], queue: QueueSpec
-) -> None:
-    side = QueueSpec(f"{queue.name}.side")
-    publisher.publish([Outgoing(envelope(number), side.name, queue=side) for number in range(3)])
-    got: list[Delivery] = []
-    source = open_source(got)
-    source.start([queue], 10)
-    assert source.fetch(side, 2, queue.name) == 2
-    assert source.unsettled == len(got) == 2
-    assert {(delivery.queue, delivery.routing_key) for delivery in got} == {(queue.name, side.name)}
-    got[0].ack()
-    got[1].requeue()
-    source.flush()
-    assert source.fetch(side, 5, queue.name) == 2
-    assert source.fetch(side, 5, queue.name) == 0
 
 
 def test_project_transport_options_reach_kombu(tmp_path: Path, queue: QueueSpec) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from pathlib import Path
 
 import pytest
@@ -127,18 +126,5 @@ def test_exchanges_route_by_type(path: Path) -> None:
     assert reached("fanout", "whatever") == ["f1", "f2"]
     with pytest.raises(PublishError):
         publisher.publish([Outgoing(envelope(), "green", "direct")])
-    publisher.close()
-    consumer.close()
-
-
-def test_publishers_in_many_threads_lose_nothing(path: Path) -> None:
-    consumer = Consumer(path, prefetch=10_000)
-    publisher = SqlitePublisher(path)
-    threads = [threading.Thread(target=lambda: [publisher.publish([outgoing()]) for _ in range(50)]) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    assert len(consumer.take(400)) == 400
-    for thread in threads:
-        thread.join(10)
     publisher.close()
     consumer.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 import threading
 import time
 from collections import Counter
@@ -11,26 +10,11 @@ from pathlib import Path
 import pytest
 
 from greenworker.broker.delivery import Envelope, QueueSpec
-from greenworker.broker.publisher import Outgoing
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
-from tests.support.queue_file import QUEUE, Consumer, count, envelope, outgoing, publish
+from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
 
 # --- deliveries and settlements -----------------------------------------------------------------------------------
-
-
-def test_delivery_carries_whole_message_and_settles_once(path: Path, consumer: Consumer) -> None:
-    sent = envelope(b"\x80body", headers={"task": "shop.add", "id": "1"}, correlation_id="1", reply_to="r", priority=3)
-    publish(path, Outgoing(sent, "celery"))
-    (got,) = consumer.take(1)
-    assert got.envelope == sent
-    assert (got.queue, got.exchange, got.routing_key, got.redelivered) == ("celery", "", "celery", False)
-    assert consumer.source.unsettled == 1
-    assert got.ack()
-    assert not got.requeue()
-    consumer.source.flush()
-    assert consumer.source.unsettled == 0
-    assert count(path) == 0
 
 
 def test_acks_are_written_together_with_the_next_claim(path: Path, consumer: Consumer) -> None:
@@ -40,25 +24,6 @@ def test_acks_are_written_together_with_the_next_claim(path: Path, consumer: Con
     assert count(path) == 250
     assert len(consumer.take(100)) == 100
     assert count(path) == 150
-
-
-def test_prefetch_limits_unsettled_deliveries(path: Path) -> None:
-    consumer = Consumer(path, prefetch=3)
-    publish(path, *[outgoing(str(number)) for number in range(6)])
-    consumer.settle_down()
-    assert consumer.bodies() == ["0", "1", "2"]
-    consumer.source.set_prefetch(4)
-    consumer.settle_down()
-    assert consumer.bodies() == ["0", "1", "2", "3"]
-    consumer.source.set_prefetch(2)
-    for delivery in consumer.got[:2]:
-        delivery.ack()
-    consumer.settle_down()
-    assert len(consumer.got) == 4  # two are still unsettled, which is the new limit
-    consumer.got[2].ack()
-    consumer.settle_down()
-    assert consumer.bodies()[4:] == ["4"]
-    consumer.close()
 
 
 def test_a_settlement_does_not_wait_for_the_next_delivery(path: Path) -> None:
@@ -78,20 +43,6 @@ def test_a_settlement_does_not_wait_for_the_next_delivery(path: Path) -> None:
     consumer.close()
 
 
-def test_requeued_message_is_redelivered_with_new_tag(path: Path, consumer: Consumer) -> None:
-    publish(path, *[outgoing(str(number)) for number in range(3)])
-    first, second, third = consumer.take(3)
-    assert first.requeue()
-    third.ack()
-    (again,) = consumer.take(1)
-    assert (again.envelope.body, again.redelivered) == ("0", True)
-    assert again.tag != first.tag
-    second.ack()
-    again.ack()
-    consumer.source.flush()
-    assert count(path) == 0
-
-
 def test_a_requeue_wakes_other_consumers(path: Path, consumer: Consumer) -> None:
     publish(path, outgoing())
     (delivery,) = consumer.take(1)
@@ -103,62 +54,6 @@ def test_a_requeue_wakes_other_consumers(path: Path, consumer: Consumer) -> None
     assert other.waiter.wait(other.source._maintenance.wakeup.fileno(), 5.0)
     assert other.take(1)[0].redelivered
     other.close()
-
-
-def test_close_flushes_acks_and_requeues_unsettled_deliveries(path: Path) -> None:
-    consumer = Consumer(path, prefetch=1_000)
-    publish(path, *[outgoing(str(number)) for number in range(350)])
-    deliveries = consumer.take(350)
-    for delivery in deliveries[:50]:
-        delivery.ack()
-    consumer.source.stop()
-    consumer.close()
-    consumer.close()
-    assert consumer.source.closed
-    assert count(path) == count(path, "owner IS NULL") == 300
-    with sqlite3.connect(path) as db:
-        assert db.execute("SELECT count(*) FROM sessions").fetchone() == (0,)
-    db.close()
-    assert deliveries[60].ack()  # too late: it belongs to the queue again
-    assert count(path) == 300
-
-
-def test_stop_ends_deliveries_but_still_writes_settlements(path: Path, consumer: Consumer) -> None:
-    publish(path, outgoing("1"))
-    (delivery,) = consumer.take(1)
-    consumer.source.stop()
-    publish(path, outgoing("2"))
-    consumer.settle_down()
-    assert consumer.got == []
-    delivery.ack()
-    consumer.source.pump(0.0)
-    assert count(path) == 1
-
-
-def test_message_is_delivered_to_only_one_consumer(path: Path, consumer: Consumer) -> None:
-    other = Consumer(path)
-    publish(path, *[outgoing(str(number)) for number in range(60)])
-    deadline = time.monotonic() + 10
-    while len(consumer.got) + len(other.got) < 60 and time.monotonic() < deadline:
-        consumer.source.pump(0.0)
-        other.source.pump(0.0)
-    assert sorted(map(int, [*consumer.bodies(), *other.bodies()])) == list(range(60))
-    other.close()
-
-
-def test_queues_can_be_added_and_cancelled(path: Path, consumer: Consumer) -> None:
-    more = QueueSpec("more")
-    publish(path, outgoing("m", more))
-    consumer.settle_down()
-    assert consumer.got == []
-    consumer.source.add_queue(more)
-    assert consumer.take(1)[0].queue == "more"
-    consumer.source.cancel_queue("more")
-    consumer.source.cancel_queue("never consumed")
-    publish(path, outgoing("m", more), outgoing("c"))
-    assert consumer.take(1)[0].queue == "celery"
-    consumer.settle_down()
-    assert consumer.got == []
 
 
 def test_large_bodies_arrive_intact_in_size_limited_batches(path: Path, consumer: Consumer) -> None:
