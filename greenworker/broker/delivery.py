@@ -108,7 +108,7 @@ class Delivery:
     routing_key: str
     redelivered: bool
     channel: Channel
-    settled: Settlement | None = field(default=None)  # set by settle(), or to REPLACED by the channel
+    settled: Settlement | None = field(default=None)  # set by settle()
 
     @property
     def envelope(self) -> Envelope:

@@ -22,6 +22,7 @@ from typing import Any, Protocol
 
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
+from greenworker.green.base import LoopWaiter
 
 # With at least this much ``prefetch_bytes``, the full prefetch applies from the start. With less, the prefetch ramps
 # up: message sizes are not known yet, and large messages may have killed the previous process.
@@ -77,11 +78,13 @@ class SourceOptions:
 
 
 class Source(Protocol):
-    """Receives and settles messages over one connection. A reconnect replaces the source with a new one."""
+    """Receives and settles messages over one connection. A reconnect replaces the source with a new one.
 
-    @property
-    def closed(self) -> bool:
-        """Whether the connection is lost or closed."""
+    Sources inherit from it, for the methods that have a default.
+    """
+
+    closed: bool  # whether the connection is lost or closed
+    _waiter: LoopWaiter
 
     @property
     def unsettled(self) -> int:
@@ -90,13 +93,16 @@ class Source(Protocol):
     @property
     def unavailable(self) -> bool:
         """Whether the broker is currently unreachable; some sources reconnect by themselves. Thread-safe."""
+        return self.closed
 
     @property
     def session(self) -> str:
         """The id of the lease on this source's messages, or "" if the broker has no leases."""
+        return ""
 
     def release(self, session: str) -> None:
         """End the ``session`` of a process that is known to be dead, so that its messages are redelivered now."""
+        return  # without leases, the broker notices by itself
 
     def decode(self, *raw: Any) -> Envelope:
         """Decode the ``RawMessage.raw`` of a message that was delivered by a source of this class."""
@@ -153,6 +159,8 @@ class Source(Protocol):
 
     def wake(self) -> None:
         """Interrupt the wait in ``pump``."""
+        if not self.closed:
+            self._waiter.notify()
 
     def keep_alive(self) -> None:
         """Send a heartbeat or renew the lease, if due, while a task blocks the event loop.

@@ -91,10 +91,12 @@ Job = Callable[[Run], None]
 
 
 class Pool(Protocol):
-    """Runs at most ``size`` jobs at once. A green pool must be used from one hub; others are thread-safe."""
+    """Runs at most ``size`` jobs at once. A green pool must be used from one hub; others are thread-safe.
 
-    @property
-    def capabilities(self) -> Capabilities: ...
+    Pools inherit from it. The defaults suit one that is not paced, and runs its jobs itself.
+    """
+
+    capabilities: Capabilities
 
     @property
     def size(self) -> int:
@@ -111,15 +113,18 @@ class Pool(Protocol):
     @property
     def held(self) -> int:
         """The number of waiting jobs that those of other task names may pass: see ``pool/paced``."""
+        return 0
 
     def limits(self) -> dict[str, dict[str, Any]]:
         """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
+        return {}
 
     def on_cpu_sample(self, run: object, seconds: float) -> int:
         """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
 
         Return how many tasks of its name are running, or 0 if the pool does not count them.
         """
+        return 0
 
     def start(self) -> None: ...
 
@@ -134,9 +139,9 @@ class Pool(Protocol):
     def run_waiting(self) -> bool:
         """Run one waiting job in the calling thread, and return whether there was one.
 
-        The consumer loop calls this on every iteration, for the solo pool. Other pools run their jobs themselves, and
-        always return False.
+        The consumer loop calls this on every iteration, for the solo pool.
         """
+        return False
 
     def grow(self, n: int) -> None:
         """Add ``n`` slots."""

@@ -22,7 +22,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from greenworker.green.base import SlotHandle, SlotRunner
-from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run, RunState
+from greenworker.pool.base import Capabilities, Job, Pool, PoolClosedError, Run, RunState
 
 logger = logging.getLogger(__name__)
 
@@ -85,8 +85,8 @@ class JobRun:
         return True
 
 
-class SlotPool:
-    """Implements ``pool.base.Pool`` for green threads. ``ThreadPool`` adds locking for native ones.
+class SlotPool(Pool):
+    """The pool for green threads. ``ThreadPool`` adds locking for native ones.
 
     A slot's ``run`` is set by the code that hands it a job, and cleared by the slot itself. ``_slots`` holds all slots,
     and ``_parked`` the idle ones. The most recently used slot is reused first, since its stack is warm and the others
@@ -123,16 +123,6 @@ class SlotPool:
     def waiting(self) -> int:
         return len(self._queue)
 
-    @property
-    def held(self) -> int:
-        return 0
-
-    def limits(self) -> dict[str, dict[str, Any]]:
-        return {}
-
-    def on_cpu_sample(self, run: object, seconds: float) -> int:
-        return 0
-
     def start(self) -> None:
         self._open = True
 
@@ -152,9 +142,6 @@ class SlotPool:
             self._spawn(run)
         else:
             self._queue.append(run)
-
-    def run_waiting(self) -> bool:
-        return False
 
     def grow(self, n: int) -> None:
         self._size += n

@@ -11,8 +11,8 @@ from contextvars import Context
 from types import FrameType
 from typing import Any
 
-from greenworker.base.threads import run_with_restart, without_gc
-from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run, RunState
+from greenworker.base.threads import LoopThread, without_gc
+from greenworker.pool.base import Capabilities, Job, Pool, PoolClosedError, Run, RunState
 from greenworker.pool.slots import JobRun
 
 logger = logging.getLogger(__name__)
@@ -32,8 +32,8 @@ class SoloRun(JobRun):
         return without_gc(sys._current_frames).get(self.thread) if self.state is RunState.RUNNING else None
 
 
-class SoloPool:
-    """Implements ``pool.base.Pool``.
+class SoloPool(Pool):
+    """A pool without slots.
 
     ``submit`` only queues the job, and the loop runs it with ``run_waiting``. If ``submit`` ran it, a job submitted by
     the timer would run in the timer's thread, concurrently with another job.
@@ -42,15 +42,14 @@ class SoloPool:
     outlasts two heartbeats or a lease would be redelivered to another worker.
     """
 
-    size, held = 1, 0
+    size = 1
 
     def __init__(self, capabilities: Capabilities, wake: Callable[[], None], keep_alive: Callable[[], None]) -> None:
         """``keep_alive`` is called from a separate thread a few times per second while a job runs."""
         self.capabilities = capabilities
         self._wake = wake
         self._keep_alive = keep_alive
-        self._stopping = threading.Event()
-        self._heartbeat_thread: threading.Thread | None = None
+        self._heartbeats = LoopThread("heartbeats", self._send_heartbeats)
         self._open = False
         self._queue: deque[SoloRun] = deque()
         self._current: SoloRun | None = None
@@ -63,20 +62,9 @@ class SoloPool:
     def waiting(self) -> int:
         return len(self._queue)
 
-    def limits(self) -> dict[str, dict[str, Any]]:
-        return {}
-
-    def on_cpu_sample(self, run: object, seconds: float) -> int:
-        return 0
-
     def start(self) -> None:
         self._open = True
-        if self._heartbeat_thread is None:
-            self._stopping.clear()
-            self._heartbeat_thread = threading.Thread(
-                target=run_with_restart, args=("heartbeats", self._send_heartbeats), name="heartbeats", daemon=True
-            )
-            self._heartbeat_thread.start()
+        self._heartbeats.start()
 
     def submit(self, job: Job, subject: Any = None) -> SoloRun:
         if not self._open:
@@ -138,13 +126,10 @@ class SoloPool:
     def stop(self) -> None:
         self.close()
         self._cancel_queued()
-        self._stopping.set()
-        thread, self._heartbeat_thread = self._heartbeat_thread, None
-        if thread is not None:
-            thread.join(STOP_TIMEOUT)
+        self._heartbeats.stop(STOP_TIMEOUT)
 
     def _send_heartbeats(self) -> None:
-        while not self._stopping.wait(KEEP_ALIVE_INTERVAL):
+        while not self._heartbeats.pause(KEEP_ALIVE_INTERVAL):
             if self._current is not None:
                 self._keep_alive()
 

@@ -24,7 +24,7 @@ from greenworker.broker.amqp.declare import delete_if_empty
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
-from greenworker.broker.source import SourceOptions
+from greenworker.broker.source import Source, SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
 
@@ -39,13 +39,11 @@ CLOSE_TIMEOUT = 10.0  # seconds for the broker to confirm the close
 QUORUM_CLOSE_PAUSE = 0.05  # quorum queues lost 467 of 500 acks sent just before a close; none after 20 ms
 
 
-class AmqpSource:
-    """The Source (broker/source.py) for a RabbitMQ connection.
+class AmqpSource(Source):
+    """The source for a RabbitMQ connection.
 
     Only the consumer loop changes its state, except that settling a delivery appends to its channel's settlements.
     """
-
-    session = ""
 
     def __init__(
         self,
@@ -68,17 +66,9 @@ class AmqpSource:
 
     # --- called from any greenlet or thread -------------------------------------------------------------------------
 
-    def wake(self) -> None:
-        if not self.closed:
-            self._waiter.notify()
-
     def keep_alive(self) -> None:
         if not self.closed:
             self.connection.keep_alive()
-
-    @property
-    def unavailable(self) -> bool:
-        return self.closed
 
     @property
     def unsettled(self) -> int:
@@ -109,9 +99,6 @@ class AmqpSource:
     def discard(self, queue: QueueSpec) -> None:
         with self._detect_loss():
             delete_if_empty(self.connection, queue)
-
-    def release(self, session: str) -> None:
-        """Do nothing: RabbitMQ redelivers as soon as a connection closes."""
 
     def decode(self, *raw: Any) -> Envelope:
         return AmqpRawMessage(self._consumption.receiver.decode, *raw).read()

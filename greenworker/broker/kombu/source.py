@@ -15,6 +15,7 @@ from kombu.messaging import Consumer
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
+from greenworker.broker.source import Source
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
 
@@ -40,15 +41,13 @@ def kombu_queue(queue: QueueSpec) -> Any:
     )
 
 
-class KombuSource:
-    """A Source (broker/source.py) with one kombu Consumer per queue, all on one channel.
+class KombuSource(Source):
+    """A source with one kombu Consumer per queue, all on one channel.
 
     Most transports poll the broker. Between polls the consumer loop waits here, where a settlement can wake it. The
     pause is short while messages arrive, and backs off to the transport's ``polling_interval``, because polls may cost
     money. Other transports block on their sockets. That wait cannot be interrupted, so it is kept short.
     """
-
-    session = ""
 
     def __init__(self, connection: Any, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter) -> None:
         self._on_delivery = on_delivery
@@ -71,10 +70,6 @@ class KombuSource:
         self._poll_failed = False  # whether the last poll failed
 
     @property
-    def unavailable(self) -> bool:
-        return self.closed
-
-    @property
     def unsettled(self) -> int:
         return len(self._unsettled)
 
@@ -87,10 +82,6 @@ class KombuSource:
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
             self._outbox.append((delivery.tag, settlement))
-            self._waiter.notify()
-
-    def wake(self) -> None:
-        if not self.closed:
             self._waiter.notify()
 
     def keep_alive(self) -> None:
@@ -128,9 +119,6 @@ class KombuSource:
     def discard(self, queue: QueueSpec) -> None:
         with self._detect_loss():
             self._channel.queue_delete(queue.name, if_empty=True)
-
-    def release(self, session: str) -> None:
-        """Do nothing: these brokers have their own timeouts."""
 
     def decode(self, *raw: Any) -> Envelope:
         raise NotImplementedError("kombu delivers messages in decoded form only")

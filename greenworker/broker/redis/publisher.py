@@ -303,9 +303,9 @@ def _settle(entry: _BatchEntry, done: bool) -> None:
     if not done:
         logger.warning("A message from %s was not replaced: this worker no longer holds it", delivery.queue)
         if isinstance(delivery.channel, RedisSource):
-            delivery.channel.disown(delivery)
+            delivery.channel.settle(delivery, Settlement.REPLACED)  # only frees its share of the prefetch
     elif isinstance(delivery.channel, RedisSource):
-        delivery.channel.forget(delivery)
+        delivery.settle(Settlement.REPLACED)
     else:
         delivery.ack()
 

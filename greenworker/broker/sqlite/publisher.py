@@ -60,12 +60,10 @@ class SqlitePublisher:
             with _marking_unpublished(unpublished):
                 replaced, lost = self._write(partial(_replace, chunk), timeout)
             for delivery in replaced:
-                assert isinstance(delivery.channel, SqliteSource)
-                delivery.channel.forget(delivery)
+                delivery.settle(Settlement.REPLACED)
             for delivery in lost:
                 logger.warning("Not replacing a message of queue %s: another consumer has it", delivery.queue)
-                assert isinstance(delivery.channel, SqliteSource)
-                delivery.channel.disown(delivery)
+                delivery.channel.settle(delivery, Settlement.REPLACED)  # only frees its share of the prefetch
         if others:
             publish_then_ack(self.publish, others, timeout)
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, PredecodedMessage, QueueSpec, Settlement
-from greenworker.broker.source import SourceOptions, capacity_by_queue
+from greenworker.broker.source import Source, SourceOptions, capacity_by_queue
 from greenworker.broker.sqlite.database import CHUNK
 from greenworker.broker.sqlite.maintenance import Maintenance
 from greenworker.broker.sqlite.projects import ForeignMessage, ProjectRouter, reclaim_side_queues
@@ -34,8 +34,8 @@ logger = logging.getLogger(__name__)
 OUTBOX_TIMEOUT = 2.0
 SIDE_QUEUE_INTERVAL = 0.05  # seconds between polls of our side queues (projects.py) while the source is busy
 
-# Tag, settlement, queue. With a settlement of None there is nothing to write: the row is already deleted.
-_Settled = tuple[int | str, Settlement | None, str]
+# Tag, settlement, queue. For REPLACED there is nothing to write: the row is deleted, or another consumer's.
+_Settled = tuple[int | str, Settlement, str]
 
 
 class SqliteStoredMessage(PredecodedMessage):
@@ -107,8 +107,8 @@ class QueueOrder:
         return picks
 
 
-class SqliteSource:
-    """Implements broker/source.Source. Only workers have a source, so it creates the file if that is missing."""
+class SqliteSource(Source):
+    """The embedded broker's source. Only workers have a source, so it creates the file if that is missing."""
 
     def __init__(
         self, path: Path, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions
@@ -131,7 +131,7 @@ class SqliteSource:
         self._prefetch_bytes = options.prefetch_bytes
         self._due_at: float | None = None  # Unix time at which the next parked message is due
         self._poll_again = False  # there may be more messages: run the next iteration without waiting
-        self._stopped = self._closed = False
+        self._stopped = self.closed = False
         self._poll_sides_at = 0.0  # monotonic time of the next poll of our side queues
         self._foreign: list[ForeignMessage] = []  # messages of the last batch that belong to other projects
         self.path = path
@@ -148,16 +148,8 @@ class SqliteSource:
     # --- called by the consumer's steps -------------------------------------------------------------------------
 
     @property
-    def unavailable(self) -> bool:
-        return self.closed
-
-    @property
     def unsettled(self) -> int:
         return self._unsettled.total()
-
-    @property
-    def closed(self) -> bool:
-        return self._closed
 
     @property
     def session(self) -> str:
@@ -193,7 +185,7 @@ class SqliteSource:
         self._specs.pop(name, None)
 
     def keep_alive(self) -> None:
-        if not self._closed:
+        if not self.closed:
             self._maintenance.keep_alive()
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
@@ -222,22 +214,18 @@ class SqliteSource:
     def stop(self) -> None:
         self._stopped = True
 
-    def wake(self) -> None:
-        if not self._closed:
-            self._waiter.notify()
-
     def close(self) -> None:
-        if self._closed:
+        if self.closed:
             return
         self._stopped = True
         try:
             self._write_outbox(timeout=OUTBOX_TIMEOUT)
-            self._closed = True
+            self.closed = True
             self._maintenance.close()
         except (OSError, sqlite3.Error, BrokerError, StateFolderError) as exc:
             logger.warning("Cannot requeue unacked messages; they are redelivered when their lease expires: %s", exc)
         finally:
-            self._closed = True
+            self.closed = True
             self._maintenance.close_sockets()
             self._store.close()
             self._outbox.clear()
@@ -249,20 +237,8 @@ class SqliteSource:
     # --- settlements, from any greenlet or thread ---------------------------------------------------------------
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
-        if not self._closed:  # once closed, the message has already been requeued
+        if not self.closed:  # once closed, the message has already been requeued
             self._outbox.append((delivery.tag, settlement, delivery.queue))
-            self._waiter.notify()
-
-    def forget(self, delivery: Delivery) -> None:
-        """Mark ``delivery`` as replaced. The publisher calls this after its transaction has deleted the row."""
-        if delivery.settled is None:
-            delivery.settled = Settlement.REPLACED
-            self.disown(delivery)
-
-    def disown(self, delivery: Delivery) -> None:
-        """Stop counting ``delivery`` as unsettled. The publisher calls this when another consumer has claimed it."""
-        if not self._closed:
-            self._outbox.append((delivery.tag, None, delivery.queue))
             self._waiter.notify()
 
     # --- the loop -----------------------------------------------------------------------------------------------
@@ -293,9 +269,9 @@ class SqliteSource:
             self._write_outbox()
 
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
-        if not self._closed:
+        if not self.closed:
             self.flush()
-        return not self._closed
+        return not self.closed
 
     def _wait_timeout(self, timeout: float) -> float:
         """Return the seconds to wait: ``timeout``, or until the next parked message is due if it can be claimed."""

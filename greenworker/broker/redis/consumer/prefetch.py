@@ -210,25 +210,28 @@ class Settled:
     replaced: list[str] = field(default_factory=list)
     in_doubt: bool = False  # whether some of them were sent before, without a reply
 
+    def by_settlement(self) -> dict[Settlement, list[str]]:
+        return {Settlement.ACK: self.acked, Settlement.REQUEUE: self.requeued, Settlement.REPLACED: self.replaced}
+
 
 class Outbox:
     """Unsent settlements. Any greenlet or thread may ``put`` one; only the loop calls the other methods."""
 
     def __init__(self) -> None:
-        self._waiting: deque[tuple[str, Settlement | None]] = deque()
+        self._waiting: deque[tuple[str, Settlement]] = deque()
         self._in_doubt = False  # whether the next batch starts with resent settlements
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def put(self, tag: str, settlement: Settlement | None) -> None:
-        """Add a settlement. None sends nothing to Redis, and only frees the message's prefetch capacity."""
+    def put(self, tag: str, settlement: Settlement) -> None:
+        """Add a settlement. REPLACED sends nothing to Redis, and only frees the message's prefetch capacity."""
         self._waiting.append((tag, settlement))
 
     def take(self) -> Settled:
         """Remove and return the next batch."""
         batch, self._in_doubt = Settled(in_doubt=self._in_doubt), False
-        lists = {Settlement.ACK: batch.acked, Settlement.REQUEUE: batch.requeued, None: batch.replaced}
+        lists = batch.by_settlement()
         for _ in range(min(len(self._waiting), OUTBOX_CHUNK)):
             tag, settlement = self._waiting.popleft()
             lists[settlement].append(tag)
@@ -239,8 +242,7 @@ class Outbox:
 
         Only tags that are still ``unsettled`` are resent.
         """
-        kinds = ((batch.acked, Settlement.ACK), (batch.requeued, Settlement.REQUEUE), (batch.replaced, None))
-        again = [(tag, settlement) for tags, settlement in kinds for tag in tags if tag in unsettled]
+        again = [(tag, kind) for kind, tags in batch.by_settlement().items() for tag in tags if tag in unsettled]
         self._in_doubt = bool(again)
         self._waiting.extendleft(reversed(again))
 

@@ -40,7 +40,7 @@ from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
 from greenworker.broker.redis.scripts import SESSION_EXPIRED
-from greenworker.broker.source import SourceOptions
+from greenworker.broker.source import Source, SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.backends import is_patched
 from greenworker.green.base import LoopWaiter
@@ -55,8 +55,8 @@ FAILOVER_TIMEOUT = 5.0  # seconds to keep reconnecting before failing over to th
 MAX_SCANS, SCAN_COUNT = 20, 1_000  # limits of the search for unconsumed lists: SCAN calls, and keys per call
 
 
-class RedisSource:
-    """Implements broker/source.Source for Redis. Only the loop touches its state, except for the outbox."""
+class RedisSource(Source):
+    """The source for Redis. Only the loop touches its state, except for the outbox."""
 
     def __init__(
         self,
@@ -100,18 +100,6 @@ class RedisSource:
             self._outbox.put(str(delivery.tag), settlement)
             self._waiter.notify()
 
-    def forget(self, delivery: Delivery) -> None:
-        """Record that the publisher's script settled ``delivery`` when it replaced it."""
-        if delivery.settled is None:
-            delivery.settled = Settlement.REPLACED
-            self.disown(delivery)
-
-    def disown(self, delivery: Delivery) -> None:
-        """Stop counting ``delivery`` as unsettled. The publisher calls this when the session no longer holds it."""
-        if not self.closed:
-            self._outbox.put(str(delivery.tag), None)
-            self._waiter.notify()
-
     @property
     def held_key(self) -> str:
         """The key of the set of tags that the session holds, for the publisher."""
@@ -128,10 +116,6 @@ class RedisSource:
     @property
     def session(self) -> str:
         return self._session.id
-
-    def wake(self) -> None:
-        if not self.closed:
-            self._waiter.notify()
 
     def keep_alive(self) -> None:
         if self.closed or time.monotonic() < self._keep_alive_at:
