@@ -5,6 +5,7 @@ from __future__ import annotations
 import concurrent.futures.thread  # noqa: F401 - redis-py needs it, and it cannot be imported once the main thread exits
 import contextvars
 import functools
+import operator
 import os
 import threading
 import time
@@ -14,8 +15,8 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
 from greenworker.app.options import TaskDefaults
+from greenworker.app.send import outages
 from greenworker.app.send.publishers import SentEventPublisher, SignallingPublisher
-from greenworker.base.clock import backoff
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import driver_class_for, make_driver
@@ -33,8 +34,6 @@ from greenworker.settings.urls import BROKER_URLS, NO_RESULTS, RESULTS_URL, data
 
 Instance = TypeVar("Instance")
 Value = TypeVar("Value")
-
-RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 
 
 class Lazy(Generic[Instance]):
@@ -110,7 +109,7 @@ class Resources:
         self.limits: Lazy[LimitStore] = Lazy(lambda: open_limits(self.settings.get()))
         self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_on_new_loop
         self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
-        self.access: ThreadAccess = _access_directly
+        self.access: ThreadAccess = operator.call
         self.worker_thread: int | None = None  # the thread or greenlet of the worker's own loop, if this is a worker
 
     def use_settings(self, settings: Settings) -> None:
@@ -140,10 +139,6 @@ def _run_on_new_loop(body: Coroutine[Any, Any, Any]) -> Any:
     # An eager task in an async web application: this thread's event loop is running the caller, so use another thread.
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(contextvars.copy_context().run, asyncio.run, body).result()
-
-
-def _access_directly(get: Callable[[], Value]) -> Value:
-    return get()
 
 
 def _discard_event(kind: str, fields: Mapping[str, Any]) -> None:
@@ -350,17 +345,11 @@ def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | Non
 
 def _identity(settings: Settings) -> str:
     """Return Driver.identity, retrying for up to ``publish_timeout``."""
-    deadline = time.monotonic() + settings.broker.publish_timeout
-    for delay in backoff(RETRY_DELAY, RETRY_DELAY_MAX):
-        try:
-            return driver_for(settings).identity(deadline)
-        except LoginRefusedError:
-            raise
-        except BrokerError:
-            if time.monotonic() + delay >= deadline:
-                raise
-        time.sleep(delay)
-    raise AssertionError("delays never end")
+    timeout = settings.broker.publish_timeout
+    ask = functools.partial(driver_for(settings).identity, time.monotonic() + timeout)
+    return outages.retry(
+        ask, lambda exc: isinstance(exc, BrokerError) and not isinstance(exc, LoginRefusedError), timeout
+    )
 
 
 def open_limits(settings: Settings) -> LimitStore:

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any, cast
 
 from billiard.common import human_status
-from billiard.einfo import ExceptionInfo
 from celery import VERSION, signals
 from celery import exceptions as celery_errors
 from celery.app import trace
@@ -31,7 +30,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import FastTracer, count_accepted
 from greenworker.celery_compat.handoff import CeleryHandoff
-from greenworker.celery_compat.requests import CeleryRequest
+from greenworker.celery_compat.requests import CeleryRequest, exception_info
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.batched import document_writer
 from greenworker.celery_compat.results.store import CeleryPendingResults
@@ -93,32 +92,24 @@ class CeleryExecutor(TaskExecutor):
 
     def _trace(self, request: CeleryRequest, run: Run) -> Outcome:
         tracer = self._tracer(request.task.celery)
-        if type(tracer) is FastTracer:  # otherwise it is Celery's, or is wrapped
-            return self._run_fast(tracer, request, run)
-        celery = request.celery
-        celery.on_accepted(os.getpid(), time.monotonic())
+        is_fast = type(tracer) is FastTracer  # otherwise it is Celery's, or is wrapped
+        if is_fast:
+            count_accepted(request)
+        else:
+            request.celery.on_accepted(os.getpid(), time.monotonic())
         request.start_limits = self._start_limits
         try:
-            value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.tracer_request())
+            if is_fast:
+                value, info, runtime, text = tracer.run(request)
+            else:
+                celery = request.celery
+                value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.tracer_request())
         except BaseException as exc:
             return stopped(request, run) or _escaped_outcome(request, exc)
         request.trace.reported = True
         if info is None:
-            celery.on_success((False, text, runtime))
-            return Succeeded(value)
-        if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
-            celery.on_success((True, value, runtime))
-        return _outcome(request, info.retval, value.traceback)
-
-    def _run_fast(self, tracer: FastTracer, request: CeleryRequest, run: Run) -> Outcome:
-        request.start_limits = self._start_limits
-        count_accepted(request)
-        try:
-            value, info, runtime, _ = tracer.run(request)
-        except BaseException as exc:
-            return stopped(request, run) or _escaped_outcome(request, exc)
-        request.trace.reported = True
-        if info is None:
+            if not is_fast:
+                request.celery.on_success((False, text, runtime))
             return RETURNED_NONE if value is None else Succeeded(value)
         if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
             request.celery.on_success((True, value, runtime))
@@ -141,7 +132,7 @@ def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
     if isinstance(exc, MemoryError) or not isinstance(exc, Exception):
         status = human_status(_exit_code(exc)) if isinstance(exc, SystemExit) else type(exc).__name__
         exc = celery_errors.WorkerLostError(f"Worker exited prematurely: {status}.")
-    einfo = _exception_info(exc)
+    einfo = exception_info(exc)
     request.trace.reported = True
     request.celery.on_failure(einfo)
     return _outcome(request, exc, einfo.traceback)
@@ -150,14 +141,6 @@ def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
 def _exit_code(exc: SystemExit) -> int:
     """Return the exit code that the process would have had."""
     return exc.code if isinstance(exc.code, int) else int(exc.code is not None)
-
-
-def _exception_info(exc: BaseException) -> ExceptionInfo:
-    """Wrap ``exc`` for Celery's Request. It is raised first, because ExceptionInfo needs a traceback."""
-    try:
-        raise exc
-    except type(exc):
-        return ExceptionInfo()
 
 
 def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
@@ -257,15 +240,15 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
             with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
-                celery.on_failure(_exception_info(celery_errors.WorkerLostError(lost)))
+                celery.on_failure(exception_info(celery_errors.WorkerLostError(lost)))
         case Failed(error):
             is_lost = isinstance(error, WorkerLostError)
-            celery.on_failure(_exception_info(celery_errors.WorkerLostError(*error.args) if is_lost else error))
+            celery.on_failure(exception_info(celery_errors.WorkerLostError(*error.args) if is_lost else error))
             if request.trace.requeue is not None:
                 return Rejected(str(error), request.trace.requeue)
         case Rejected(crashes=crashes) if crashes:
             # Avoid Celery's WorkerLostError, for which the task's options could requeue it forever.
-            celery.on_failure(_exception_info(outcome.error))
+            celery.on_failure(exception_info(outcome.error))
     return outcome
 
 
@@ -284,7 +267,7 @@ def _report_timeout(celery: Any, limit: float) -> None:
     ``return_ok`` stops the second call from storing the failure and calling the errbacks again.
     """
     exc = celery_errors.TimeLimitExceeded(limit)
-    einfo = _exception_info(exc)
+    einfo = exception_info(exc)
     celery.on_timeout(False, limit)
     celery.on_failure(einfo, return_ok=True)
     if VERSION < ON_TIMEOUT_SENDS_SIGNAL:
@@ -309,7 +292,7 @@ class CeleryLinks(LinkBuilder):
         """Fail the task and its chord. This uses a thread, because the replacer must not block on the backend."""
         celery = cast(CeleryRequest, request).celery
         threading.Thread(
-            target=celery.on_failure, args=(_exception_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
+            target=celery.on_failure, args=(exception_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
         ).start()
 
 

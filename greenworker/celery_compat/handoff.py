@@ -16,7 +16,6 @@ from time import monotonic
 from typing import Any, NamedTuple, cast
 
 import billiard
-from billiard.einfo import ExceptionInfo
 from celery.app.defaults import DEFAULTS
 from celery.worker.request import Request as BaseRequest
 from kombu.entity import Queue
@@ -24,7 +23,7 @@ from kombu.entity import Queue
 from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import count_accepted
-from greenworker.celery_compat.requests import CeleryRequest, CeleryTask, TraceState
+from greenworker.celery_compat.requests import CeleryRequest, CeleryTask, TraceState, exception_info
 from greenworker.celery_compat.results.batched import document_writer
 from greenworker.celery_compat.results.store import share_backend
 from greenworker.celery_compat.versions import reason_for_fallback
@@ -81,15 +80,6 @@ def _failure(info: Any) -> Failure:
     return Failure(error.exc if type(error).__name__ == "ExceptionWithTraceback" else error, info.traceback)
 
 
-def _exception_info(failure: Failure) -> ExceptionInfo:
-    try:
-        raise failure.error
-    except BaseException:  # ExceptionInfo needs a traceback
-        info = ExceptionInfo()
-    info.traceback = failure.traceback
-    return info
-
-
 class CeleryHandoff(Handoff):
     """The Handoff of a Celery project."""
 
@@ -119,7 +109,7 @@ class CeleryHandoff(Handoff):
         trace = request.trace = state.trace
         trace.successors = tuple(map(self._with_queue, trace.successors, state.queues))
         for name, args in state.calls:
-            args = tuple(_exception_info(each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
+            args = tuple(exception_info(*each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
             if name != "on_success":
                 getattr(request.celery, name)(*args)
             elif args[0] or _has_own_request(request):

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
+from billiard.einfo import ExceptionInfo
 from celery.app.autoretry import add_autoretry_behaviour
 from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded
@@ -238,6 +239,17 @@ def own_request(task_id: str | None) -> CeleryRequest | None:
     return (
         request if isinstance(request, CeleryRequest) and request.id == task_id and request.stage is RUNNING else None
     )
+
+
+def exception_info(exc: BaseException, traceback: str | None = None) -> ExceptionInfo:
+    """Wrap ``exc`` for Celery's Request. It is raised first, because ExceptionInfo needs a traceback."""
+    try:
+        raise exc
+    except type(exc):
+        info = ExceptionInfo()
+    if traceback is not None:
+        info.traceback = traceback
+    return info
 
 
 def _on_ack(logger: Any, errors: Any) -> None:

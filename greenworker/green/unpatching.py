@@ -28,7 +28,6 @@ from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
 from typing import Any, NamedTuple
 
 MISSING: Any = object()
-GREEN_PACKAGES = ("gevent", "eventlet")
 # Modules that mean the green version of whatever they refer to. The last two are eventlet's copies of other modules.
 GREEN_MODULES = ("gevent.", "eventlet.", "greenworker.green.", "__patched_module_", "__original_module_")
 # What was built on these replacements works in native threads too. Thread-locals hold values that were set at startup.

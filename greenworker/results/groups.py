@@ -35,9 +35,6 @@ class GroupStore(Protocol):
     def set_chord_size(self, group_id: str, size: int) -> None:
         """Begin a chord of ``size`` parts. Call this before sending the last part."""
 
-    def add_to_chord(self, group_id: str) -> None:
-        """Make a chord wait for one more part."""
-
     def chord_progress(self, group_id: str) -> tuple[int, int | None]:
         """Return the number of counted parts, and the chord's size if it is known. (0, None) once it has ended."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
@@ -41,8 +40,6 @@ from greenworker.worker.timer import TimerStep
 if TYPE_CHECKING:
     from greenworker.beat.scheduler import Scheduler
     from greenworker.worker.beat_process import BeatProcess
-
-logger = logging.getLogger(__name__)
 
 BEAT_INDEX = 1 << 40  # in place of a child's index, for the fork server
 DEFAULT_HEARTBEAT = 30.0  # seconds; assumed when heartbeats are disabled

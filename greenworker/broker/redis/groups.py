@@ -78,9 +78,6 @@ class RedisGroups:
         key = self._prefix + group_id
         self._checked(("DEL", f"{key}.c"), _set(f"{key}.s", size, self._lifetime), *self._keep(key))
 
-    def add_to_chord(self, group_id: str) -> None:
-        self._checked(("INCR", f"{self._prefix}{group_id}.t"))
-
     def chord_progress(self, group_id: str) -> tuple[int, int | None]:
         return _progress(*self._checked(*_read_progress(self._prefix + group_id)))
 

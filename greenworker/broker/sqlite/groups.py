@@ -71,9 +71,6 @@ class SqliteGroups:
     def set_chord_size(self, group_id: str, size: int) -> None:
         self._update(group_id, self._lifetime, "size = ?, claim = NULL", size)
 
-    def add_to_chord(self, group_id: str) -> None:
-        self._update(group_id, self._lifetime, "added = added + 1")
-
     def chord_progress(self, group_id: str) -> tuple[int, int | None]:
         [(counted, size)] = self._database().read(_PROGRESS, (group_id,)) or [(0, None)]
         return counted, size

@@ -49,8 +49,7 @@ def test_group_is_saved_restored_and_deleted(groups: GroupStore) -> None:
 
 def test_chord_parts_keep_first_result_and_are_ordered_by_index(groups: GroupStore) -> None:
     assert not count(groups, "b1", 1, "first").sized
-    groups.set_chord_size("g", 3)
-    groups.add_to_chord("g")
+    groups.set_chord_size("g", 4)
     parts = [count(groups, "b1", 1, "second"), count(groups, "added", None), count(groups, "b", 1)]
     assert [(part.sized, part.claimed) for part in parts] == [(True, False)] * 3
     assert groups.chord_progress("g") == (3, 4)
