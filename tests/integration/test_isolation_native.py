@@ -42,7 +42,7 @@ def test_nothing_is_patched(scene: Scene) -> None:
     "task",
     [
         *("names_imported_earlier", "locks", "events_and_queues", "threads", "connections"),
-        *("processes", "terminals", "green_threads", "renew_while_computing"),
+        *("processes", "terminals", "green_threads", "renew_while_computing", "trio_and_uvloop"),
     ],
 )
 def test_feature_works_as_in_plain_process(scene: Scene, task: str) -> None:

@@ -25,6 +25,8 @@ from time import sleep
 import billiard
 import redis
 import requests
+import trio
+import uvloop
 from shop import SoftTimeLimitExceeded, app, begin, burn, note, task
 
 __all__ = ["app"]
@@ -232,6 +234,15 @@ def processes(self):
     for kind in billiard.Pool, multiprocessing.Pool, ProcessPoolExecutor:
         with kind(2) as pool:
             assert list(pool.map(abs, [-1, -2])) == [1, 2]
+
+
+@task
+def trio_and_uvloop(self):
+    async def loop_module():
+        return type(asyncio.get_running_loop()).__module__
+
+    trio.run(trio.to_thread.run_sync, time.sleep, 0.01)
+    assert uvloop.run(loop_module()) == "uvloop"
 
 
 @task

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
-
 import pytest
 
 from tests.support.greenproc import GREEN_POOLS, run_patched
@@ -53,13 +51,11 @@ def test_get_event_loop_makes_a_loop_for_each_green_thread(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/get_event_loop"))
 
 
-@pytest.mark.skipif(not find_spec("uvloop"), reason="uvloop is not installed")
 @green_pools
 def test_uvloop_run_yields_to_other_green_threads(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/with_uvloop"))
 
 
-@pytest.mark.skipif(not find_spec("trio"), reason="trio is not installed")
 @green_pools
 def test_trio_run_raises_and_suggests_threads_pool(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/with_trio"))
