@@ -93,7 +93,7 @@ Job = Callable[[Run], None]
 class Pool(Protocol):
     """Runs at most ``size`` jobs at once. A green pool must be used from one hub; others are thread-safe.
 
-    Pools inherit from it. The defaults suit one that is not paced, and runs its jobs itself.
+    Pools inherit from it. The defaults suit one that is not paced.
     """
 
     capabilities: Capabilities
@@ -139,9 +139,9 @@ class Pool(Protocol):
     def run_waiting(self) -> bool:
         """Run one waiting job in the calling thread, and return whether there was one.
 
-        The consumer loop calls this on every iteration, for the solo pool.
+        The consumer loop calls this on every iteration, for the solo pool. Other pools run their jobs themselves, and
+        always return False.
         """
-        return False
 
     def grow(self, n: int) -> None:
         """Add ``n`` slots."""

@@ -143,6 +143,9 @@ class SlotPool(Pool):
         else:
             self._queue.append(run)
 
+    def run_waiting(self) -> bool:
+        return False
+
     def grow(self, n: int) -> None:
         self._size += n
         self._fill()
