@@ -20,6 +20,7 @@ from greenworker.app.send.publishers import SentEventPublisher, SignallingPublis
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import driver_class_for, make_driver
+from greenworker.broker.failed_tasks import FailedStore
 from greenworker.broker.publisher import Publisher, PublisherOptions
 from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
@@ -288,6 +289,11 @@ def revoke_store(settings: Settings) -> RevokeStore:
 def control_state_store(settings: Settings) -> RevokeStore:
     """Return the broker's store of control state (protocol/control_state.py) for workers that start later."""
     return driver_for(settings).revoke_store(CONTROL_STATE)
+
+
+def failed_store(settings: Settings) -> FailedStore | None:
+    """Return the broker's store of failed tasks, or None if it cannot keep them."""
+    return driver_for(settings).failed_store(publisher_options(settings))
 
 
 def results_options(settings: Settings, *, create: bool = False) -> ResultsOptions:

@@ -50,6 +50,12 @@ def fixed_time_limits(app: App) -> Iterator[tuple[str, tuple[str, ...]]]:
             yield task.name, tuple(given)
 
 
+def keep_failed_for(app: App, task: Task) -> float:
+    """Return the seconds for which a failure of ``task`` is kept, or 0."""
+    own = getattr(_task_section(app, task)[1], "keep_failed", None)
+    return app.settings.task.keep_failed if own is None else float(own)
+
+
 def _task_section(app: App, task: Task) -> tuple[str, TaskPatternSettings | None]:
     """Return the task's section and its name. Celery's own tasks keep their policy: chords depend on it."""
     pattern = find_pattern(app.settings.tasks, task.name)

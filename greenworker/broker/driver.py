@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
+    from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -165,6 +166,10 @@ class Driver:
         from greenworker.broker.task_stores import NullRevokeStore
 
         return NullRevokeStore()
+
+    def failed_store(self, options: PublisherOptions) -> FailedStore | None:
+        """Return the store of failed tasks, which connects on first use, or None if this broker cannot keep them."""
+        return None
 
     def start_log(self) -> StartLog | None:
         """Return the cluster-wide log of started redelivered tasks, or None if this broker cannot store it."""

@@ -30,6 +30,7 @@ COMMANDS = {
     "control": "greenworker.cli.commands.control",
     "reload": "greenworker.cli.commands.reload",
     "events": "greenworker.cli.commands.events",
+    "failed": "greenworker.cli.commands.failed",
     "dead": "greenworker.cli.commands.dead",
     "purge": "greenworker.cli.commands.purge",
     "unpark": "greenworker.cli.commands.unpark",

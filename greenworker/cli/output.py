@@ -108,8 +108,13 @@ def confirm_delete(what: str) -> bool:
     """Ask on the terminal whether to delete ``what``. Raise UsageError if there is no terminal."""
     if not sys.stdin.isatty():
         raise UsageError(f"this would delete {what}, but there is no terminal to confirm on: add --force")
-    print(f"Delete {what}. Type {CONFIRMATION} to continue: ", end="", flush=True)
+    return confirm(f"Delete {what}", "Nothing was deleted.")
+
+
+def confirm(action: str, declined: str) -> bool:
+    """Ask on the terminal whether to carry out ``action``. If not, print ``declined``."""
+    print(f"{action}. Type {CONFIRMATION} to continue: ", end="", flush=True)
     if sys.stdin.readline().strip().lower() == CONFIRMATION:
         return True
-    print("Nothing was deleted.")
+    print(declined)
     return False

@@ -50,6 +50,7 @@ from greenworker.settings.secrets import mask, mask_url
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
+from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
@@ -290,6 +291,7 @@ def banner(controller: WorkController) -> str:
         "broker": ", ".join(mask_url(url) for url in settings.broker.url),
         "results": mask(settings.results.url) or "none",
         "queues": ", ".join(_queue(queue) for queue in controller.queues.values()),
+        "failed": describe_keeping(settings),
         "loop": loop,
     }
     if (children := controller.isolation.describe()) is not None:

@@ -65,6 +65,10 @@ class Revocations:
             return True
         return bool(message.stamps and self.by_stamp) and any(stamp in self.by_stamp for stamp in stamps_of(message))
 
+    def covers_any(self, task_id: str, stamps: Iterable[str]) -> bool:
+        """Like ``covers``, for a task of which only the id and the stamps are known."""
+        return task_id in self.by_id or any(stamp in self.by_stamp for stamp in stamps)
+
     def listing(self) -> list[str]:
         """Return the revoked ids, oldest first."""
         return list(self.by_id)

@@ -2,7 +2,8 @@
 
 ``Settler.settle`` and ``Settler._complete`` hold the whole sequence, top to bottom:
 
-1. Decide. Run the ``on_outcome`` hooks, look up the outcome in ``RULES`` and build the task's links.
+1. Decide. Run the ``on_outcome`` hooks, look up the outcome in ``RULES`` and build the task's links. Hand a
+   failure to ``keep_failed``, for which no later step waits.
 2. Store the result. If the task is a part of a chord, count it (chords.py).
 3. Notify middleware (the ``after_store`` hooks), which sends the task's event.
 4. Publish the links, the retry or the dead letter.
@@ -127,6 +128,8 @@ class Settler:
         self._clock = clock
         self._middleware = middleware
         self._chords = self.open_chords()
+        # Called with each outcome other than a success after which the message is gone. Neither blocks nor raises.
+        self.keep_failed: Callable[[Request, Outcome], None] = lambda request, outcome: None
         links.on_unsent = self._count_unsent
 
     # --- the sequence -------------------------------------------------------------------------------------------
@@ -139,13 +142,16 @@ class Settler:
         # 1. Decide.
         request.runtime = self._clock.monotonic() - request.started_at
         hooks = self._middleware.returned if request.returned else self._middleware.new
-        for hook in hooks.on_success if type(outcome) is Succeeded else hooks.on_outcome:
+        succeeded = type(outcome) is Succeeded
+        for hook in hooks.on_success if succeeded else hooks.on_outcome:
             hook(request, outcome)
         late, early = RULES[type(outcome)]
         acked = request.delivery.settled is not None
         disposal = early if acked else late
         if disposal is _LOST:
             outcome, disposal = _report_lost(request, outcome), _ACK
+        if not succeeded and disposal is _ACK:
+            self.keep_failed(request, outcome)
         links: Sequence[Link] = self._links.of(request, outcome) if request.message.linked else ()
         if acked and (type(outcome) in _REPLACED or (links and outcome.error is None)):
             self._replacer.wait_for_capacity()  # backpressure: the prefetch limit does not cover acked messages
@@ -256,6 +262,7 @@ class Settler:
         meta = unstorable(meta, exc)
         if isinstance(outcome, Succeeded):  # the caller will read a failure, so errbacks run instead of callbacks
             outcome = Failed(meta.result, "")
+            self.keep_failed(request, outcome)
             if request.message.linked:
                 links = self._links.of(request, outcome)
                 meta.children = children(links)
@@ -377,6 +384,7 @@ class Settler:
         """Repeat steps 2 and 3 with a failure, for a request whose replacement message cannot be sent."""
         logger.error("Task %s failed because its next message cannot be sent: %s", request, exc)
         failed = Failed(exc, "")
+        self.keep_failed(request, failed)
         try:
             yield partial(self.results.store, self._meta(request, failed))
         except EncodeError as error:

@@ -162,6 +162,27 @@ class Duration(_OneLine):
 
 
 @record
+class DurationOrNo(_OneLine):
+    """A duration, or ``no``, whose value is 0."""
+
+    duration: Duration
+    metavar: str = "DURATION|no"
+
+    @property
+    def expected(self) -> str:
+        return f"no, or {self.duration.expected}"
+
+    def parse(self, text: str) -> float:
+        try:
+            return 0.0 if text.lower() in _FALSE else self.duration.parse(text)
+        except ValueError:
+            raise ValueError(self.expected) from None
+
+    def format(self, value: float) -> str:
+        return self.duration.format(value) if value else "no"
+
+
+@record
 class Size(_OneLine):
     """Bytes, written ``64MiB``, ``512KiB``."""
 

@@ -31,6 +31,7 @@ from greenworker.settings.kinds import (
 from greenworker.settings.named import (
     GREEN,
     ISOLATIONS,
+    KEEP_FAILED,
     LimitSettings,
     PeriodicSettings,
     QueueSettings,
@@ -119,6 +120,11 @@ class TaskSettings:
         3,
         Integer(3, 1_000_000),
         "Dead-letter a task after the process has died this many times while running it.",
+    )
+    keep_failed: float = setting(
+        3 * units.DAY,
+        KEEP_FAILED,
+        "How long a task that has failed is kept on the broker, with its arguments, for greenworker failed.",
     )
     ignore_result: bool = setting(False, Boolean(), "Do not store results.")
     track_started: bool = setting(False, Boolean(), "Store the STARTED state when a task starts.")

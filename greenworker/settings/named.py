@@ -20,6 +20,7 @@ from greenworker.settings.kinds import (
     Boolean,
     Choice,
     Duration,
+    DurationOrNo,
     Integer,
     Names,
     Text,
@@ -30,6 +31,8 @@ from greenworker.settings.kinds import (
 
 MAX_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
 ISOLATIONS = AUTO, GREEN, PROCESS = ("auto", "green", "process")
+MAX_KEEP_FAILED = 30 * units.DAY
+KEEP_FAILED = DurationOrNo(Duration(minimum=units.SECOND, maximum=MAX_KEEP_FAILED))
 
 
 @record
@@ -186,6 +189,9 @@ class TaskPatternSettings:
     )
     retry_backoff_max: float | None = optional(Duration(minimum=units.SECOND), "Its upper bound.", default_note=_OWN)
     retry_jitter: bool | None = optional(Boolean(), "Wait a random part of that delay.", default_note=_OWN)
+    keep_failed: float | None = optional(
+        KEEP_FAILED, "How long these tasks are kept after a failure.", default_note="[task] keep_failed"
+    )
 
 
 _SCOPE = Choice(("worker", "cluster"))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from kombu.clocks import LamportClock
 
 from greenworker.app.context import CURRENT
-from greenworker.app.services import open_broadcasts, start_log
+from greenworker.app.services import failed_store, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
 from greenworker.base.resources import available_bytes
 from greenworker.broker.dead_letters import DeadLetters
@@ -64,6 +64,7 @@ from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.settings import Settings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
+from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.limits import WorkerLimits
 from greenworker.worker.state_db import StateDB
 
@@ -110,6 +111,10 @@ class Execution:
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
+        store = failed_store(worker.settings)
+        self._keeper = None if store is None else FailureKeeper(app, store, worker.clock, worker.hostname)
+        if self._keeper is not None:
+            self._settler.keep_failed = self._keeper.keep
         self.running = RunningTasks(worker.ledger, worker.pool, self._settler)
         self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.dispatcher)
         self._limit_calls = self._limits.calls
@@ -197,6 +202,8 @@ class Execution:
         if self._limit_calls is not None:
             self._limit_calls.stop()
         self.results.stop()
+        if self._keeper is not None:
+            self._keeper.stop()
         self.events.stop()  # the events step does not do this if the consumer stopped while disconnected
         self.broadcasts.close()
         self._poison_detector.close()

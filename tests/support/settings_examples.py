@@ -14,6 +14,7 @@ _NUMBERS = {
     kinds.SlotCount: "17",
     kinds.Number: "17",
     kinds.Duration: "7s",
+    kinds.DurationOrNo: "7s",
     kinds.Size: "3MiB",
 }
 _TEXTS = {

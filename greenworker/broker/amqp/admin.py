@@ -29,6 +29,7 @@ from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.delays import relay_of, relay_suffix, routing_suffix
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.publisher import AmqpPublisher
+from greenworker.broker.amqp.task_stores import lock_queue
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope, QueueSpec
@@ -180,19 +181,31 @@ class Browser:
 class AmqpDeadQueue:
     """The DeadQueue (broker/dead_letters.py) for RabbitMQ. A dead letter's handle is a BrowsedMessage.
 
-    Dead letters are released as early as possible, and reacquired when they are to be moved.
+    Dead letters are released as early as possible, and reacquired when they are to be moved. With ``exclusive``,
+    readers take turns until ``close``, instead of each seeing only what the others do not hold.
     """
 
     def __init__(
-        self, urls: Sequence[str], name: str, connecting: ConnectionOptions, options: PublisherOptions
+        self,
+        urls: Sequence[str],
+        name: str,
+        connecting: ConnectionOptions,
+        options: PublisherOptions,
+        *,
+        exclusive: bool = False,
     ) -> None:
         self._name = name
-        self._error_prefix = f"dead letters of {name}"
+        self._lock_timeout = options.timeout if exclusive else None
+        self._error_prefix = f"queue {name}" if exclusive else f"dead letters of {name}"
         self._publisher = AmqpPublisher(urls, connecting, options)
         self._browser = Browser(urls, dataclasses.replace(connecting, reply_timeout=options.timeout))
 
     def browse(self) -> Iterator[DeadLetter]:
         with _translate_errors(self._error_prefix):
+            if self._lock_timeout is not None:
+                if self._browser.count(self._name) is None:
+                    return
+                lock_queue(self._browser.connection, self._name, time.monotonic() + self._lock_timeout)
             for found in self._browser.read(self._name):
                 yield DeadLetter(found.content.read(), found)
 

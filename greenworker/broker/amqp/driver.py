@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery
+    from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
@@ -93,6 +94,11 @@ class AmqpDriver(Driver):
         from greenworker.broker.amqp.beat import AmqpBeatStore
 
         return AmqpBeatStore(self.urls, self.connecting, options)
+
+    def failed_store(self, options: PublisherOptions) -> FailedStore:
+        from greenworker.broker.amqp.failed_tasks import AmqpFailedStore
+
+        return AmqpFailedStore(self.urls, self.connecting, options)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.amqp.task_stores import AmqpRevokes

@@ -120,9 +120,9 @@ class AmqpPublisher:
                 return
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
-        publish_then_ack(self._publish_through_alarm, replacements, timeout)
+        publish_then_ack(self.publish_through_alarm, replacements, timeout)
 
-    def _publish_through_alarm(self, messages: Sequence[Outgoing], timeout: float | None) -> None:
+    def publish_through_alarm(self, messages: Sequence[Outgoing], timeout: float | None = None) -> None:
         """Publish ``messages``, waiting out any resource alarm.
 
         The replacer retries until it succeeds, and during an alarm every attempt would leave a copy that RabbitMQ

@@ -63,7 +63,7 @@ class AmqpRevokes:
         connection.reply_timeout = max(0.1, deadline - time.monotonic())
         try:
             connection.channel().queue_declare(self._queue.name, passive=True)
-            _lock(connection, self._queue.name, deadline)
+            lock_queue(connection, self._queue.name, deadline)
             return _read(connection, self._queue.name, deadline)
         except NotFound:
             return RevokedTasks()  # nothing has ever been revoked
@@ -73,7 +73,7 @@ class AmqpRevokes:
             connection.close_nowait()  # RabbitMQ requeues the messages before it deletes the lock
 
 
-def _lock(connection: AmqpConnection, queue: str, deadline: float) -> None:
+def lock_queue(connection: AmqpConnection, queue: str, deadline: float) -> None:
     """Acquire the lock, which ``connection`` holds until it closes. Raise BrokerError at the monotonic ``deadline``."""
     channel = connection.channel()
     while True:
@@ -82,7 +82,7 @@ def _lock(connection: AmqpConnection, queue: str, deadline: float) -> None:
             return
         except ResourceLocked:
             if time.monotonic() > deadline:
-                raise BrokerError(f"queue {queue}: timed out waiting for another worker to finish reading it") from None
+                raise BrokerError(f"queue {queue}: timed out waiting for another client to finish reading it") from None
             time.sleep(LOCK_RETRY_DELAY)
 
 

@@ -107,6 +107,7 @@ class RedisDeadQueue:
 
     def __init__(self, urls: Sequence[str], name: str, connecting: ConnectionOptions, timeout: float) -> None:
         self._name = name
+        self._error_prefix = f"dead letters of {name}"
         self._timeout = timeout
         self._conn: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
         self._offset = 0  # messages of the current list that were read and are still in it
@@ -153,4 +154,4 @@ class RedisDeadQueue:
         return sum(counts)
 
     def _call(self, commands: Sequence[Command]) -> Sequence[Any]:
-        return self._conn.call_checked(commands, self._timeout, f"dead letters of {self._name}")
+        return self._conn.call_checked(commands, self._timeout, self._error_prefix)

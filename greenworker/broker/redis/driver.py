@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope
+    from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth, StrayQueue
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
@@ -114,6 +115,11 @@ class RedisDriver(Driver):
         from greenworker.broker.redis.beat import RedisBeatStore
 
         return RedisBeatStore(self.urls, self.connecting, publishing, options)
+
+    def failed_store(self, options: PublisherOptions) -> FailedStore:
+        from greenworker.broker.redis.failed_tasks import RedisFailedStore
+
+        return RedisFailedStore(self.urls, self.connecting, options.timeout)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.redis.task_stores import RedisRevokes

@@ -3,6 +3,7 @@
 greenworker's keys all start with ``greenworker:``. The main ones are:
 
 * ``sessions``, a sorted set: consumer session -> expiry of its lease (milliseconds, by Redis' clock)
+* ``failed``, ``failed:ID`` and two more: the tasks that have failed (failed_tasks.py)
 * ``held:SESSION``, a sorted set: tag of each unsettled message of the session -> its sequence number
 * ``idle:QUEUE``, a sorted set: session that waits for a message -> since when (consumer/line.py)
 * ``parked``, a sorted set of messages that are delayed on the broker: list key, NUL, message -> due time (milliseconds)

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope
+    from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
@@ -91,6 +92,11 @@ class SqliteDriver(Driver):
         from greenworker.broker.sqlite.beat import SqliteBeatStore
 
         return SqliteBeatStore(database_path(self.urls[0]), publishing, options)
+
+    def failed_store(self, options: PublisherOptions) -> FailedStore:
+        from greenworker.broker.sqlite.failed_tasks import SqliteFailedStore
+
+        return SqliteFailedStore(database_path(self.urls[0]), options.synchronous)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.sqlite.task_stores import SqliteRevokes

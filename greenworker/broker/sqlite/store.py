@@ -359,8 +359,8 @@ class QueueStore(Database):
         for (id,) in self.read(f"SELECT id FROM messages WHERE queue = ? AND {selection}", (queue,)):
             rows = self.read(
                 "SELECT id, attempt, queue, head, body FROM messages JOIN contents USING (id)"
-                " WHERE id = ? AND owner IS NULL",
-                (id,),
+                " WHERE id = ? AND owner IS NULL AND (expires_at IS NULL OR expires_at > ?)",
+                (id, time.time()),
             )
             yield from (ClaimedMessage(*row) for row in rows)
 

@@ -50,6 +50,8 @@ MAX_BODY_CHARS = 10_000  # for a body that cannot be decoded
 MIN_REASON_CHARS = 20
 GAP = 3  # spaces between table columns
 Item = TypeVar("Item")  # a dead letter, with or without its parsed headers
+Found = TypeVar("Found", bound=FoundDeadLetter)
+MoreFields = Sequence[Mapping[str, str]]  # for each message, if any
 _NOT_SHOWN = BROKER_HEADERS | {"argsrepr", "kwargsrepr"}
 
 _DESCRIPTION = """\
@@ -84,14 +86,16 @@ examples:
 def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
+    reasons = "malformed, unsigned, unknown, rejected, crashed, or part of the reason text"
+    add_flags(parser, reason=f"select messages by reason: {reasons}", asking="drop")
+
+
+def add_flags(parser: argparse.ArgumentParser, *, reason: str, asking: str) -> None:
+    """Add the flags that ``failed`` has too. ``reason`` is the help of --reason, ``asking`` the actions that ask."""
     parser.usage = "%(prog)s list|show|retry|drop [OPTIONS] [ID ...]"
     parser.add_argument(WORDS, nargs="*", metavar="ACTION [ID ...]", help="the action, and the messages to apply it to")
     parser.add_argument("--task", metavar="PATTERN", help="select messages by task name; * matches any characters")
-    parser.add_argument(
-        "--reason",
-        metavar="TEXT",
-        help="select messages by reason: malformed, unsigned, unknown, rejected, crashed, or part of the reason text",
-    )
+    parser.add_argument("--reason", metavar="TEXT", help=reason)
     parser.add_argument("--all", action="store_true", help="select all messages (retry, drop)")
     parser.add_argument(
         "--limit",
@@ -100,25 +104,31 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help=f"maximum number of messages (default for list: {DEFAULT_LIST_LIMIT})",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line (list, show)")
-    parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation (drop)")
+    parser.add_argument("-f", "--force", action="store_true", help=f"do not ask for confirmation ({asking})")
     add_arguments(parser, shown=SHOWN_WITH_QUEUES)
 
 
-def run(namespace: argparse.Namespace) -> int:
-    """Find the selected messages and apply the action to them."""
+def read_action(command: str, namespace: argparse.Namespace, filters: Sequence[str]) -> tuple[str, list[str], int]:
+    """Return the action, the ids and the limit. ``filters`` are the flags that select messages. Raises UsageError."""
     action, *ids = namespace.words or [""]
     if action not in ACTIONS:
         raise UsageError(f"expected one of {', '.join(ACTIONS)}, got {action or 'nothing'}; see --help")
-    chosen = bool(ids or namespace.task or namespace.reason)
-    if action != "list" and not chosen and not namespace.all:
+    if action != "list" and not (ids or namespace.all or any(getattr(namespace, name) for name in filters)):
+        flags = ", ".join(f"--{name}" for name in filters)
         raise UsageError(
-            f"no messages selected; pass IDs, --task, --reason or --all, such as: greenworker dead {action} ID"
+            f"no messages selected; pass IDs, {flags} or --all, such as: greenworker {command} {action} ID"
         )
     short = next((word for word in ids if len(word) < MIN_ID_CHARS), None)
     if short is not None:
         raise UsageError(f"expected at least {MIN_ID_CHARS} characters of an ID, got {short!r}")
+    return action, ids, namespace.limit or (DEFAULT_LIST_LIMIT if action == "list" else MAX_MESSAGES)
+
+
+def run(namespace: argparse.Namespace) -> int:
+    """Find the selected messages and apply the action to them."""
+    action, ids, limit = read_action(COMMAND, namespace, ("task", "reason"))
+    chosen = bool(ids or namespace.task or namespace.reason)
     app = client_app(COMMAND, namespace)
-    limit = namespace.limit or (DEFAULT_LIST_LIMIT if action == "list" else MAX_MESSAGES)
     with contextlib.ExitStack() as stack:
         dead_letters = matching(find_dead_letters(app, app.settings.worker.consumed_queues, stack), ids, namespace)
         found = sorted(itertools.islice(dead_letters, limit), key=lambda each: each.content.last_death.at or "")
@@ -126,7 +136,7 @@ def run(namespace: argparse.Namespace) -> int:
         if action in READ_ONLY_ACTIONS:
             # Release the messages before printing: on RabbitMQ they are hidden from other clients while we hold them
             stack.close()
-        found = _resolve_ids(ids, found)
+        found = resolve_ids(ids, found)
         if not found:
             names = ", ".join(dead_name(name) for name in app.settings.worker.consumed_queues)
             print(f"No {'matching ' if chosen else ''}dead letters in {names}.", file=sys.stderr)
@@ -150,14 +160,15 @@ def matching(
     """Yield the selected dead letters. Stop reading once every ID has an exact match."""
     missing = set(ids)
     for each in dead_letters:
-        if _matches(each.content, ids, namespace.task, namespace.reason):
+        if matches(each.content, ids, namespace.task, namespace.reason):
             yield each
             missing.discard(each.content.id)
             if ids and not missing:
                 return
 
 
-def _matches(info: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: str | None) -> bool:
+def matches(info: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: str | None) -> bool:
+    """Return whether a message has one of ``ids``, if there are any, and passes --task and --reason."""
     if ids and not info.id.startswith(tuple(ids)):
         return False
     if task is not None and not fnmatch.fnmatchcase(info.task or "", task):
@@ -166,7 +177,7 @@ def _matches(info: DeadLetterInfo, ids: Sequence[str], task: str | None, reason:
     return reason is None or reason == death.kind or reason.lower() in death.reason.lower()
 
 
-def _resolve_ids(ids: Sequence[str], found: Sequence[FoundDeadLetter]) -> list[FoundDeadLetter]:
+def resolve_ids(ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
     """Return the dead letters that ``ids`` refer to. An exact match excludes longer IDs with that prefix.
 
     Raise UsageError if an abbreviated ID is ambiguous.
@@ -248,23 +259,28 @@ READ_ONLY_ACTIONS = {"list", "show"}
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
-def print_json(dead_letters: Sequence[DeadLetterInfo], envelopes: Sequence[Envelope] = ()) -> None:
+def print_json(
+    dead_letters: Sequence[DeadLetterInfo], envelopes: Sequence[Envelope] = (), more: MoreFields = ()
+) -> None:
     """Print one line of JSON per dead letter. With ``envelopes``, include the messages themselves."""
     for index, info in enumerate(dead_letters):
         death, *history = [asdict(each) for each in info.deaths]
-        fields = {"id": info.id, "task": info.task, **death, "history": history}
+        fields = {"id": info.id, "task": info.task, **death, "history": history, **(more[index] if more else {})}
         if envelopes:
             envelope = envelopes[index]
-            fields |= {"headers": envelope.headers, "properties": envelope.properties, **_content(envelope)}
+            fields |= {"headers": envelope.headers, "properties": envelope.properties, **content_of(envelope)}
         print(json.dumps(fields, default=str))
 
 
-def show_list(console: Console, dead_letters: Sequence[DeadLetterInfo]) -> None:
-    """Print a table with a row per dead letter. The reason is truncated to fit the terminal."""
+def show_list(console: Console, dead_letters: Sequence[DeadLetterInfo], arguments: Sequence[str] = ()) -> None:
+    """Print a table with a row per dead letter, and its ``arguments``. The reason is truncated to fit the terminal."""
     id_chars = _distinct_prefix_length({info.id for info in dead_letters})
     with_queue = len({info.last_death.queue for info in dead_letters}) > 1
-    table = make_table("ID", "Task", *(["Queue"] if with_queue else []), "Age", "Attempts", "Reason")
+    last = ["Arguments", "Error"] if arguments else ["Reason"]
+    table = make_table("ID", "Task", *(["Queue"] if with_queue else []), "Age", "Attempts", *last)
     rows = [_cells(info, id_chars, with_queue, console.width // 3) for info in dead_letters]
+    for row, text in zip(rows, arguments, strict=False):
+        row.insert(-1, bounded_text(_plain(text, newlines=False), console.width // 6))
     names = [str(column.header) for column in table.columns]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
     reason_width = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - GAP * (len(widths) - 1))
@@ -280,9 +296,11 @@ def _cells(info: DeadLetterInfo, id_chars: int, with_queue: bool, max_width: int
     return [_plain(cell, newlines=False) for cell in [*cells, f"{death.kind}: {death.reason}"]]
 
 
-def show_details(console: Console, dead_letters: Sequence[tuple[DeadLetterInfo, Envelope]]) -> None:
+def show_details(
+    console: Console, dead_letters: Sequence[tuple[DeadLetterInfo, Envelope]], more: MoreFields = ()
+) -> None:
     """Print the full details of each dead letter."""
-    for info, envelope in dead_letters:
+    for index, (info, envelope) in enumerate(dead_letters):
         console.print(Text(_plain(f"{info.task or 'no task'}  {info.id}"), "bold"))
         table = Table(box=None, pad_edge=False, show_header=False)
         table.add_column(style="dim", no_wrap=True)
@@ -290,15 +308,15 @@ def show_details(console: Console, dead_letters: Sequence[tuple[DeadLetterInfo, 
         for number, death in enumerate(info.deaths):
             table.add_row("previously" if number else "reason", Text(_plain(_describe(death))))
         headers = {name: value for name, value in envelope.headers.items() if not _is_redundant(name, value)}
-        rows = {**_content(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
-        for name, value in {**rows, "headers": headers}.items():
+        rows = {**content_of(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
+        for name, value in {**rows, "headers": headers, **(more[index] if more else {})}.items():
             text = value if isinstance(value, str) else pprint.pformat(value, width=max(40, console.width - 16))
             table.add_row(name, Text(_plain(text)))
         console.print(table)
         console.print()
 
 
-def _content(envelope: Envelope) -> dict[str, Any]:
+def content_of(envelope: Envelope) -> dict[str, Any]:
     """Return the task's arguments and retry count, or the raw body if it cannot be decoded."""
     try:
         message = decode_task(envelope, ("json",))  # JSON only: unpickling would run code from the message

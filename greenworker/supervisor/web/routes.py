@@ -99,6 +99,8 @@ class HttpRoutes:
             "/running": self._running,
             "/stack": self._stack,
             "/dead": self._dead,
+            "/failed": self._failed,
+            "/failed/tasks": self._failed_tasks,
         }
         self._writes: Mapping[str, RouteHandler] = {
             "/pause": self._pause,
@@ -107,6 +109,8 @@ class HttpRoutes:
             "/close_breaker": self._close_breaker,
             "/dead/retry": self._retry,
             "/dead/drop": self._drop,
+            "/failed/retry": self._change_failed,
+            "/failed/drop": self._change_failed,
             "/renew": self._reload,
         }
 
@@ -220,6 +224,17 @@ class HttpRoutes:
         counted = self._overview.backlog.get("dead", {}).get(queue, 0)  # RabbitMQ does not count those being read
         return {"total": max(counted, len(answer["letters"])), **answer}
 
+    async def _failed(self, request: HttpRequest, trusted: bool) -> Any:
+        try:
+            return {"groups": visible((await self._ask_one("failed"))["groups"], trusted)}
+        except BadRequestError as exc:
+            raise BadRequestError(exc.status, f"they cannot be read: {reason_for(trusted, str(exc))}") from None
+
+    async def _failed_tasks(self, request: HttpRequest, trusted: bool) -> Any:
+        self._require_token(trusted)
+        group = {key: request.query.get(key, "") for key in ("name", "exception")}
+        return await self._ask_one("failed_tasks", limit=MAX_TASKS, **group)
+
     # --- changes ----------------------------------------------------------------------------------------------------
 
     async def _pause(self, request: HttpRequest, trusted: bool) -> Any:
@@ -243,6 +258,13 @@ class HttpRoutes:
     async def _drop(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_drop", queue=self._queue_in(request), ids=_ids(request))
         return _counted(answer["count"], "deleted")
+
+    async def _change_failed(self, request: HttpRequest, trusted: bool) -> Any:
+        retry, group = request.path.endswith("retry"), {key: _field(request, key, str) for key in ("name", "exception")}
+        chosen = {"id": _field(request, "id", str, ""), "until": _field(request, "until", str, "")}
+        answer = await self._ask_one("failed_change", retry=retry, **group, **chosen)
+        done = f"{answer['count']} {'task' if answer['count'] == 1 else 'tasks'} {'sent again' if retry else 'deleted'}"
+        return {"ok": "; ".join([done, *(f"{count} skipped: {why}" for why, count in answer["skipped"].items())])}
 
     async def _reload(self, request: HttpRequest, trusted: bool) -> Any:
         self._request_reload()

@@ -29,6 +29,7 @@ from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.watchdog.preemption import find_request
+from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class WorkerInspector:
         # Counter values as last reported. A worker that restarted in the same process has already used CPU time.
         self._counted: Counter[str] = Counter({"cpu_seconds": time.process_time()})
         self._surveyor = Surveyor(worker.consumer)
+        self._failed = FailedQueries(worker.app, self._surveyor.all_queues, worker.consumer.parts.revocations)
 
     # --- metrics ----------------------------------------------------------------------------------------------------
 
@@ -125,6 +127,9 @@ class WorkerInspector:
             "dead": self._dead,
             "dead_retry": self._retry,
             "dead_drop": self._drop,
+            "failed": self._failed.groups,
+            "failed_tasks": self._failed.tasks,
+            "failed_change": self._failed.change,
             "broadcast": self._broadcast,
         }
         return answers[query](**arguments)

@@ -105,6 +105,10 @@ class Surveyor(Backlog):
             raise GreenworkerError(f"{node:.100} has not replied within {KNOWN_NODE_TIMEOUT:g} s")
         return replies[node]
 
+    def all_queues(self) -> list[str]:
+        """Return the queues that the app names, those of this worker, and those of the other nodes."""
+        return sorted({*self._queues(), *self._app.known_queues()})
+
     def _queues(self) -> list[str]:
         """Return the queues of this worker, and those that the nodes named when they were last asked."""
         theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))

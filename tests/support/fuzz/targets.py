@@ -41,6 +41,7 @@ from greenworker.errors import MalformedMessage, ResultsError, SettingsError, Un
 from greenworker.protocol.claims import read_claim
 from greenworker.protocol.dead_letters import dead_letter, for_requeue, read_dead_letter
 from greenworker.protocol.events import decode_node_event
+from greenworker.protocol.failed_tasks import FailureDetails, for_retry, pack_failure, unpack_failure
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task, encode_task
 from greenworker.protocol.pidbox import REPLY_EXCHANGE, decode_command, encode_reply
 from greenworker.protocol.results import ResultMeta, decode_meta, encode_meta
@@ -95,6 +96,22 @@ def take_message(envelope: Envelope) -> None:
         check_signature(envelope, KEYS)
     except UnsignedMessage as exc:
         assert exc.reason
+
+
+def failed_task(data: bytes) -> None:
+    """Parse a failed task that is kept on the broker, and build its retry."""
+    try:
+        letter, info, _ = unpack_failure(data, "q")
+        for keys in ((), KEYS):
+            for_retry(letter, info, keys, AT)
+    except MalformedMessage as exc:
+        assert exc.reason
+
+
+def _failed(protocol: int) -> bytes:
+    envelope = sign(encode_task(TaskMessage("id", "shop.add", [1], retries=2), protocol=protocol), KEYS)
+    letter = dead_letter(envelope, queue="q", reason="why", kind="KeyError", at=AT, hostname=NODE)
+    return pack_failure(letter, FailureDetails("id", "shop.add", "(1,)", "Traceback", ["a=b"], 1.5))
 
 
 def redis_message(data: bytes) -> None:
@@ -339,6 +356,7 @@ TARGETS: Mapping[str, Target] = {
             b"1e999",
         ),
     ),
+    "failed_task": Target(failed_task, [_failed(1), _failed(2)], (b"null", b"[]", b"{}", b"1e999", b"\n")),
     "redis_message": Target(
         redis_message,
         [

@@ -21,7 +21,9 @@ SHOWN = {
     **dict.fromkeys(
         ("status", "inspect", "control", "events", "unpark"), BROKER | {STATE, "--worker-app", "--broker-accept"}
     ),
-    **dict.fromkeys(("dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}),
+    **dict.fromkeys(
+        ("failed", "dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}
+    ),
     **dict.fromkeys(
         ("queues", "task", "doctor"), BROKER | {STATE, "--worker-app", "--broker-accept", "--worker-queues"}
     ),
@@ -85,7 +87,8 @@ def test_unknown_flag_suggests_closest_match(command: str, capsys: pytest.Captur
 @pytest.mark.parametrize("command", COMMANDS)
 def test_settings_hidden_from_help_are_accepted(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     """A bad value for one is reported as an invalid setting, not as an unknown flag."""
-    words = {"call": ["shop.add"], "dead": ["list"], "inspect": ["ping"], "control": ["heartbeat"]}.get(command, [])
+    actions = {"call": "shop.add", "failed": "list", "dead": "list", "inspect": "ping", "control": "heartbeat"}
+    words = actions.get(command, "").split()
     code, _, err = ran(capsys, command, *words, "--worker-strict", "maybe", "--log-color=pink")
     assert code == 78
     assert "bad value 'maybe' for [worker] strict" in err and "bad value 'pink' for [log] color" in err

@@ -1,0 +1,198 @@
+"""``greenworker failed``: lists, shows, retries or deletes the failed tasks that workers have kept."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import heapq
+import json
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+
+from greenworker.app.app import App
+from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed
+from greenworker.app.remote.survey import survey
+from greenworker.app.services import failed_store, revoke_store
+from greenworker.base.units import parse_duration
+from greenworker.cli.commands import dead
+from greenworker.cli.output import confirm, confirm_delete, escape_control_chars, print_stderr
+from greenworker.cli.project import client_app
+from greenworker.cli.replies import make_console
+from greenworker.errors import EXIT_OK
+from greenworker.execution.revocations import STORE_TIMEOUT, Revocations
+from greenworker.settings.secrets import mask
+
+COMMAND = "failed"
+SUMMARY = "List, show, retry or delete failed tasks."
+FILTERS = ("task", "reason", "error", "since", "match")
+MAX_NAMED = 3  # ids in the line for each reason to skip
+
+_DESCRIPTION = """\
+Manage the tasks that have failed for good or timed out. Workers keep them on the broker for [task] keep_failed.
+
+  list          show one line per task: age, attempts, arguments and error
+  show ID...    show all details: arguments, headers and traceback
+  retry ID...   send tasks again, with the same id and arguments, and their retries reset
+  drop ID...    delete tasks permanently, after confirmation
+
+An ID can be abbreviated to a unique prefix. Instead of IDs, select tasks with the filters or --all. --limit selects the
+latest. Without [worker] queues (-Q), this covers the queues that "greenworker queues" shows. A task is only deleted
+after it has been sent, so interrupting the command loses nothing."""
+
+_EPILOG = """\
+exit codes:
+   0  success
+   1  no task matched or could be retried, an ID was not found, or you declined
+  64  usage error
+  69  broker unavailable
+  78  invalid settings
+
+examples:
+  greenworker failed list -A shop.tasks --since 1h
+  greenworker failed show 3f2a9c1e -A shop.tasks
+  greenworker failed retry --task 'shop.*' --error KeyError -A shop.tasks
+  greenworker failed drop --match customer-17 --force -A shop.tasks
+"""
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    parser.description = _DESCRIPTION
+    parser.epilog = _EPILOG
+    parser.add_argument("--error", metavar="TYPE", help="select by the exception's class, such as KeyError")
+    parser.add_argument(
+        "--since",
+        metavar="TIME",
+        type=_since,
+        help="select failures of the last 30m, 2h, ..., or since 2031-01-31T14:00",
+    )
+    parser.add_argument("--match", metavar="TEXT", help="select by part of the arguments")
+    dead.add_flags(parser, reason="select by part of the error message", asking="retry, drop")
+
+
+def _since(text: str) -> datetime:
+    try:
+        return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
+    except (ValueError, OverflowError):
+        try:
+            return datetime.fromisoformat(text).astimezone(UTC)
+        except (ValueError, OverflowError):
+            expected = "a duration such as 2h, or a local time such as 2031-01-31T14:00"
+            raise argparse.ArgumentTypeError(f"expected {expected}, got {text!r}") from None
+
+
+def run(namespace: argparse.Namespace) -> int:
+    """Find the selected tasks and apply the action to them."""
+    action, ids, limit = dead.read_action(COMMAND, namespace, FILTERS)
+    app = client_app(COMMAND, namespace)
+    queues = _queues(app)
+    with contextlib.ExitStack() as stack:
+        found, total = _latest(app, queues, stack, lambda task: _matches(task, ids, namespace), limit)
+        found = dead.resolve_ids(ids, found)
+        if not found:
+            chosen = ids or any(getattr(namespace, name) for name in FILTERS)
+            print_stderr(f"No {'matching ' if chosen else ''}failed tasks from the queues {', '.join(queues)}.")
+            return dead.EXIT_NOT_FOUND
+        if action in dead.READ_ONLY_ACTIONS:
+            stack.close()  # other readers wait for us, and a pager may take long
+            code = _print(found, namespace, in_full=action == "show")
+        else:
+            code = _change(app, queues, stack, found, namespace, retry=action == "retry")
+    if total > limit:
+        print_stderr(f"Selected the latest {limit:,} of {total:,}; see --limit.")
+    elif missing := [word for word in ids if not any(task.content.id.startswith(word) for task in found)]:
+        print_stderr(f"No such failed task: {', '.join(missing)}")
+        return dead.EXIT_NOT_FOUND
+    return code
+
+
+def _queues(app: App) -> Sequence[str]:
+    settings = app.settings
+    if settings.origin("worker", "queues").is_set_by_operator or failed_store(settings) is None:
+        return settings.worker.consumed_queues
+    names = {*settings.worker.queues, *(queue.name for queue in survey(app).queues)}
+    return sorted(names.difference(settings.worker.exclude_queues))
+
+
+def _latest(
+    app: App, queues: Sequence[str], stack: contextlib.ExitStack, wanted: Callable[[FailedTask], bool], limit: int
+) -> tuple[list[FailedTask], int]:
+    """Return the latest ``limit`` of the ``wanted`` tasks, oldest first, and how many there are in all."""
+    latest: list[tuple[str, int, FailedTask]] = []
+    total = 0
+    for total, task in enumerate(filter(wanted, find_failed(app, queues, stack)), 1):
+        (heapq.heappush if total <= limit else heapq.heappushpop)(latest, (task.at, total, task))
+    return [task for _, _, task in sorted(latest)], total
+
+
+def _matches(task: FailedTask, ids: Sequence[str], namespace: argparse.Namespace) -> bool:
+    if not dead.matches(task.content, ids, namespace.task, namespace.reason):
+        return False
+    if namespace.error and namespace.error.rpartition(".")[2] != task.content.last_death.kind:
+        return False
+    if namespace.since and task.at < namespace.since.isoformat():  # both are in UTC
+        return False
+    if not namespace.match or namespace.match in task.details.arguments:
+        return True
+    content = dead.content_of(task.letter.envelope)  # the text above may be abbreviated
+    values = [content["args"], content["kwargs"]] if "args" in content else content["body"]
+    return namespace.match in json.dumps(values, ensure_ascii=False, default=str)
+
+
+def _print(found: Sequence[FailedTask], namespace: argparse.Namespace, *, in_full: bool) -> int:
+    infos, envelopes = [task.content for task in found], [task.letter.envelope for task in found]
+    more = [{"arguments": task.details.arguments, "traceback": task.details.traceback} for task in found]
+    if namespace.json:
+        dead.print_json(infos, envelopes if in_full else (), more)
+    elif in_full:
+        for fields, envelope in zip(more, envelopes, strict=True):
+            if "args" in dead.content_of(envelope):  # then those are shown in full
+                del fields["arguments"]
+        dead.show_details(make_console(), list(zip(infos, envelopes, strict=True)), more)
+    else:
+        dead.show_list(make_console(), infos, [task.details.arguments for task in found])
+    return EXIT_OK
+
+
+def _change(
+    app: App,
+    queues: Sequence[str],
+    stack: contextlib.ExitStack,
+    found: Sequence[FailedTask],
+    namespace: argparse.Namespace,
+    *,
+    retry: bool,
+) -> int:
+    """Retry or delete the tasks, after asking if that is required."""
+    revocations = Revocations()
+    if retry:
+        revocations.load(revoke_store(app.settings).read(STORE_TIMEOUT))
+    plan = RetryPlan(app, found, revocations.covers_any) if retry else None
+    for reason, ids in plan.skipped.items() if plan else ():
+        named = ", ".join(ids[:MAX_NAMED]) + (", ..." if ids[MAX_NAMED:] else "")
+        print_stderr(escape_control_chars(f"Skipping {_tasks(len(ids))} ({named}): {reason}"))
+    count = len(plan.tasks if plan else found)
+    if not namespace.force and (not retry or (count > 1 and sys.stdin.isatty())):
+        stack.close()  # other readers wait for us, and the answer may take long
+        what = f"{_tasks(count)} on {mask(app.settings.broker.url)}"
+        warning = f"Retry {what}. They may have done part of their work already, and will do it again"
+        if not (confirm(warning, "Nothing was sent.") if retry else confirm_delete(what)):
+            return dead.EXIT_NOT_FOUND
+        shown = {(task.content.id, task.at) for task in found}
+        found = [task for task in find_failed(app, queues, stack) if (task.content.id, task.at) in shown]
+        plan = RetryPlan(app, found, revocations.covers_any) if retry else None
+    return _count(plan.send(), "sent again") if plan else _count(drop_failed(found), "deleted")
+
+
+def _count(chunks: Iterator[int], verb: str) -> int:
+    count = 0
+    try:
+        for size in chunks:
+            count += size
+    finally:  # also if interrupted
+        print(f"{_tasks(count)} {verb}")
+    return EXIT_OK if count else dead.EXIT_NOT_FOUND
+
+
+def _tasks(count: int) -> str:
+    return "1 failed task" if count == 1 else f"{count:,} failed tasks"
