@@ -195,6 +195,7 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
         "status": {**much, "dead": [], "failures": [], "findings": worst_first(much, found)},
         "fleet": {"measured_at": real["time"], "nodes": [{"name": "other@there"}], "errors": [storm]},
         "running": {"total": 10_000, "running": running, "silent": []},
+        "failed": {"groups": []},
         "history": {"interval": 5, "points": []},
     }
     # Stub the server, and run the page's timers 10 times as fast.
