@@ -31,9 +31,9 @@ def test_brokers_sharing_result_store_have_separate_limits(open_scene: OpenScene
     assert [task.delay(7).id for task in tasks] == [first.id, second.id]
 
     with closing(opened(staging.client.settings)) as ours, closing(opened(production.client.settings)) as theirs:
-        for store in (ours, theirs):
-            assert store.acquire([PermitClaim("place", "a", LONG)])[0].holder == "a"
-            assert store.acquire([PermitClaim("place", "b", LONG)])[0].holder == "a"
+        for store, holder in ((ours, "ours"), (theirs, "theirs")):
+            assert store.acquire([PermitClaim("place", holder, LONG)])[0].holder == holder
+            assert store.acquire([PermitClaim("place", "late", LONG)])[0].holder == holder
             assert (
                 store.reserve_all([StartsClaim("shop.add", 0.1, 5)])[0].count == 1
             )  # each broker gets its own first start

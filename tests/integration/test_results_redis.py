@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import queue
 import threading
 import time
 from collections.abc import Iterator
@@ -116,30 +118,43 @@ def test_wait_timeout_reports_last_state(make: Make) -> None:
     assert not results._channels._listeners, "nobody listens any more"
 
 
-@pytest.mark.timing
-def test_result_stored_while_subscribing_is_not_missed(make: Make) -> None:
-    """Stores a result just as its wait begins, 1,000 times. A missed result would take a whole poll interval."""
+def test_result_stored_while_subscribing_is_not_missed(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The waits neither poll nor time out, so one that misses its result never ends."""
+    never = 3_600.0
+    monkeypatch.setattr("greenworker.broker.redis.results.POLL_INTERVAL", never)
     results, reader = make(buffer_limit=10_000), make()
-    begun = time.monotonic()
+    got: queue.Queue[str] = queue.Queue()
+
+    def start_waiting(task_id: str) -> None:
+        threading.Thread(target=lambda: got.put(reader.wait(task_id, never).result), daemon=True).start()
+
+    listening = reader._channels.listening
+
+    def store_first(channel: str) -> Any:
+        task_id = channel.removeprefix("celery-task-meta-")
+        stored(results, meta(task_id, task_id))
+        return listening(channel)
+
+    with monkeypatch.context() as patch:  # exactly between the first read and the subscription
+        patch.setattr(reader._channels, "listening", store_first)
+        for task_id in ("new connection", "open connection"):
+            start_waiting(task_id)
+            assert got.get(timeout=20) == task_id
+
+    def store_and_wait() -> None:  # at any moment, one at a time
+        for task_id in map(str, range(1_000)):
+            results.store(meta(task_id, task_id), lambda: None)
+            got.put(reader.wait(task_id, never).result)
+
+    threading.Thread(target=store_and_wait, daemon=True).start()
     for number in range(1_000):
-        results.store(meta(str(number), number), lambda: None)
-        assert reader.wait(str(number), 10).result == number
-    assert time.monotonic() - begun < 40
-    late: list[float] = []
+        assert got.get(timeout=20) == str(number)
 
-    def wait(number: int) -> None:
-        before = time.monotonic()
-        assert reader.wait(f"w{number}", 20).result == number
-        late.append(time.monotonic() - before)
-
-    threads = [threading.Thread(target=wait, args=(number,)) for number in range(100)]
-    for thread in threads:
-        thread.start()
-    for number in range(100):
-        results.store(meta(f"w{number}", number), lambda: None)
-    for thread in threads:
-        thread.join(20)
-    assert len(late) == 100 and max(late) < 4.5
+    many = [f"w{number}" for number in range(100)]
+    for task_id in many:
+        start_waiting(task_id)
+    stored(results, *(meta(task_id, task_id) for task_id in many))
+    assert {got.get(timeout=20) for _ in many} == set(many)
 
 
 def test_key_of_wrong_type_is_skipped_and_other_results_are_stored(
@@ -183,4 +198,6 @@ def test_writer_pipelines_each_batch(make: Make) -> None:
         results.store(meta(str(number)), lambda: None)
     told.set()
     assert results.flush(10)
-    assert len(calls) <= 3 + 1_000 // writer_module.BATCH + 2
+    assert sum(calls) == 1_001
+    assert max(calls) == writer_module.BATCH
+    assert len(calls) <= 1 + math.ceil(1_000 / writer_module.BATCH)

@@ -44,8 +44,11 @@ def test_revoked_tasks_never_run(scene: Scene) -> None:
     with scene.worker("other"):
         assert reason(scene.call("tidy", task_id="of a client")) == "revoked"
         assert reason(scene.call("tidy", task_id="for another")) == "revoked"
-        assert scene.run("tidy") == 0
+        for tenant in ("x", "y"):
+            scene.celery.send_task("tests.tidy", task_id=f"tenant {tenant}", stamped_headers=["tenant"], tenant=tenant)
+        assert reason(scene.client.AsyncResult("tenant x")) == "revoked"
+        assert scene.outcome("tenant y") == 0
 
     assert scene.events(retried) == ["begin"]
     assert scene.events(running) == ["begin", "cleaned"]
-    assert scene.journal.of(later.id, "to come", "of a client", "for another") == []
+    assert scene.journal.of(later.id, "to come", "of a client", "for another", "tenant x") == []

@@ -40,6 +40,12 @@ def test_every_flag_of_the_installed_celery_is_accepted() -> None:
     assert flags - OF_CELERY_ALONE - set(parser._option_string_actions) == set()
 
 
+@pytest.mark.parametrize("flag", sorted(OTHER_MEANING))
+def test_config_flags_name_an_ini_file_unlike_in_celery(flag: str, tmp_path: Path) -> None:
+    (tmp_path / "gw.ini").write_text("[worker]\nconcurrency = 7\n")
+    assert settings(flag, str(tmp_path / "gw.ini")).worker.concurrency == 7
+
+
 @pytest.mark.parametrize(
     ("arguments", "section", "key", "value"),
     [

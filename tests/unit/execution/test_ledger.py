@@ -68,7 +68,8 @@ def test_redelivery_of_atomically_replaced_message_is_requeued() -> None:
 def test_delivery_with_different_retry_count_is_not_adopted() -> None:
     ledger, request = Ledger(), make_request(retries=1)
     ledger.add(request)
-    assert ledger.adopt((request.message.id, 2), request.delivery) is None
+    assert ledger.adopt(make_request(retries=2).identity, request.delivery) is None
+    assert ledger.adopt(make_request(retries=1).identity, request.delivery) is request
 
 
 def test_removing_older_duplicate_keeps_newer_one_adoptable() -> None:
@@ -119,7 +120,7 @@ def test_request_finished_shortly_before_disconnect_is_remembered() -> None:
     ledger.connection_lost(UNCONFIRMED_AGE + 5.0)
     assert ledger.was_finished(late.identity)
     assert not ledger.was_finished(early.identity), "its ack has long arrived"
-    assert not ledger.was_finished(("late", 1)), "another retry is other work"
+    assert not ledger.was_finished(make_request(task_id="late", retries=1).identity), "another retry is other work"
     ledger.add(late)
     assert not ledger.was_finished(late.identity), "sent once more: new work"
 

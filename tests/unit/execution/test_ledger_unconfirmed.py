@@ -42,7 +42,7 @@ def test_only_requests_finished_shortly_before_disconnect_are_remembered() -> No
     ledger.connection_lost(LATER)
     assert ledger.was_finished(recent.identity)
     assert not ledger.was_finished(old.identity)
-    assert not ledger.was_finished(("recent", 1)), "its retry is other work"
+    assert not ledger.was_finished(make_request(task_id="recent", retries=1).identity), "its retry is other work"
 
 
 def test_request_finished_while_disconnected_is_remembered() -> None:

@@ -329,10 +329,11 @@ def test_redelivery_during_link_publish_sends_remaining_links(bench: SettlerBenc
 
 def test_dropped_link_leaves_task_unacked_for_redelivery(bench: SettlerBench) -> None:
     bench.replacer.before = lambda entry: Fate.DROPPED
-    bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")])
+    request = bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")])
     assert len(bench.replacer.replacements) == 1
     assert bench.settlements == []
-    assert not bench.ledger.was_finished("id-1")
+    bench.ledger.connection_lost(bench.clock.monotonic())
+    assert not bench.ledger.was_finished(request.identity)
 
 
 def test_task_context_exposes_links_and_workflow_ids() -> None:

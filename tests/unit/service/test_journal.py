@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from greenworker.service.logs import Journal, LogHandler, TextFormatter, is_journal_stream
+from greenworker.service.logs import MAX_MESSAGE_CHARS, Journal, LogHandler, TextFormatter, is_journal_stream
 
 
 @pytest.fixture
@@ -74,13 +74,13 @@ def test_stalled_journal_drops_lines_instead_of_blocking(journal):
 
 
 def test_lines_fall_back_to_stream_when_journal_refuses(journal):
-    stream = io.StringIO()
+    stream, too_long = io.StringIO(), "z" * MAX_MESSAGE_CHARS  # more than a datagram holds
     handler = handler_for(journal, stream)
-    handler.handle(record("z" * 10_000_000))
+    handler.handle(record("accepted"))
+    handler.handle(record(too_long))
     journal.close()
     handler.handle(record("nobody there"))
-    assert len(stream.getvalue()) > 10_000_000 or "z" * 1_000 in stream.getvalue()
-    assert stream.getvalue().endswith("nobody there\n")
+    assert [line.partition("shop: ")[2] for line in stream.getvalue().splitlines()] == [too_long, "nobody there"]
 
 
 def test_journal_stream_is_detected_by_device_and_inode(tmp_path):

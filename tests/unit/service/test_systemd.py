@@ -37,8 +37,21 @@ def test_each_state_change_is_notified(tmp_path):
         assert ending["STOPPING"] == "1" and int(ending["EXTEND_TIMEOUT_USEC"]) > 1_000_000
 
 
-def test_notify_without_socket_does_not_raise():
-    SystemdNotifier.from_environ({}).notify(Report(ready=True))
+def test_nothing_is_sent_without_notify_socket():
+    service = SystemdNotifier.from_environ({})
+    service._make_socket = lambda *_: pytest.fail("a socket was opened")
+    service.notify(Report(ready=True))
+
+
+def test_ready_is_sent_again_if_the_socket_was_missing(tmp_path):
+    address = str(tmp_path / "notify")
+    service = SystemdNotifier(address)
+    service.notify(Report(ready=True))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(address)
+        systemd.settimeout(5.0)
+        service.notify(Report(ready=True))
+        assert b"READY=1" in systemd.recv(4096)
 
 
 @pytest.mark.parametrize("before", [Report(), Report(ready=True, reloading=True)], ids=["start", "reload"])

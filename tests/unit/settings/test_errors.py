@@ -302,9 +302,13 @@ def test_missing_file_or_directory_is_reported(tmp_path: Path) -> None:
         load_settings(environ={"HOME": "/", "GREENWORKER_CONFIG": str(named[0])})
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read every file")
 def test_permission_denied_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.touch(mode=0)
-    with pytest.raises(SettingsError, match="cannot read: Permission denied; make it readable"):
-        load_settings(config_files=[file], environ={"HOME": "/"})
+    user = os.geteuid()
+    os.seteuid(user or 65_534)  # root may read every file, so it becomes "nobody"
+    try:
+        with pytest.raises(SettingsError, match=r"shop\.ini: cannot read: Permission denied; make it readable"):
+            load_settings(config_files=[file], environ={"HOME": "/"})
+    finally:
+        os.seteuid(user)

@@ -188,7 +188,7 @@ def test_duplicates_of_unpublished_unique_task_count_as_unsent(app: App, known: 
     sent, unsent = caught.value.sent, caught.value.unsent
     assert sent[0].id == waiting.id
     assert len(sent) == (3 if known else 1)
-    assert [each.args for each in unsent] == [("c",), ("c",)] if known else [("a",), ("b",), ("c",), ("c",)]
+    assert [each.args for each in unsent] == ([("c",), ("c",)] if known else [("a",), ("b",), ("c",), ("c",)])
     again = app.bulk(unsent)
     assert again[-1].id == again[-2].id == publisher.messages[-1].id
 

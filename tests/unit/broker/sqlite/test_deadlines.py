@@ -155,6 +155,9 @@ def test_expiration_deletes_only_transient_messages(path: Path, consumer: Consum
     consumer.source.stop()
     publish(path, outgoing("transient", delivery_mode=1, expiration="1"), outgoing("persistent", expiration="1"))
     consumer.pump_until(lambda: count(path) == 1)
+    other = Consumer(path)
+    assert [each.envelope.body for each in other.take(1)] == ["persistent"]
+    other.close()
 
 
 def test_unconsumed_queue_expires_with_its_messages_and_bindings(path: Path, consumer: Consumer) -> None:

@@ -209,9 +209,14 @@ def test_exchanges_are_shared_between_connections(
 ) -> None:
     exchange = kombu.Exchange("shared", kind)
     queues = [kombu.Queue(f"q{number}", exchange, key) for number, key in enumerate(keys)]
-    received = Received(connection, *queues)
+    bound = [queue(connection.default_channel) for queue in queues]
+    for queue in bound:
+        queue.declare()
     with connect(path) as other:  # it has not declared the exchange
         other.Producer().publish("x", exchange="shared", routing_key=sent)
+    depths = [queue.queue_declare(passive=True).message_count for queue in bound]
+    assert depths == [int(number in reached) for number in range(len(keys))]
+    received = Received(connection, *queues)
     received.drain(len(reached))
     assert received.nothing_more()
 

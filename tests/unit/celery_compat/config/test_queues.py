@@ -171,7 +171,8 @@ def test_unsupported_redis_options_fall_back_to_kombu(
     with caplog.at_level(logging.WARNING):
         (url,) = urls_of(project(broker="redis://:secret@broker.invalid/1", **conf))
     assert url == ("" if why is None else "kombu+") + "redis://:secret@broker.invalid:6379/1"
-    assert (why or "") in caplog.text
+    assert len(caplog.messages) == (0 if why is None else 1)
+    assert why is None or why in caplog.text
     assert "secret" not in caplog.text
 
 
