@@ -25,6 +25,7 @@ from greenworker.broker.publisher import Publisher, PublisherOptions
 from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
+from greenworker.protocol.control_state import PersistedCommand, latest_commands
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.settings.kinds import ValueKind
 from greenworker.settings.load import load_settings
@@ -294,6 +295,12 @@ def control_state_store(settings: Settings) -> RevokeStore:
 def failed_store(settings: Settings) -> FailedStore | None:
     """Return the broker's store of failed tasks, or None if it cannot keep them."""
     return driver_for(settings).failed_store(publisher_options(settings))
+
+
+def stored_commands(settings: Settings, timeout: float) -> list[PersistedCommand]:
+    """Return the latest stored command for each subject. Raise the store's errors, or ValueError."""
+    stored = control_state_store(settings).read(timeout)
+    return latest_commands([*stored.ids, *stored.stamps])  # see PersistedCommand.is_task_control
 
 
 def results_options(settings: Settings, *, create: bool = False) -> ResultsOptions:

@@ -34,13 +34,15 @@ class ServerHealth:
 class QueueCounts:
     """The messages of one queue that are on the broker.
 
-    ``depth`` counts the ready ones, and is None if the queue does not exist. ``oldest`` is an age in seconds.
+    ``depth`` counts the ready ones, and is None if the queue does not exist. ``oldest`` is an age in seconds. ``due``
+    counts the ``delayed`` ones whose time has come, but which no worker has moved to the queue yet.
     """
 
     depth: int | None
     consumers: int | None = None
     oldest: float | None = None
     delayed: int | None = None
+    due: int = 0
 
 
 @record

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 from greenworker.broker.connection import channel_errors, queue_depth
-from greenworker.broker.delivery import QueueSpec
-from greenworker.errors import BrokerError
+from greenworker.broker.delivery import Envelope, QueueSpec
+from greenworker.errors import BrokerError, UsageError
+
+Matches = Callable[[Envelope], bool]  # selects messages to delete. If it raises, the others are unharmed
 
 
 class Purger(Protocol):
     """Purges any number of queues over one connection. Not thread-safe. Raises BrokerError or StateFolderError."""
+
+    republishes: bool  # whether ``purge_matching`` publishes the other messages again, which may change their order
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
         """Return the number of ready messages in each queue, or None for a queue that does not exist."""
@@ -20,7 +24,16 @@ class Purger(Protocol):
     def purge(self, queues: Sequence[str]) -> list[int]:
         """Delete the ready messages, and return how many each queue had."""
 
-    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+    def purge_matching(self, queue: str, matches: Matches) -> int:
+        """Delete the ready messages that match, and return their number."""
+
+    def move(self, side: str, origin: QueueSpec) -> Iterator[int]:
+        """Move the ready messages of a side queue to the end of their own queue, and yield the size of each batch.
+
+        Any number of clients may do this at once.
+        """
+
+    def purge_delayed(self, queues: Sequence[QueueSpec], matches: Matches | None = None) -> Counter[str]:
         """Delete the delayed messages that the broker holds for these queues, and return the count per queue."""
 
     def count_delayed(self) -> int:
@@ -32,6 +45,8 @@ class Purger(Protocol):
 
 class KombuPurger:
     """A Purger on an open kombu connection. These brokers hold no delayed messages."""
+
+    republishes = False
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -49,7 +64,13 @@ class KombuPurger:
         except channel_errors(self._connection) as exc:
             raise BrokerError(f"queue {queue!r}: {exc}") from exc
 
-    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+    def purge_matching(self, queue: str, matches: Matches) -> int:
+        raise UsageError("single tasks can only be purged from RabbitMQ, Redis or the embedded broker")
+
+    def move(self, side: str, origin: QueueSpec) -> Iterator[int]:
+        raise UsageError("tasks can only be paused on RabbitMQ, Redis or the embedded broker")
+
+    def purge_delayed(self, queues: Sequence[QueueSpec], matches: Matches | None = None) -> Counter[str]:
         return Counter()
 
     def count_delayed(self) -> int:

@@ -236,7 +236,7 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
             if terminated or abandoned_by(request.message, outcome):
                 _revoke_workflow(request, reason, call_errbacks=terminated)
-        case Requeued() if request.delivery.settled is not None:
+        case Requeued(terminated=False) if request.delivery.settled is not None:
             OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
             with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable

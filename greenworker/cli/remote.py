@@ -21,6 +21,7 @@ from greenworker.cli.project import SHOWN, client_app
 from greenworker.cli.replies import error_of, is_unknown, make_console, show_replies
 from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
+from greenworker.control.inspect_commands import MAX_HISTORY
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, UsageError
 from greenworker.settings.command_line import WORDS, add_arguments
 from greenworker.settings.secrets import mask
@@ -122,6 +123,10 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         with closing(driver_for(app.settings).purger(publisher_options(app.settings))) as purger:
             if delayed := purger.count_delayed():
                 print(f"{delayed} delayed task(s) wait on the broker, in all queues together")
+    if name in {"task_history", "task_failures"} and not namespace.custom and arguments.get("n", 0) > MAX_HISTORY:
+        full = [node for node, reply in replies.items() if isinstance(reply, list) and len(reply) == MAX_HISTORY]
+        if full:
+            warn(group, f"{', '.join(full)} returned only the latest {MAX_HISTORY}, which is the most a node returns")
     code = exit_code(group, name, replies, namespace.destination, timeout, broker=mask(app.settings.broker.url))
     if not (replies or namespace.destination) and revoked_by(name, arguments) is not None:
         warn(

@@ -22,7 +22,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.services import connection_options, control_state_store, revoke_store
+from greenworker.app.services import connection_options, revoke_store, stored_commands
 from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import StepError
@@ -45,7 +45,7 @@ from greenworker.execution.request import Request
 from greenworker.execution.revocations import STORE_TIMEOUT, SharedRevokes
 from greenworker.execution.state_table import StateTable
 from greenworker.pool.base import Pool
-from greenworker.protocol.control_state import PersistedCommand, latest_commands
+from greenworker.protocol.control_state import PersistedCommand
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.checks import MAX_QUEUE_NAME_BYTES
 
@@ -225,7 +225,7 @@ class Consumer:
         """Load the revokes, paused queues and limit changes that were broadcast while this node was offline."""
         self.shared_revokes.load_into(self.parts.revocations)
         try:
-            self.control_state.apply(latest_commands(control_state_store(self.parts.settings).read(STORE_TIMEOUT).ids))
+            self.control_state.apply(stored_commands(self.parts.settings, STORE_TIMEOUT))
         except (BrokerError, StateFolderError, ValueError) as exc:
             logger.warning("Cannot load control commands issued while this node was offline (except revokes): %s", exc)
         else:
@@ -238,6 +238,10 @@ class Consumer:
             self.queues.pause(arguments["queue"], command.at)
         elif command.command == "resume":
             self.queues.resume(arguments["queue"], command.at)
+        elif command.command in {"pause_task", "resume_task"}:
+            self.parts.task_controls.set_paused(arguments["task_pattern"], command.command == "pause_task")
+        elif command.command == "max_running":
+            self.parts.task_controls.set_max_running(arguments["task_name"], arguments.get("count", 0))
         elif command.command == "rate_limit":
             limits.set_rate(arguments["task_name"], arguments.get("rate_limit"))
         else:
@@ -264,13 +268,13 @@ class Consumer:
         self.queues.cancel(name)
         self.wake()
 
-    def drop_waiting(self, queues: Collection[str]) -> Future[list[Request]]:
-        """Schedule deleting the prefetched messages of these queues whose tasks have not started.
+    def drop_waiting(self, queues: Collection[str], pattern: str = "*") -> Future[list[Request]]:
+        """Schedule deleting the prefetched messages of these queues whose tasks match and have not started.
 
         The future returns their requests. Wait for it with a timeout, and never from the loop itself.
         """
         dropped: Future[list[Request]] = Future()
-        self.call_soon(functools.partial(self._drop_waiting, queues, dropped))
+        self.call_soon(functools.partial(self._drop_waiting, queues, pattern, dropped))
         return dropped
 
     def pause_queue(self, name: str) -> None:
@@ -427,9 +431,9 @@ class Consumer:
         else:
             added.set_result(None)
 
-    def _drop_waiting(self, queues: Collection[str], dropped: Future[list[Request]]) -> None:
+    def _drop_waiting(self, queues: Collection[str], pattern: str, dropped: Future[list[Request]]) -> None:
         try:
-            dropped.set_result(self.parts.services.dispatcher.drop(queues))
+            dropped.set_result(self.parts.services.dispatcher.drop(queues, pattern))
         except BaseException as exc:
             dropped.set_exception(exc)
             raise

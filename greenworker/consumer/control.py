@@ -139,6 +139,7 @@ class ConsumerNode:
         self.pool_size = parts.pool_size
         self.revocations = parts.revocations
         self.task_limits = parts.task_limits
+        self.task_controls = parts.task_controls
         self.loop_watch = parts.loop_watch
         self.consumer = consumer
         self.worker = parts.worker

@@ -188,7 +188,8 @@ def _merge_reply(consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
         consumer.parts.logical_clock.adjust(clock)
     consumer.parts.revocations.merge(ids)
     try:
-        consumer.control_state.apply(latest_commands(_strings(answer.get("orders"))))
+        texts = _strings(answer.get("orders")) + _strings(answer.get("task_controls"))
+        consumer.control_state.apply(latest_commands(texts))
     except ValueError as exc:
         logger.warning("Cannot parse the control state sent by node %s: %s", name, exc)
     consumer.wake()

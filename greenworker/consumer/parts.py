@@ -21,6 +21,7 @@ from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.base import LoopWaiter
 from greenworker.middleware.history import TaskHistory
+from greenworker.middleware.task_controls import TaskControls
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.results.store import PendingResults
@@ -61,6 +62,7 @@ class WorkerParts:
     changed_at: StateTable  # see ControlState in consumer/consumer
     queue_changes: QueueChanges
     task_limits: TaskLimits
+    task_controls: TaskControls
 
     # Other nodes and clients
     logical_clock: LamportClock

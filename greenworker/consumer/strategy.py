@@ -9,7 +9,8 @@ from __future__ import annotations
 import functools
 import importlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import field
 from typing import Any, Protocol
 
 from greenworker.app.app import App
@@ -48,7 +49,8 @@ class TaskServices:
     """The services that process incoming messages. They all outlive the connection.
 
     ``set_aside`` is called for each message before it is decoded, and returns True if it has diverted a message that
-    may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see middleware/poison.
+    may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see middleware/poison. For
+    ``paused`` and ``set_aside_paused``, see middleware/task_controls.
     """
 
     ledger: Ledger
@@ -61,6 +63,8 @@ class TaskServices:
     crash_count: Callable[[], int] = lambda: 0
     extra_prefetch: Callable[[], int] = lambda: 0  # for tasks that wait for a child process
     spread_waiting: Callable[[], int] = lambda: 0  # tasks that do so too, but count as waiting for a slot
+    paused: Mapping[str, str] = field(default_factory=dict)
+    set_aside_paused: Callable[[str, Delivery], bool] = lambda pattern, delivery: False
 
 
 class Intake:
@@ -93,6 +97,9 @@ class Intake:
         except MalformedMessage as exc:
             delivery.content = envelope  # cache it: it is read several times below and may be huge
             self._dead_letter_malformed(delivery, exc)
+            return
+        pattern = services.paused and services.paused.get(message.task)
+        if pattern and services.set_aside_paused(pattern, delivery):
             return
         strategy = self.strategies.get(message.task)
         if strategy is None:

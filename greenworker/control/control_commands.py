@@ -5,6 +5,7 @@ file order. Keyword-only parameters follow ``destination`` in the client method,
 """
 
 import dataclasses
+import fnmatch
 import logging
 from collections import Counter
 from signal import SIGUSR1
@@ -17,6 +18,7 @@ from greenworker.app.remote.commands import (
     MAX_COUNT,
     MIN_COUNT,
     NAME,
+    PATTERN,
     QUEUE,
     RATE,
     SIGNAL,
@@ -32,7 +34,7 @@ from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.send.unique import lock_claim
 from greenworker.base.clock import SystemClock
 from greenworker.control.node import Node
-from greenworker.errors import BrokerError
+from greenworker.errors import BrokerError, GreenworkerError
 from greenworker.execution.request import Request
 from greenworker.protocol.control_state import UNDO
 from greenworker.protocol.stamps import stamps_in
@@ -47,6 +49,7 @@ ADD_TIMEOUT = 10.0  # seconds for the broker to confirm a new consumer
 
 TaskIds = Annotated[str | list[str], Argument(ID, "task ids", gather=list)]
 TaskName = Annotated[str, Argument(TASK, "task name")]
+TaskPattern = Annotated[str, Argument(PATTERN, "task name; * matches any text")]
 QueueName = Annotated[str, Argument(QUEUE, "queue name")]
 Slots = Annotated[int, Argument(COUNT, "number of slots (default: 1)")]
 Terminate = Annotated[bool, Argument(YES_NO, "also terminate running tasks (default: no)")]
@@ -105,6 +108,69 @@ def terminate(node: Node, task_id: TaskIds, *, signal: SentSignal = TERMINATE_SI
     This is ``revoke`` with ``terminate=True``.
     """
     return revoke(node, task_id, terminate=True, signal=signal)
+
+
+@commands.control
+def terminate_task(
+    node: Node,
+    task_pattern: TaskPattern,
+    requeue: Annotated[bool, Argument(YES_NO, "run them again from the start (default: no)")] = False,
+) -> Any:
+    """Terminate all running tasks with this name. With requeue=yes, they run again.
+
+    Waiting tasks still start, unless you send ``pause_task`` first. Celery nodes do not support this command.
+    """
+    _matching(node, task_pattern)
+    count = node.dispatcher.terminate_all(task_pattern, requeue=bool(requeue))
+    return {"ok": f"{count} running task(s) terminated{' and requeued' if requeue else ''}"}
+
+
+@commands.control
+def pause_task(node: Node, task_pattern: TaskPattern) -> Any:
+    """Pause tasks by name on all nodes, even across restarts. Their messages wait on the broker.
+
+    Running tasks continue, and so do the other tasks of their queues. Celery nodes do not support this command.
+    """
+    node.task_controls.set_paused(task_pattern, True)  # even without a match: other nodes may have such tasks
+    names = _matching(node, task_pattern, "; resume_task with the same pattern undoes the pause")
+    return {"ok": f"{names[0] if len(names) == 1 else f'{len(names)} task names'} paused"}
+
+
+@commands.control
+def resume_task(node: Node, task_pattern: TaskPattern) -> Any:
+    """Undo pause_task with the same pattern. The messages return to the end of their queues."""
+    node.task_controls.set_paused(task_pattern, False)
+    paused = dict(node.task_controls.paused)
+    if others := sorted({paused[name] for name in fnmatch.filter(paused, task_pattern)}):
+        raise GreenworkerError(f"still paused by {', '.join(others)}: send resume_task with each of these patterns")
+    return {"ok": f"{task_pattern} resumed"}
+
+
+def _matching(node: Node, pattern: str, advice: str = "") -> list[str]:
+    names = fnmatch.filter(node.app.tasks, pattern)
+    if not names:
+        raise GreenworkerError(f"no task on this node matches {pattern!r} (see inspect registered){advice}")
+    return names
+
+
+@commands.control
+def max_running(
+    node: Node,
+    task_name: TaskName,
+    count: Annotated[int, Argument(MIN_COUNT, "maximum number of concurrent runs; 0 undoes the change")],
+) -> Any:
+    """Limit a task's concurrent runs on all nodes together, even across restarts. 0 undoes this.
+
+    Runs that started before there was a limit are not counted. A task that has ``max_running`` in its code or settings
+    keeps that limit's key and scope. This needs Redis, as broker or result backend, or the embedded broker. Celery
+    nodes do not support this command.
+    """
+    gate = node.task_controls.set_max_running(task_name, count)
+    if gate is None:
+        return {"ok": f"{task_name} has no max_running"}
+    key = "" if gate.key.kind == "task" else f" per {gate.key.kind} {gate.key.name}"
+    scope = "in the cluster" if gate.shared_running else "in each worker"
+    return {"ok": f"{gate.budget}: at most {gate.count} at once{key} {scope}"}
 
 
 @commands.control
@@ -217,14 +283,20 @@ def cancel_consumer(node: Node, queue: QueueName) -> Any:
 
 
 @commands.command("control", timeout=DROP_TIMEOUT)
-def drop_waiting(node: Node, queues: Annotated[str | list[str], Argument(QUEUE, "queue names", gather=list)]) -> Any:
+def drop_waiting(
+    node: Node,
+    queues: Annotated[str | list[str], Argument(QUEUE, "queue names", gather=list)],
+    *,
+    task_pattern: Annotated[str | None, Argument(PATTERN, "only tasks with this name")] = None,
+) -> Any:
     """Delete the tasks from these queues that wait in a node for a slot, their ETA or their rate limit.
 
     The reply is ``{"ok": {queue: count}}``. ``greenworker purge`` and ``app.control.purge()`` do this too, and also
     delete the messages on the broker. Celery nodes do not support this command.
     """
+    names = [queues] if isinstance(queues, str) else queues
     try:
-        dropped = node.consumer.drop_waiting([queues] if isinstance(queues, str) else queues).result(DROP_TIMEOUT)
+        dropped = node.consumer.drop_waiting(names, "*" if task_pattern is None else task_pattern).result(DROP_TIMEOUT)
     except TimeoutError:
         raise BrokerError(f"timed out after {DROP_TIMEOUT:g} s; the node may have lost its broker connection") from None
     counts = Counter(request.delivery.queue for request in dropped)

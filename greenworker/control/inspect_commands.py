@@ -319,7 +319,13 @@ def active_queues(node: Node) -> Any:
 def queue_overview(node: Node) -> Any:
     """Report the app's queues, and the tasks that wait here for their ETA or rate limit, for app/remote/survey."""
     delayed = Counter(request.delivery.queue for request in node.ledger.at(Stage.DEFERRED))
-    return {"known_queues": node.app.known_queues(), "delayed": dict(delayed), "time": time.time()}
+    return {
+        "known_queues": node.app.known_queues(),
+        "delayed": dict(delayed),
+        "demand": dict(node.dispatcher.demand()),
+        "worker_limits": node.task_controls.worker_limits,
+        "time": time.time(),
+    }
 
 
 def _queue(queue: QueueSpec) -> dict[str, Any]:
@@ -515,6 +521,6 @@ def hello(
         extra["revoked"] = node.revocations.listing()
     if node.replaced:
         extra["replaced"] = True
-    if persisted := node.consumer.control_state.known:
-        extra["orders"] = list(map(str, persisted))
+    for command in node.consumer.control_state.known:
+        extra.setdefault("task_controls" if command.is_task_control else "orders", []).append(str(command))
     return {"clock": node.logical_clock.forward(), **extra}

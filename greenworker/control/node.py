@@ -19,6 +19,7 @@ from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.middleware.history import TaskHistory
+from greenworker.middleware.task_controls import TaskControls
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.protocol.control_state import PersistedCommand
@@ -74,7 +75,7 @@ class ConsumerView(Protocol):
 
     def cancel_queue(self, name: str) -> None: ...
 
-    def drop_waiting(self, queues: Collection[str]) -> Future[list[Request]]: ...
+    def drop_waiting(self, queues: Collection[str], pattern: str = "*") -> Future[list[Request]]: ...
 
     def pause_queue(self, name: str) -> None: ...
 
@@ -95,6 +96,7 @@ class Node(Protocol):
     pool_size: PoolSize
     revocations: Revocations
     task_limits: TaskLimits
+    task_controls: TaskControls
     loop_watch: LoopWatch
     worker: Worker
     cluster: Cluster

@@ -10,9 +10,11 @@ Rules:
 
 from __future__ import annotations
 
+import fnmatch
 import functools
 import logging
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -127,10 +129,18 @@ class Dispatcher:
         for request in self._cancel_pending(lambda request: True):
             self._requeue(request)
 
-    def drop(self, queues: Collection[str]) -> list[Request]:
-        """Delete and return the requests from ``queues`` that have not started."""
+    def withdraw(self, matches: Callable[[Request], bool]) -> Iterator[Request]:
+        """Cancel and yield the matching requests that have not started. The caller must settle each."""
+        for request in self._cancel_pending(matches):
+            self._notify_release(request)
+            yield request
+
+    def drop(self, queues: Collection[str], pattern: str = "*") -> list[Request]:
+        """Delete and return the requests from ``queues`` that have not started, and whose names match ``pattern``."""
         dropped = []
-        for request in self._cancel_pending(lambda request: request.delivery.queue in queues):
+        for request in self._cancel_pending(
+            lambda request: request.delivery.queue in queues and fnmatch.fnmatchcase(request.name, pattern)
+        ):
             dropped.append(request)
             request.move(Move.SETTLE)
             request.settle(Settlement.ACK)
@@ -324,6 +334,20 @@ class Dispatcher:
     def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, soft: bool = False) -> int:
         """See RunningTasks.terminate. With ``soft``, raise SoftTimeLimitExceeded, without arguments, in the tasks."""
         return self._running.terminate(ids, stamps, self._soft_limit_error if soft else None)
+
+    def terminate_all(self, pattern: str, *, requeue: bool) -> int:
+        """See RunningTasks.terminate_all."""
+        return self._running.terminate_all(pattern, requeue=requeue)
+
+    def demand(self) -> Counter[str]:
+        """Count the requests that run or could run now, by queue, without those that wait for a cluster-wide rate."""
+        now = self._clock.utcnow()
+        return Counter(
+            request.delivery.queue
+            for request in self._ledger.at(Stage.RUNNING, WAITING, Stage.DEFERRED)
+            if request.stage is not Stage.DEFERRED
+            or not (self._rates.is_shared(request.name) or (request.message.eta or now) > now)
+        )
 
     def rate_changed(self, task_name: str) -> None:
         """Apply a task's new rate limit to its requests that have not started."""

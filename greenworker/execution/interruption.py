@@ -21,7 +21,7 @@ from typing import Any
 
 from greenworker.base.clock import Clock, Timer, TimerEntry
 from greenworker.errors import SoftTimeLimitExceeded, StopTask, TerminateTask
-from greenworker.execution.outcome import Outcome, Revoked, TimedOut
+from greenworker.execution.outcome import Outcome, Requeued, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.execution.subprocesses import kill_subprocesses
 from greenworker.pool.base import Run
@@ -41,11 +41,11 @@ OnStuck = Callable[[Request], None]
 def interrupt(request: Request, run: Run, outcome: Outcome) -> bool:
     """Stop the body of ``request`` with ``outcome``. Return False if it has finished or cannot be interrupted."""
     request.stopping = outcome
-    is_revoked = isinstance(outcome, Revoked)
-    exc = TerminateTask(outcome) if is_revoked else StopTask(outcome)
+    terminates = isinstance(outcome, Revoked) or (isinstance(outcome, Requeued) and outcome.terminated)
+    exc = TerminateTask(outcome) if terminates else StopTask(outcome)
     if request.child is not None:
         return request.child.throw(exc)
-    return run.throw(exc, partial(kill_subprocesses, request) if is_revoked else None)
+    return run.throw(exc, partial(kill_subprocesses, request) if terminates else None)
 
 
 class TimeLimits:

@@ -33,6 +33,7 @@ from typing import Any
 
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
 from greenworker.execution.request import Identity, Request, Stage
+from greenworker.protocol.redelivery import RESUMED
 
 # How many acks of a classic queue RabbitMQ may lose when it is killed. It keeps them in memory until there are this
 # many (queue_index_max_journal_entries), or until it is idle.
@@ -316,4 +317,5 @@ def _hash_of_move(delivery: Delivery, headers: Mapping[str, Any]) -> int:
     task_id = headers.get("id")
     if task_id is None:
         return 0
-    return hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key} {DELAYED_HEADER in headers}")
+    history = f"{DELAYED_HEADER in headers} {headers.get(RESUMED)}"
+    return hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key} {history}")

@@ -142,7 +142,12 @@ class Revoked(Outcome):
 
 @record
 class Requeued(Outcome):
-    """Shutdown interrupted the body. Its message is requeued, which does not count as a retry."""
+    """Shutdown interrupted the body. Its message is requeued, which does not count as a retry.
+
+    If an operator has ``terminated`` it instead, a message that was acked early is published again.
+    """
+
+    terminated: bool = False
 
     state = PENDING
     runs_again = True

@@ -6,6 +6,7 @@ slot discards the late outcome.
 
 from __future__ import annotations
 
+import fnmatch
 import logging
 import threading
 from collections.abc import Collection
@@ -53,7 +54,14 @@ class RunningTasks:
         Raise CannotTerminateError if there are any and the pool cannot interrupt them. To keep other tasks from
         starting, use ``Dispatcher.revoke``.
         """
-        running = self.find(ids, stamps)
+        return self._terminate(self.find(ids, stamps), Revoked("terminated"), error)
+
+    def terminate_all(self, pattern: str, *, requeue: bool) -> int:
+        """Like ``terminate``, for the tasks whose names match. With ``requeue``, they run again from the start."""
+        running = [each for each in self._ledger.at(RUNNING) if fnmatch.fnmatchcase(each.name, pattern)]
+        return self._terminate(running, Requeued(terminated=True) if requeue else Revoked("terminated"))
+
+    def _terminate(self, running: Collection[Request], outcome: Outcome, error: type[Exception] | None = None) -> int:
         green = [request for request in running if request.child is None]
         if green and not self._pool.capabilities.terminate:
             raise CannotTerminateError(
@@ -62,9 +70,7 @@ class RunningTasks:
             )
         if error is not None:
             return sum((request.child or request.run).throw(error()) for request in running if request.run is not None)
-        return sum(
-            interrupt(request, request.run, Revoked("terminated")) for request in running if request.run is not None
-        )
+        return sum(interrupt(request, request.run, outcome) for request in running if request.run is not None)
 
     def settle_overdue(self, request: Request, run: Run, outcome: TimedOut) -> None:
         """Settle a request whose body is still running after its hard limit, and free its slot."""

@@ -57,6 +57,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import FINISHED, SETTLE, Request
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
 from greenworker.protocol.message import TaskMessage, as_sent
+from greenworker.protocol.redelivery import without_sent_again
 from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
 from greenworker.results.record import unstorable
 from greenworker.results.store import BufferedResults, ResultStore, is_final
@@ -81,6 +82,7 @@ class Disposal(enum.Enum):
     RETRY = "publish the retry, then ack"
     REJECT = "dead-letter or requeue, as the task asked"
     REQUEUE = "requeue"
+    REPUBLISH = "publish a copy, because it was acked early"
     LOST = "cannot be requeued, because it was acked early"
 
 
@@ -148,7 +150,9 @@ class Settler:
         late, early = RULES[type(outcome)]
         acked = request.delivery.settled is not None
         disposal = early if acked else late
-        if disposal is _LOST:
+        if disposal is _LOST and isinstance(outcome, Requeued) and outcome.terminated:
+            disposal = Disposal.REPUBLISH
+        elif disposal is _LOST:
             outcome, disposal = _report_lost(request, outcome), _ACK
         if not succeeded and disposal is _ACK:
             self.keep_failed(request, outcome)
@@ -198,8 +202,8 @@ class Settler:
         # 5. Settle the message. Often the last publish has acked it, but not a redelivery that arrived meanwhile.
         request.settle(settlement)
 
-        # 6. Release the request.
-        self._release(request)
+        # 6. Release the request. If a copy will come, it must not be taken for a redelivery of a finished task.
+        self._release(request, finished=disposal is not Disposal.REPUBLISH)
 
     def _complete_fast(self, request: Request, outcome: Outcome) -> None:
         """Run steps 3, 5 and 6 for a message that only needs an ack."""
@@ -306,6 +310,9 @@ class Settler:
         match disposal, outcome:
             case (Disposal.REQUEUE, _) | (Disposal.REJECT, Rejected(requeue=True)):
                 return Settlement.REQUEUE
+            case Disposal.REPUBLISH, _:
+                copy = Outgoing(without_sent_again(as_sent(request.delivery.envelope)), request.delivery.queue)
+                links = [Link(request.message.id, request.message.task, copy)]
             case Disposal.REJECT, Rejected(reason=reason, crashes=crashes):
                 kind, tries = (CRASHED, crashes) if crashes else (REJECTED, request.message.retries + 1)
                 if self._dead_letters.is_left_to_broker(request.delivery, kind, reason):
@@ -394,12 +401,12 @@ class Settler:
 
     # --- step 6: release ----------------------------------------------------------------------------------------
 
-    def _release(self, request: Request) -> None:
+    def _release(self, request: Request, finished: bool = True) -> None:
         if request.stage is FINISHED:
             request.move(SETTLE)
         if request.inflight is not None:
             request.leave_inflight()
-        if request.delivery.settled is ACK:
+        if finished and request.delivery.settled is ACK:
             self._ledger.finish(request, self._clock.monotonic())
         else:
             self._ledger.remove(request)

@@ -39,6 +39,11 @@ class Gate:
         return self.rate is not None or self.breaker is not None
 
     @property
+    def is_per_worker(self) -> bool:
+        """Whether more workers would run more of its tasks, unless its breaker is open."""
+        return (self.count == UNLIMITED or not self.shared_running) and (self.rate is None or not self.shared_rate)
+
+    @property
     def name(self) -> str:
         """What its side queues have as their ``task``. Older workers must not take a timed gate for ``max_running``."""
         return f"{self.budget} per {self.key.kind} {self.key.name}".rstrip() if self.is_timed else self.budget

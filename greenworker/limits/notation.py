@@ -80,6 +80,9 @@ class LimitKey:
         return bound.arguments
 
 
+WHOLE_TASK = LimitKey("task", "", inspect.Signature())
+
+
 @record
 class MaxRunning:
     """At most ``count`` calls that share ``key`` run at once."""

@@ -55,6 +55,10 @@ class RateLimits:
         """Make this task's rate limit cluster-wide, whatever its value. Call this before ``limit``."""
         self._shared.add(task_name)
 
+    def is_shared(self, task_name: str) -> bool:
+        """Return whether this task has a cluster-wide rate limit."""
+        return task_name in self._shared and task_name in self.by_task
+
     def limit(self, task_name: str, rate: str | float | None) -> None:
         """Set a task's rate limit, or remove it with None. Raises ValueError for an invalid rate."""
         starts = parse_rate(rate)

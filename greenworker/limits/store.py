@@ -70,6 +70,13 @@ class SideQueue:
         return cls(origin, task, key, idle)
 
 
+def paused_queue(origin: str, pattern: str) -> SideQueue:
+    """Return the side queue for the messages from ``origin`` whose tasks are paused by ``pattern``."""
+    import hashlib  # imported lazily, as in limits/notation
+
+    return SideQueue(origin, pattern, f"paused-{hashlib.sha256(pattern.encode(errors='replace')).hexdigest()[:13]}")
+
+
 @record
 class TaskLocation:
     """Where the task that holds a lock is, as last reported to the store.

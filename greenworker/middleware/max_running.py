@@ -206,11 +206,30 @@ class MaxRunningLimiter(Middleware):
         self._sweep_all_at = 0.0  # monotonic; the next sweep of all side queues
         self._sweep_offset = 0  # offset of that sweep in the list of side queues
         self._forget_after = max(FORGET_AFTER, calls.lease_timeout)  # seconds
+        self._is_sweeping = False
+        self._refresh: Callable[[], None] = lambda: None
+
+    @property
+    def enabled(self) -> bool:
+        return bool(self._by_name)
+
+    def watch(self, refresh: Callable[[], None]) -> None:
+        self._refresh = refresh
 
     def limit(self, task: str, gate: Gate) -> None:
-        """Limit the named task."""
-        self._gates[task] = self._by_name[gate.name] = gate
+        """Limit the named task, or change its limit. Tasks that are running without a permit are not counted."""
+        self._by_name[gate.name] = self._gates[task] = gate
         self._full.limit(task, gate)
+        self._sweep_all_at = 0.0
+        self._refresh()
+
+    def unlimit(self, task: str) -> None:
+        """Let the named task run without a permit. The caller must empty its side queues."""
+        self._gates.pop(task, None)
+
+    def name_of(self, task: str) -> str | None:
+        """Return the name of the task's gate, or None if it has none here."""
+        return self._gates[task].name if task in self._gates else None
 
     # --- messages and requests ----------------------------------------------------------------------------------
 
@@ -259,8 +278,11 @@ class MaxRunningLimiter(Middleware):
     def _side(self, request: Request) -> SideQueue | None:
         """Return the side queue of the request's key, or fail the request and return None if it has no valid key."""
         message = request.message
+        gate = self._gates.get(message.task)  # remote control may just have removed it
+        if gate is None:
+            return None
         try:
-            return self._gates[message.task].side(request.delivery.queue, message.args, message.kwargs, message.headers)
+            return gate.side(request.delivery.queue, message.args, message.kwargs, message.headers)
         except EncodeError as exc:
             request.stopping = Failed(exc, "")  # settled in its slot, without running
             return None
@@ -289,7 +311,11 @@ class MaxRunningLimiter(Middleware):
     def _pass_on(self, permit: Permit) -> None:
         if not self._client.holds(permit.claim):  # the lease was lost, and another worker hands the permit over
             return
-        if permit.mark == NO_MARK:
+        if permit.claim.permits > self._by_name[permit.side.task].count:  # the limit was lowered: claim it again
+            self._client.stop_renewing(permit.claim)
+            released = self._client.release(dataclasses.replace(permit.claim, side=""))
+            released.add_done_callback(lambda _: self._check_soon(permit.side))
+        elif permit.mark == NO_MARK:
             self._release(permit)
         else:
             self._hand_over([permit])
@@ -421,8 +447,10 @@ class MaxRunningLimiter(Middleware):
         return bool(permits)
 
     def start(self) -> None:
-        """Start sweeping for waiting messages. LimitClient must have been started."""
-        self._client.call(self.sweep)
+        """Start sweeping for waiting messages. LimitClient must have been started. Idempotent."""
+        if self._by_name and not self._is_sweeping:
+            self._is_sweeping = True
+            self._client.call(self.sweep)
 
     def sweep(self) -> None:
         """Check for waiting messages that this worker could run. Runs every second, in the thread of LimitClient.
@@ -430,8 +458,6 @@ class MaxRunningLimiter(Middleware):
         It usually covers only recently used side queues. Periodically it covers all of them, to find messages left by a
         killed worker.
         """
-        if not self._gates:
-            return
         self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._client.call, self.sweep))
         now = self._clock.monotonic()
         self._full.forget(now - FULL_TTL)
@@ -468,8 +494,18 @@ class RemovedLimits:
     still have the limit.
     """
 
-    def __init__(self, app: App, timer: Timer, discard: Callable[[QueueSpec], None]) -> None:
-        """``discard`` schedules a queue for deletion if it is empty."""
+    def __init__(
+        self,
+        app: App,
+        timer: Timer,
+        discard: Callable[[QueueSpec], None],
+        has_override: Callable[[str], bool] = lambda task: False,
+    ) -> None:
+        """``discard`` schedules a queue for deletion if it is empty.
+
+        ``has_override`` returns whether remote control has given a task a limit.
+        """
+        self._has_override = has_override
         self._app = app
         self._timer = timer
         self._discard = discard
@@ -503,7 +539,7 @@ class RemovedLimits:
         """Drain the side queues of tasks without a limit. Raise GreenworkerError on failure."""
         for side in all_side_queues(store):
             limited = self._limited.get(side.task, side.origin not in self._app.settings.worker.consumed_queues)
-            if not limited and side.idle > self._abandoned_after:
+            if not limited and not self._has_override(side.task) and side.idle > self._abandoned_after:
                 self._drain(store, side)
 
     def _drain(self, store: LimitStore, side: SideQueue) -> None:

@@ -107,8 +107,9 @@ def describe(request: Request, outcome: Outcome) -> str:
             text = "asked to be ignored"
         case Revoked(reason):
             text = _describe_revoked(request, reason)
-        case Requeued():
-            text = f"is requeued to {request.delivery.queue}: the worker is shutting down"
+        case Requeued(terminated):
+            reason = "it was terminated" if terminated else "the worker is shutting down"
+            text = f"is requeued to {request.delivery.queue}: {reason}"
     return text
 
 

@@ -12,7 +12,8 @@ from typing import Any
 
 from greenworker.base.records import record
 
-QUEUE, RATE, TIME = "queue", "rate of", "time of"  # prefixes of subjects
+# Prefixes of subjects
+QUEUE, RATE, TIME, PAUSE, RUNNING = "queue", "rate of", "time of", "pause of", "max_running of"
 
 # Among revoked ids or stamps, an entry with this prefix undoes the earlier revokes. Deleting those would not be enough:
 # a node that was offline still has them in its state file, and would pass them on to the others.
@@ -24,6 +25,9 @@ _PERSISTED = {
     "resume": (QUEUE, "queue"),
     "rate_limit": (RATE, "task_name"),
     "time_limit": (TIME, "task_name"),
+    "pause_task": (PAUSE, "task_pattern"),
+    "resume_task": (PAUSE, "task_pattern"),
+    "max_running": (RUNNING, "task_name"),
 }
 
 
@@ -49,6 +53,14 @@ class PersistedCommand:
         kind, argument = _PERSISTED[self.command]
         return f"{kind} {self.arguments[argument]}"
 
+    @property
+    def is_task_control(self) -> bool:
+        """Whether it always applies to all nodes. These are stored and sent apart from the other commands.
+
+        Releases up to 0.3.0 do not know them, and ignore a whole list in which they find one.
+        """
+        return _PERSISTED[self.command][0] in (PAUSE, RUNNING)
+
     @classmethod
     def parse(cls, text: str) -> PersistedCommand:
         """Parse the output of ``str()``. Raise ValueError if it is invalid."""
@@ -67,6 +79,15 @@ def to_persisted(command: str, arguments: Mapping[str, Any], at: str = "") -> Pe
     """Return the persisted form of a command, or None if it is not persisted. ``at`` defaults to the current time."""
     _, argument = _PERSISTED.get(command, ("", ""))
     return PersistedCommand(command, dict(arguments), at or now()) if isinstance(arguments.get(argument), str) else None
+
+
+def pause_patterns(commands: Iterable[PersistedCommand]) -> dict[str, str | None]:
+    """Return each pattern that the latest ``commands`` name, with the time of its pause, or None if it is resumed."""
+    return {
+        each.arguments["task_pattern"]: each.at if each.command == "pause_task" else None
+        for each in commands
+        if each.subject.startswith(PAUSE)
+    }
 
 
 def latest_commands(texts: Iterable[str]) -> list[PersistedCommand]:

@@ -12,6 +12,7 @@ from greenworker.protocol.message import Envelope
 
 SENT_AGAIN = "x-greenworker-sent-again"
 RETURNED = "x-greenworker-returned"
+RESUMED = "x-greenworker-resumed"  # tells a message that is back on its queue from the one that a worker has moved away
 
 
 def mark_sent_again(envelope: Envelope) -> Envelope:
@@ -20,6 +21,11 @@ def mark_sent_again(envelope: Envelope) -> Envelope:
     Its task id must not be shared with any other work.
     """
     return replace(envelope, headers={**envelope.headers, SENT_AGAIN: True})
+
+
+def without_sent_again(envelope: Envelope) -> Envelope:
+    """Undo ``mark_sent_again``, for a task that must run again."""
+    return replace(envelope, headers={name: value for name, value in envelope.headers.items() if name != SENT_AGAIN})
 
 
 def mark_returned(envelope: Envelope) -> Envelope:

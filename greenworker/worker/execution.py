@@ -56,6 +56,7 @@ from greenworker.middleware.release import Releases, uses_django, worker_release
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
+from greenworker.middleware.task_controls import TaskControls
 from greenworker.middleware.time_limits import FixedTimeLimits
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
@@ -118,6 +119,16 @@ class Execution:
         self.running = RunningTasks(worker.ledger, worker.pool, self._settler)
         self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.dispatcher)
         self._limit_calls = self._limits.calls
+        self.task_controls = TaskControls(
+            app,
+            settler=self._settler,
+            dispatcher=lambda: self.tasks.dispatcher,
+            limits=self._limits,
+            queues=worker.queues,
+            call_soon=worker.call_soon,
+            changes=state.changed_tasks,
+            changed_at=state.changed_at,
+        )
         self._poison_detector = PoisonDetector(
             start_log(worker.settings),
             worker.timer,
@@ -160,6 +171,7 @@ class Execution:
             app,
             worker.timer,
             lambda queue: worker.call_soon(lambda: worker.consumer.discard(queue)),
+            lambda task: task in self.task_controls.max_running,
         )
         self.tasks = TaskServices(
             ledger=worker.ledger,
@@ -172,6 +184,8 @@ class Execution:
             crash_count=lambda: self._poison_detector.deaths,
             extra_prefetch=int if self._children is None else self._children.extra_prefetch,
             spread_waiting=int if self._children is None else self._children.spread_waiting,
+            paused=self.task_controls.paused,
+            set_aside_paused=self.task_controls.set_aside,
         )
 
     def prepare_project(self) -> None:
@@ -190,6 +204,7 @@ class Execution:
             self._children.start()
         self._removed_limits.start()
         self.task_limits.apply()
+        self.task_controls.start()
         self.results.start()
         self._replacer.start()
 
@@ -198,9 +213,9 @@ class Execution:
         if self._children is not None:
             self._children.stop()
         self._coroutines.stop()
+        self.task_controls.stop()
         self._replacer.stop()
-        if self._limit_calls is not None:
-            self._limit_calls.stop()
+        self._limits.stop()
         self.results.stop()
         if self._keeper is not None:
             self._keeper.stop()
@@ -236,6 +251,7 @@ class Execution:
         worker, app = self._worker, self._app
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
+        yield self.task_controls
         yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
         yield from self._limits.limiters
         if self._children is not None:

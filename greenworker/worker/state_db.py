@@ -197,6 +197,7 @@ class StateDB(Step["WorkController"]):
         self.paused_queues = self._file.table("paused_queues")
         self.changed_at = self._file.table("told")  # see ControlState in consumer/consumer
         self.changed_limits = self._file.table("changed_limits")
+        self.changed_tasks = self._file.table("changed_tasks")
         self.changed_queues = self._file.table("changed_queues")
         self.logical_clock = LamportClock()
         self._saved_clock = self._file.table("logical_clock")

@@ -264,6 +264,7 @@ def _worker_parts(worker: WorkController, state: StateDB, execution: Execution) 
             state.changed_queues, this_process() if worker.family == worker.hostname else worker.family
         ),
         task_limits=execution.task_limits,
+        task_controls=execution.task_controls,
         logical_clock=state.logical_clock,
         broadcasts=execution.broadcasts,
         events=execution.events,

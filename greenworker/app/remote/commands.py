@@ -29,6 +29,7 @@ TERMINATE_SIGNAL = "SIGTERM"  # what Celery's clients send
 # Built-in commands that earlier releases did not have. An app that already has one of these names keeps its own.
 OVERRIDABLE = frozenset(
     {"deployment_facts", "isolation", "queue_overview", "task_failures", "task_history", "unrevoke"}
+    | {"max_running", "pause_task", "resume_task", "terminate_task"}
 )
 NO_COMMAND = "this node has no command {!r}"  # the reply to an unknown command
 
@@ -70,6 +71,7 @@ def stamps(pairs: Sequence[str]) -> dict[str, list[str]]:
 # The value types of command-line arguments.
 ID = Text("ID", "a task id without spaces", r"[^\s,]{1,255}")
 TASK = Text("TASK", "the name of a task, such as shop.tasks.add", r"\S{1,255}")
+PATTERN = Text("PATTERN", "a task name, in which * matches any text", r"\S{1,255}")
 QUEUE = Text("QUEUE", "a queue name without spaces", r"\S{1,255}")
 RATE = Text("RATE", "a rate such as 100/s, 10/m or 1/h, or 0 for no limit", r"[0-9]{1,9}(\.[0-9]{1,9})?(/[smh])?")
 SIGNAL = Text("SIGNAL", "the name of a signal, such as TERM or KILL", r"[A-Z0-9]{2,12}")

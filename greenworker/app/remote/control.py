@@ -30,7 +30,7 @@ from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.services import connect, control_state_store, revoke_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.task_stores import RevokedTasks
-from greenworker.errors import BrokerError
+from greenworker.errors import BrokerError, UsageError
 from greenworker.protocol.control_state import UNDO, to_persisted
 from greenworker.protocol.stamps import stamps_in
 
@@ -109,6 +109,8 @@ class Control(ControlMethods):
         nodes = [destination] if isinstance(destination, str) else destination
         message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
         accept = self.app.settings.broker.accept
+        if (nodes or pattern) and (change := to_persisted(command, arguments or {})) and change.is_task_control:
+            raise UsageError(f"{command} applies to all nodes, which share the waiting messages: omit the destination")
         try:
             if not (nodes or pattern):
                 self._store(command, arguments or {})
@@ -140,7 +142,9 @@ class Control(ControlMethods):
             entries = [UNDO + name for name in ([names] if isinstance(names, str) else names)]
             revoke_store(settings).add(RevokedTasks(entries, entries), REPLY_TIMEOUT)
         if (state_change := to_persisted(command, arguments)) is not None:
-            control_state_store(settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
+            texts = [str(state_change)]
+            entry = RevokedTasks(stamps=texts) if state_change.is_task_control else RevokedTasks(texts)
+            control_state_store(settings).add(entry, REPLY_TIMEOUT)
 
     def inspect(
         self,
@@ -162,13 +166,14 @@ class Control(ControlMethods):
         """Return ``[{node: {"ok": "pong"}}, ...]``, one item per node that replies."""
         return self.broadcast("ping", destination=destination, reply=True, timeout=timeout, limit=limit) or []
 
-    def purge(self, queues: Sequence[str] | None = None) -> int:
+    def purge(self, queues: Sequence[str] | None = None, *, task: str | None = None) -> int:
         """Delete the waiting tasks of ``queues`` (default: ``[worker] queues``) and return how many there were.
 
-        This is the same as ``greenworker purge`` (see app/remote/purge). Running tasks are not affected.
+        With ``task``, a name or a pattern such as ``shop.*``, delete only those tasks. This is the same as
+        ``greenworker purge`` (see app/remote/purge). Running tasks are not affected.
         """
         names = self.app.settings.worker.consumed_queues if queues is None else queues
-        purge = Purge(self.app.settings, [self.app.queue_spec(name) for name in names])
+        purge = Purge(self.app.settings, [self.app.queue_spec(name) for name in names], task)
         try:
             deleted = purge.run().total()
         finally:

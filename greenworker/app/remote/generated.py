@@ -244,6 +244,39 @@ class ControlMethods:
         """
         return self.broadcast("terminate", {"task_id": task_id, "signal": signal}, destination, **options)
 
+    def terminate_task(
+        self, task_pattern: str, requeue: bool = False, destination: Nodes = None, **options: Unpack[BroadcastOptions]
+    ) -> Replies:
+        """Terminate all running tasks with this name. With requeue=yes, they run again.
+
+        Waiting tasks still start, unless you send ``pause_task`` first. Celery nodes do not support this command.
+        """
+        return self.broadcast(
+            "terminate_task", {"task_pattern": task_pattern, "requeue": requeue}, destination, **options
+        )
+
+    def pause_task(self, task_pattern: str, destination: Nodes = None, **options: Unpack[BroadcastOptions]) -> Replies:
+        """Pause tasks by name on all nodes, even across restarts. Their messages wait on the broker.
+
+        Running tasks continue, and so do the other tasks of their queues. Celery nodes do not support this command.
+        """
+        return self.broadcast("pause_task", {"task_pattern": task_pattern}, destination, **options)
+
+    def resume_task(self, task_pattern: str, destination: Nodes = None, **options: Unpack[BroadcastOptions]) -> Replies:
+        """Undo pause_task with the same pattern. The messages return to the end of their queues."""
+        return self.broadcast("resume_task", {"task_pattern": task_pattern}, destination, **options)
+
+    def max_running(
+        self, task_name: str, count: int, destination: Nodes = None, **options: Unpack[BroadcastOptions]
+    ) -> Replies:
+        """Limit a task's concurrent runs on all nodes together, even across restarts. 0 undoes this.
+
+        Runs that started before there was a limit are not counted. A task that has ``max_running`` in its code or
+        settings keeps that limit's key and scope. This needs Redis, as broker or result backend, or the embedded
+        broker. Celery nodes do not support this command.
+        """
+        return self.broadcast("max_running", {"task_name": task_name, "count": count}, destination, **options)
+
     def unrevoke(
         self, names: str | Sequence[str], destination: Nodes = None, **options: Unpack[BroadcastOptions]
     ) -> Replies:
@@ -297,14 +330,18 @@ class ControlMethods:
         return self.broadcast("cancel_consumer", {"queue": queue}, destination, **options)
 
     def drop_waiting(
-        self, queues: str | Sequence[str], destination: Nodes = None, **options: Unpack[BroadcastOptions]
+        self,
+        queues: str | Sequence[str],
+        destination: Nodes = None,
+        task_pattern: str | None = None,
+        **options: Unpack[BroadcastOptions],
     ) -> Replies:
         """Delete the tasks from these queues that wait in a node for a slot, their ETA or their rate limit.
 
         The reply is ``{"ok": {queue: count}}``. ``greenworker purge`` and ``app.control.purge()`` do this too, and
         also delete the messages on the broker. Celery nodes do not support this command.
         """
-        return self.broadcast("drop_waiting", {"queues": queues}, destination, **options)
+        return self.broadcast("drop_waiting", {"queues": queues, "task_pattern": task_pattern}, destination, **options)
 
     def pause(self, queue: str, destination: Nodes = None, **options: Unpack[BroadcastOptions]) -> Replies:
         """Pause a queue until it is resumed, even across restarts.
@@ -375,8 +412,8 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
 queue_overview registered conf report clock hub isolation concurrency deployment_facts vitals memsample memdump objgraph
-hello revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit close_breaker add_consumer
-cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events
-heartbeat shutdown election
+hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task max_running unrevoke rate_limit
+time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart
+autoscale enable_events disable_events heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

@@ -5,6 +5,7 @@ Rule: a survey changes nothing, and its cost does not grow with the number of qu
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,15 +17,18 @@ from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import REPLY_TIMEOUT, Control, HasQueues
 from greenworker.app.remote.dead_letters import SUFFIX, dead_name
-from greenworker.app.services import connection_options, limit_store
+from greenworker.app.services import connection_options, limit_store, stored_commands
 from greenworker.base.records import record
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import BrokerCounts, ServerHealth
 from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
 from greenworker.limits.breaker import Breaker
-from greenworker.limits.store import SideQueue, all_side_queues
+from greenworker.limits.store import SideQueue, all_side_queues, paused_queue
+from greenworker.protocol.control_state import PersistedCommand, pause_patterns
 from greenworker.settings.model import Settings
+
+logger = logging.getLogger(__name__)
 
 GREENWORKER, CELERY = "greenworker", "celery"
 
@@ -40,7 +44,8 @@ class NodeReport:
     """A node that replied. ``queues`` includes the ``paused`` ones, and is empty if the node accepts no tasks.
 
     Celery's nodes do not tell how many tasks are ``running``, how many wait in memory for their ETA or rate limit
-    (``delayed``, by queue), their app's ``known_queues``, or how far their clock is ahead of ours.
+    (``delayed``, by queue), their app's ``known_queues``, or how far their clock is ahead of ours. Nor
+    do they tell their ``demand`` (Dispatcher.demand), or the ``worker_limits``, which are not cluster-wide.
     """
 
     kind: str
@@ -54,11 +59,16 @@ class NodeReport:
     delayed: Mapping[str, int] = field(default_factory=dict)
     known_queues: Sequence[str] = ()
     clock_offset: float | None = None
+    demand: Mapping[str, int] = field(default_factory=dict)
+    worker_limits: Sequence[str] = ()
 
 
 @record
 class QueueReport:
-    """A queue. See QueueCounts; here ``delayed`` includes the tasks in side queues and in its ``nodes``."""
+    """A queue. See QueueCounts; here ``delayed`` includes the tasks in side queues and in its ``nodes``.
+
+    ``demand`` counts its waiting, prefetched, running and due tasks, without those that more workers would not help.
+    """
 
     name: str
     depth: int | None
@@ -68,11 +78,21 @@ class QueueReport:
     dead: int
     paused: bool
     nodes: Sequence[str]
+    demand: int = 0
 
     @property
     def unconsumed(self) -> bool:
         """Whether messages wait that no worker will take, although nobody has paused the queue."""
         return bool(self.depth) and self.consumers == 0 and not self.paused
+
+
+@record
+class PausedTasks:
+    """The tasks that match ``pattern``, of whose messages ``waiting`` have been moved out of their queues."""
+
+    pattern: str
+    since: str
+    waiting: int
 
 
 @record
@@ -92,6 +112,7 @@ class Survey:
     limited: Mapping[str, Mapping[str, int]] = field(
         default_factory=dict
     )  # queue -> task -> those that wait for a limit
+    paused_tasks: Sequence[PausedTasks] = ()
 
 
 def survey(
@@ -101,11 +122,14 @@ def survey(
     nodes: bool = True,
     timeout: float = DEFAULT_TIMEOUT,
     max_side_queues: int | None = None,
+    commands: Sequence[PersistedCommand] | None = None,
+    assumed: Mapping[str, NodeReport] | None = None,
 ) -> Survey:
     """Survey the app's queues, the nodes' and ``queues``. Nodes have ``timeout`` seconds to reply.
 
     Without ``nodes``, ask only the broker. Raise BrokerError, or StateFolderError for the embedded broker.
     With ``max_side_queues``, count only that many: those of open breakers, and the most recently used.
+    A worker passes the persisted ``commands`` that it knows, and nodes ``assumed`` for the demand unless they reply.
     """
     driver = impatient_driver(app.settings)
     health = driver.health()
@@ -125,7 +149,12 @@ def survey(
     listed, breakers = _read_limits(app.settings)
     sides = [side for side in listed if side.origin in names]
     sides = sorted(sides, key=lambda side: (side.key not in breakers, side.idle))[:max_side_queues]
-    counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in sides)}))
+    if commands is None:
+        commands = [] if health.blocked else _read_commands(app.settings)
+    patterns = pause_patterns(commands)
+    pauses = [paused_queue(name, pattern) for pattern, since in patterns.items() if since for name in names]
+    counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in (*sides, *pauses))}))
+    demand = _demand(counts, {**(assumed or {}), **found}, sides, breakers, commands)
     held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
     limited: dict[str, Counter[str]] = {}
     for side in sides:
@@ -135,12 +164,50 @@ def survey(
     return Survey(
         health,
         found,
-        [_queue_report(name, counts, held[name], found, asked) for name in names],
+        [replace(_queue_report(name, counts, held[name], found, asked), demand=demand[name]) for name in names],
         counts.delayed + held.total(),
-        [side for side in sides if counts.queues[side.name].depth],
+        [side for side in (*sides, *pauses) if counts.queues[side.name].depth],
         reports(breakers, sides, counts),
         limited,
+        [
+            PausedTasks(
+                pattern, since, sum(counts.queues[side.name].depth or 0 for side in pauses if side.task == pattern)
+            )
+            for pattern, since in patterns.items()
+            if since
+        ],
     )
+
+
+def _demand(
+    counts: BrokerCounts,
+    nodes: Mapping[str, NodeReport],
+    sides: Sequence[SideQueue],
+    breakers: Mapping[str, Breaker],
+    commands: Sequence[PersistedCommand],
+) -> Counter[str]:
+    """Return each queue's demand. Without a worker, tasks that wait for a limit count as one, or none would start."""
+    consumed = {name for node in nodes.values() for name in node.queues if name not in node.paused}
+    paused = {each.arguments["queue"] for each in commands if each.command == "pause"}
+    paused = paused.union(*(node.paused for node in nodes.values())) - consumed
+    per_worker = {name for node in nodes.values() for name in node.worker_limits}
+    waiting = Counter({name: (each.depth or 0) + each.due for name, each in counts.queues.items()})
+    for side in sides:
+        depth = counts.queues[side.name].depth or 0
+        if side.origin not in consumed:
+            waiting[side.origin] = waiting[side.origin] or min(depth, 1)
+        elif side.task in per_worker and side.key not in breakers:
+            waiting[side.origin] += depth
+    unpaused = Counter({name: count for name, count in waiting.items() if name not in paused})
+    return sum((Counter(node.demand) for node in nodes.values()), unpaused)
+
+
+def _read_commands(settings: Settings) -> list[PersistedCommand]:
+    try:
+        return stored_commands(settings, REPLY_TIMEOUT)
+    except (BrokerError, ValueError) as exc:
+        logger.warning("Cannot read which tasks are paused: %s", exc)
+        return []
 
 
 def _read_limits(settings: Settings) -> tuple[list[SideQueue], dict[str, Breaker]]:
@@ -231,4 +298,6 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("delayed", {}),
         overview.get("known_queues", ()),
         overview.get("clock_offset"),
+        overview.get("demand", {}),
+        overview.get("worker_limits", ()),
     )

@@ -13,13 +13,14 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import logging
 import math
 import time
-from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from amqp.exceptions import AMQPError, NotFound
+from amqp.exceptions import AMQPError, NotFound, ResourceLocked
 from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
 from greenworker.base.records import record
@@ -34,8 +35,12 @@ from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing, PublisherOptions
+from greenworker.broker.purger import Matches
 from greenworker.errors import BrokerError, PublishError
-from greenworker.protocol.message import BROKER_HEADERS
+from greenworker.protocol.message import BROKER_HEADERS, as_sent
+from greenworker.protocol.redelivery import RESUMED, RETURNED, mark_returned
+
+logger = logging.getLogger(__name__)
 
 BLOCK_SIZE = 2_000  # messages per channel, unless that would take more than MAX_CHANNELS
 MAX_CHANNELS = 1_000
@@ -43,6 +48,8 @@ MAX_BLOCK_SIZE = 65_535  # basic.qos has a 16-bit count
 IDLE_TIMEOUT = 0.1  # seconds without a message before we ask the broker whether there are more
 CONSUMER_TAG = "browser"
 PURGE_FAILED = "RabbitMQ did not finish the purge"
+REPUBLISH_BATCH = 250  # messages; this many may exist twice if the process is killed before it has acked them
+MAX_REMEMBERED = 50_000  # messages among which a duplicate is recognized
 CLOSE_PAUSE = 0.05  # seconds; quorum queues lose acks sent just before their channel closes
 
 
@@ -72,6 +79,12 @@ class BrowsedMessage:
     tag: int
     route: bytes  # exchange and routing key, as short strings
     content: AmqpRawMessage
+    redelivered: bool
+
+    def envelope(self) -> Envelope:
+        """Return the message, ready to be republished."""
+        envelope = as_sent(self.content.read())
+        return mark_returned(envelope) if self.redelivered else envelope
 
     @property
     def routing_key(self) -> str:
@@ -126,6 +139,20 @@ class Browser:
                 return
             left -= received
 
+    def take(self, queue: str, wanted: int) -> list[BrowsedMessage]:
+        """Return up to ``wanted`` messages in a block of their own, which the broker does not refill."""
+        messages = list(self._consume(queue, wanted))
+        self._blocks[-1].channel.basic_cancel(CONSUMER_TAG)
+        return messages
+
+    def lock(self, name: str) -> bool:
+        """Take a lock until the connection closes. Return False if another client has it."""
+        try:
+            self._query_channel.queue_declare(f"{name}.lock", exclusive=True)
+        except ResourceLocked:
+            return False
+        return True
+
     def release(self) -> None:
         """Requeue all messages that were read and not deleted."""
         blocks, self._blocks = self._blocks, []
@@ -148,7 +175,8 @@ class Browser:
 
         def on_message(tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
             if reading:  # otherwise the caller has stopped iterating, and the rest is requeued later
-                received.append(BrowsedMessage(block, tag, route, AmqpRawMessage(self._decode, properties, body)))
+                content = AmqpRawMessage(self._decode, properties, body)
+                received.append(BrowsedMessage(block, tag, route, content, redelivered))
 
         self.connection.sinks[_sink_key(channel)] = on_message
         channel.basic_qos(0, wanted, False)
@@ -260,7 +288,10 @@ def _identity(envelope: Envelope) -> tuple[str | bytes, str]:
 class AmqpPurger:
     """The Purger (broker/purger.py) for RabbitMQ. It also purges the delay queues, which all queues share."""
 
-    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
+    republishes = True  # requeueing would count as a delivery against each message
+
+    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
+        self._publisher = AmqpPublisher(urls, connecting, options)
         self._browser = Browser(urls, connecting)
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
@@ -271,7 +302,56 @@ class AmqpPurger:
         with _translate_errors(PURGE_FAILED):
             return [self._browser.purge(queue) for queue in queues]
 
-    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+    def purge_matching(self, queue: str, matches: Matches) -> int:
+        def successor(envelope: Envelope) -> Outgoing | None:
+            return None if matches(envelope) else Outgoing(envelope, queue)
+
+        with _translate_errors(PURGE_FAILED):
+            return sum(taken - published for taken, published in self._republish(queue, successor))
+
+    def move(self, side: str, origin: QueueSpec) -> Iterator[int]:
+        """One client at a time does it, which also drops duplicates.
+
+        A worker that is killed between moving a message here and acking it causes a second copy, marked as returned.
+        """
+        seen: OrderedDict[int, None] = OrderedDict()
+        stamp = {RESUMED: repr(time.time())}
+
+        def successor(envelope: Envelope) -> Outgoing | None:
+            headers = envelope.headers
+            key = hash((str(headers.get("id")), str(headers.get("retries")), envelope.body))
+            if RETURNED in headers and key in seen:
+                logger.info("Task %r was moved to queue %s twice; dropping the duplicate", headers.get("id"), side)
+                return None
+            seen[key] = None
+            if len(seen) > MAX_REMEMBERED:
+                seen.popitem(last=False)
+            return Outgoing(dataclasses.replace(envelope, headers={**headers, **stamp}), origin.name, queue=origin)
+
+        with _translate_errors(f"queue {side}"):
+            if self._browser.lock(side):
+                yield from (published for _, published in self._republish(side, successor))
+
+    def _republish(self, queue: str, successor: Callable[[Envelope], Outgoing | None]) -> Iterator[tuple[int, int]]:
+        """Replace or delete each message that is in the queue now. Yield the numbers taken and published per batch."""
+        left = self._browser.count(queue) or 0
+        while left > 0 and (batch := self._browser.take(queue, min(left, REPUBLISH_BATCH))):
+            left -= len(batch)
+            successors = [(each, successor(each.envelope())) for each in batch]
+            outgoing = [new for _, new in successors if new is not None]
+            unpublished: Sequence[Outgoing] = outgoing
+            try:
+                self._publisher.publish(outgoing)
+                unpublished = ()
+            except PublishError as exc:
+                unpublished = outgoing if exc.unpublished is None else exc.unpublished
+                raise
+            finally:
+                batch[0].block.ack([each.tag for each, new in successors if new not in unpublished])
+                self._browser.release()
+            yield len(batch), len(outgoing)
+
+    def purge_delayed(self, queues: Sequence[QueueSpec], matches: Matches | None = None) -> Counter[str]:
         """Scan the levels from highest to lowest, the direction in which messages move.
 
         Messages for other queues are requeued, and may be late by as long as the scan takes.
@@ -283,22 +363,23 @@ class AmqpPurger:
         with _translate_errors(PURGE_FAILED):
             for level in range(MAX_LEVEL, -1, -1):
                 if self._browser.count(level_name(level)):
-                    deleted += self._purge_level(level_name(level), names)
+                    deleted += self._purge_level(level_name(level), names, matches)
                     self._browser.release()
             for queue in queues:  # messages that became due while the queue was missing
-                deleted[queue.name] += self._browser.purge(relay_of(queue.name))
+                deleted[queue.name] += 0 if matches else self._browser.purge(relay_of(queue.name))
         return +deleted
 
     def count_delayed(self) -> int:
         with _translate_errors("cannot count the delayed messages"):
             return sum(self._browser.count(level_name(level)) or 0 for level in range(MAX_LEVEL + 1))
 
-    def _purge_level(self, level: str, names: Mapping[str, str]) -> Counter[str]:
+    def _purge_level(self, level: str, names: Mapping[str, str], matches: Matches | None) -> Counter[str]:
         """Delete the messages whose final routing key is in ``names``, which maps it to the name of its queue."""
         deleted: Counter[str] = Counter()
         tags: defaultdict[MessageBlock, list[int]] = defaultdict(list)
         for message in self._browser.read(level):
-            if name := names.get(routing_suffix(message.routing_key)):
+            name = names.get(routing_suffix(message.routing_key))
+            if name and (matches is None or matches(message.content.read())):
                 deleted[name] += 1
                 tags[message.block].append(message.tag)
         for block, block_tags in tags.items():
@@ -306,6 +387,7 @@ class AmqpPurger:
         return deleted
 
     def close(self) -> None:
+        self._publisher.close()
         self._browser.connection.close_nowait()
 
 

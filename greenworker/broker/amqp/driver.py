@@ -73,7 +73,7 @@ class AmqpDriver(Driver):
     def purger(self, options: PublisherOptions) -> Purger:
         from greenworker.broker.amqp.admin import AmqpPurger
 
-        return AmqpPurger(self.urls, self.connecting)
+        return AmqpPurger(self.urls, self.connecting, options)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         from greenworker.broker.amqp.admin import AmqpDeadQueue

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import re
 from collections import Counter
@@ -12,13 +13,15 @@ from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.purger import Matches
 from greenworker.broker.redis.connection import Command, RedisConnection, open_redis_connection
 from greenworker.broker.redis.keys import PARKED, SESSIONS, queue_key, queue_keys
 from greenworker.broker.redis.message import pack, priority_of, unpack
-from greenworker.broker.redis.scripts import CLEAR, COUNT_LIVE, MOVE, PROMOTE
+from greenworker.broker.redis.scripts import CLEAR, COUNT_LIVE, DELETE, MOVE, PROMOTE, RETURN
 from greenworker.errors import BrokerError
 
 CHUNK = 100  # dead letters or parked messages per call
+PURGE_CHUNK = 500  # messages per call when a list is searched
 MAX_READ_BYTES = 16 * 1024 * 1024  # of parked messages in one listing, including those of other queues
 SCAN_COUNT = 100  # parked messages per ZSCAN; small, because each match is transferred in full
 _GLOB = re.compile(r"([*?\[\]\\^])")
@@ -29,6 +32,8 @@ class RedisPurger:
 
     The parked messages of all queues are in one set, which is scanned for those of the purged queue.
     """
+
+    republishes = False
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, timeout: float) -> None:
         self._timeout = timeout
@@ -42,8 +47,29 @@ class RedisPurger:
     def purge(self, queues: Sequence[str]) -> list[int]:
         return [int(count) for count in self._call([CLEAR(queue_keys(queue, self._conn.layout)) for queue in queues])]
 
-    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
-        return Counter({queue.name: deleted for queue in queues if (deleted := self._purge_parked(queue.name))})
+    def purge_matching(self, queue: str, matches: Matches) -> int:
+        """Start at the newest end. Senders then only make us see a message again, and consumers shift no index."""
+        total = 0
+        for key in queue_keys(queue, self._conn.layout):
+            start, [length] = 0, self._call([("LLEN", key)])
+            for _ in range(0, 2 * length, PURGE_CHUNK):  # even if senders are faster than this loop
+                end = start + PURGE_CHUNK - 1
+                [texts] = self._call([("LRANGE", key, start, end)])
+                if not texts:
+                    break
+                found = [hashlib.sha1(text).hexdigest() for text in texts if matches(unpack(text, queue).envelope)]
+                deleted = self._call([DELETE([key], start, end, *found)])[0] if found else 0
+                start, total = start + len(texts) - deleted, total + deleted
+        return total
+
+    def move(self, side: str, origin: QueueSpec) -> Iterator[int]:
+        layout, suffix = self._conn.layout, side.removeprefix(origin.name)
+        for keys in zip(queue_keys(side, layout), queue_keys(origin.name, layout), strict=True):
+            while moved := self._call([RETURN(keys, PURGE_CHUNK, suffix)], f"queue {side}")[0]:
+                yield moved
+
+    def purge_delayed(self, queues: Sequence[QueueSpec], matches: Matches | None = None) -> Counter[str]:
+        return +Counter({queue.name: self._purge_parked(queue.name, matches) for queue in queues})
 
     def count_delayed(self) -> int:
         return int(self._call([("ZCARD", PARKED)], f"key {PARKED}")[0])
@@ -82,7 +108,7 @@ class RedisPurger:
     def close(self) -> None:
         self._conn.drop()
 
-    def _purge_parked(self, queue: str) -> int:
+    def _purge_parked(self, queue: str, matches: Matches | None) -> int:
         layout = self._conn.layout
         prefixes = tuple(f"{layout.prefix}{key}\0".encode() for key in queue_keys(queue, layout))
         pattern = _GLOB.sub(r"\\\1", f"{layout.prefix}{queue}") + "*"  # also matches queues with longer names
@@ -90,6 +116,8 @@ class RedisPurger:
         while True:
             [(cursor, found)] = self._call([("ZSCAN", PARKED, cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)])
             ours = [message for message in found[::2] if message.startswith(prefixes)]
+            if matches is not None:
+                ours = [each for each in ours if matches(unpack(each.partition(b"\0")[2], queue).envelope)]
             if ours:
                 deleted += sum(self._call([("ZREM", PARKED, *ours)]))
             if cursor == b"0":

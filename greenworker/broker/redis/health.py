@@ -53,6 +53,15 @@ for argument = 2, #ARGV do
 end
 return names
 """)
+# The same for the messages that are due, except that beyond the limits it returns those found so far.
+_DUE_KEYS = Script("""
+local due, keys, bytes = redis.call('ZCOUNT', KEYS[1], '-inf', redis.call('TIME')[1] * 1000), {}, 0
+while #keys < math.min(due, tonumber(ARGV[1])) and bytes <= tonumber(ARGV[2]) do
+  local member = redis.call('ZRANGE', KEYS[1], #keys, #keys)[1]
+  keys[#keys + 1], bytes = string.match(member, '^[^%z]*'), bytes + #member
+end
+return keys
+""")
 
 
 def read_health(urls: Sequence[str], connecting: ConnectionOptions) -> ServerHealth:
@@ -88,20 +97,22 @@ def count_queues(urls: Sequence[str], connecting: ConnectionOptions, queues: Seq
         layout = connection.layout
         keys = {queue: queue_keys(queue, layout) for queue in queues}
         lists = [key for own in keys.values() for key in own]
-        commands: list[Command] = [("ZCARD", PARKED), _PARKED_KEYS([PARKED], MAX_PARKED, MAX_PARKED_BYTES)]
-        total, targets, *sizes = connection.call_checked(
+        commands: list[Command] = [("ZCARD", PARKED)]
+        commands += [script([PARKED], MAX_PARKED, MAX_PARKED_BYTES) for script in (_PARKED_KEYS, _DUE_KEYS)]
+        total, targets, due_targets, *sizes = connection.call_checked(
             [*commands, *(("LLEN", key) for key in lists)], timeout, context
         )
         lengths = dict(zip(lists, sizes, strict=True))
         filled = [key for key in lists if lengths[key]]
         texts = connection.call_checked([("LINDEX", key, -1) for key in filled], timeout, context) if filled else []
     first = {key: unpack(text, key).envelope for key, text in zip(filled, texts, strict=True) if text}
-    parked = Counter(targets)
+    parked, due = Counter(targets), Counter(due_targets)
     counts = {
         queue: QueueCounts(
             depth=sum(lengths[key] for key in own),
             oldest=age_of_oldest(first[key].properties.get("timestamp") for key in own if key in first),
             delayed=sum(parked[f"{layout.prefix}{key}".encode()] for key in own) if targets or not total else None,
+            due=sum(due[f"{layout.prefix}{key}".encode()] for key in own),
         )
         for queue, own in keys.items()
     }

@@ -138,6 +138,38 @@ redis.call('UNLINK', unpack(KEYS))
 return count
 """)
 
+# KEYS: a list. ARGV: the first and last index to search, then the SHA-1 digests of messages.
+# Deletes those messages and returns their number. The others keep their order.
+DELETE = Script("""
+local wanted, count, tombstone = {}, 0, 'greenworker:deleted'
+for index = 3, #ARGV do wanted[ARGV[index]] = true end
+redis.call('LTRIM', KEYS[1], 0, -1) -- a no-op write that allocates nothing
+for number, item in ipairs(redis.call('LRANGE', KEYS[1], ARGV[1], ARGV[2])) do
+  if wanted[redis.sha1hex(item)] then
+    redis.call('LSET', KEYS[1], ARGV[1] + number - 1, tombstone)
+    count = count + 1
+  end
+end
+if count > 0 then redis.call('LREM', KEYS[1], count, tombstone) end
+return count
+""")
+
+# KEYS: a list of a side queue, and that of its own queue. ARGV: maximum number of messages, suffix of the side queue.
+# Moves the oldest messages and returns their number. Removes the suffix from any routing key that has it.
+RETURN = Script(
+    _USABLE
+    + """
+if not usable(KEYS[2]) then return redis.error_reply('WRONGTYPE ' .. KEYS[2] .. ' is not a list') end
+for count = 0, ARGV[1] - 1 do
+  local item = redis.call('RPOP', KEYS[1])
+  if not item then return count end
+  local from, to = string.find(item, ARGV[2] .. '"}', 1, true)
+  redis.call('LPUSH', KEYS[2], from and string.sub(item, 1, from - 1) .. string.sub(item, to - 1) or item)
+end
+return tonumber(ARGV[1])
+"""
+)
+
 # Takes one message for a kombu channel, from the first non-empty list.
 # KEYS: unacked, unacked_index, then the lists. ARGV: the score for unacked_index; then the queue of each list as JSON,
 # prefixed with "-" if it is consumed without acks.

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
+from greenworker.base.threads import yield_to_hub
 from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.purger import Matches
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
 from greenworker.broker.sqlite.store import PARKED, ClaimedMessage, MessageRow, QueueStore, declare
 from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.settings.state_files import wakeup_directory
+
+CHUNK = 200  # messages per transaction
 
 
 class SqliteDeadQueue:
@@ -73,6 +79,8 @@ def _envelope(row: ClaimedMessage) -> Envelope:
 class SqlitePurger:
     """Implements broker/purger.Purger for the embedded broker."""
 
+    republishes = False
+
     def __init__(self, path: Path) -> None:
         self._store = QueueStore(path)
 
@@ -82,7 +90,25 @@ class SqlitePurger:
     def purge(self, queues: Sequence[str]) -> list[int]:
         return [self._store.purge_ready(queue) for queue in queues]
 
-    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+    def purge_matching(self, queue: str, matches: Matches, *, parked: bool = False) -> int:
+        rows, deleted = self._store.browse(queue, parked=parked), 0
+        while batch := list(itertools.islice(rows, CHUNK)):
+            if tags := [row.tag for row in batch if matches(_envelope(row))]:
+                with self._store.transaction() as tx:
+                    deleted += self._store.remove(tx, tags)
+            yield_to_hub()
+        return deleted
+
+    def move(self, side: str, origin: QueueSpec) -> Iterator[int]:
+        with closing(SqliteDeadQueue(self._store.path, side)) as queue:
+            waiting = queue.browse()
+            while batch := list(itertools.islice(waiting, CHUNK)):
+                yield queue.move(batch, [Outgoing(each.envelope, origin.name, queue=origin) for each in batch])
+                yield_to_hub()
+
+    def purge_delayed(self, queues: Sequence[QueueSpec], matches: Matches | None = None) -> Counter[str]:
+        if matches is not None:
+            return +Counter({queue.name: self.purge_matching(queue.name, matches, parked=True) for queue in queues})
         return Counter({queue.name: deleted for queue in queues if (deleted := self._store.purge_parked(queue.name))})
 
     def count_delayed(self) -> int:

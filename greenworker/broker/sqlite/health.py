@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+import time
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -43,11 +44,15 @@ def count_queues(path: Path, queues: Sequence[str]) -> BrokerCounts:
     """See Driver.count_queues."""
     with closing(QueueStore(path)) as store:
         parked = dict(store.read(f"SELECT queue, count(*) FROM messages WHERE {PARKED} GROUP BY queue"))
+        due = dict(
+            store.read("SELECT queue, count(*) FROM messages WHERE visible_at <= ? GROUP BY queue", (time.time(),))
+        )
         counts = {
             name: QueueCounts(
                 depth=store.size(name) if store.has_queue(name) else None,
                 oldest=_oldest(store, name),
                 delayed=parked.get(name, 0),
+                due=due.get(name, 0),
             )
             for name in queues
         }

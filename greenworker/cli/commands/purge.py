@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import signal
 from collections import Counter
 from collections.abc import Mapping
 
@@ -13,13 +14,15 @@ from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
 
-SUMMARY = "Delete all waiting messages from the queues."
+SUMMARY = "Delete the waiting messages of the queues, or those of one task."
 MAX_LISTED = 20  # side queues listed by name; there may be thousands
 
 _DESCRIPTION = """\
 Delete the waiting tasks in [worker] queues (-Q), except for exclude_queues (-X). This includes tasks that are waiting
-for an ETA, a rate limit, a max_running permit or a slot, whether on the broker or in workers. Running tasks are not
-affected. This cannot be undone, so it asks for confirmation."""
+for an ETA, a rate limit, a max_running permit, resume_task or a slot, whether on the broker or in workers. Running
+tasks are not affected. This cannot be undone, so it asks for confirmation.
+
+With --task, the other messages keep their order, except on RabbitMQ, where they are republished with confirms."""
 
 _EPILOG = """\
 exit codes: 0 success, or you declined; 64 usage error; 69 broker unavailable; 78 invalid settings
@@ -27,6 +30,7 @@ exit codes: 0 success, or you declined; 64 usage error; 69 broker unavailable; 7
 examples:
   greenworker purge -C shop.ini
   greenworker purge -C shop.ini -Q mail,mail.dead --force
+  greenworker purge -C shop.ini --task 'shop.newsletter.*'
 """
 
 
@@ -34,6 +38,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("--task", metavar="PATTERN", help="delete only tasks with this name; * matches any text")
     add_arguments(parser, shown=SHOWN_WITH_QUEUES)
 
 
@@ -41,17 +46,20 @@ def run(namespace: argparse.Namespace) -> int:
     """Ask for confirmation, delete the messages and print the counts."""
     app = client_app("purge", namespace)
     queues = app.settings.worker.consumed_queues
-    purge = Purge(app.settings, [app.queue_spec(name) for name in queues])
+    purge = Purge(app.settings, [app.queue_spec(name) for name in queues], namespace.task)
     try:
         existing = {name: count for name, count in purge.waiting.items() if count is not None}
         for name in queues:
             if name not in existing:
                 print(f"{name}: no such queue")
+        if purge.order_notice:
+            warn("purge", purge.order_notice)
+        what = "messages" if namespace.task is None else f"the tasks {namespace.task} among the messages"
         if not namespace.force and not confirm_delete(
-            f"messages on {mask(app.settings.broker.url)}: {_describe_waiting(queues, existing)}"
+            f"{what} on {mask(app.settings.broker.url)}: {_describe_waiting(queues, existing)}"
         ):
             return EXIT_OK
-        deleted = purge.run()
+        deleted = _run_to_safe_point(purge) if purge.order_notice else purge.run()
     finally:
         purge.close()
     for note in purge.notes:
@@ -61,11 +69,25 @@ def run(namespace: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _run_to_safe_point(purge: Purge) -> Counter[PurgeLocation]:
+    """Run a purge that a signal must not stop between publishing a message again and deleting its original."""
+
+    def interrupt(signum: int, frame: object) -> None:
+        purge.interrupted = True
+
+    previous = {each: signal.signal(each, interrupt) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    try:
+        return purge.run()
+    finally:
+        for each, handler in previous.items():
+            signal.signal(each, handler)
+
+
 def _describe_waiting(queues: tuple[str, ...], existing: Mapping[str, int]) -> str:
     """Describe what would be deleted, as far as it can be counted beforehand."""
     side = sum(count for name, count in existing.items() if name not in queues)
     counts = [f"{existing[name]} in {name}" for name in queues if name in existing]
-    counts += [f"{side} deferred by limits"] if side else []
+    counts += [f"{side} deferred by limits or paused"] if side else []
     return ", ".join([*counts, "plus any that are prefetched or delayed for these queues"])
 
 

@@ -21,7 +21,8 @@ SUMMARY = "List the queues, with their waiting, delayed and dead tasks."
 
 _DESCRIPTION = """\
 List the queues that the app or a running worker declares or routes to. Add others, such as those that a router function
-chooses, with -Q. Delayed tasks wait for an ETA, a retry or a limit. ? means that the broker does not tell."""
+chooses, with -Q. Delayed tasks wait for an ETA, a retry or a limit. ? means that the broker does not tell.
+--json adds each queue's demand, for autoscalers."""
 
 _EPILOG = """\
 exit codes: 0 success; 64 usage error; 69 broker unavailable; 78 invalid settings
@@ -44,11 +45,16 @@ def run(namespace: argparse.Namespace) -> int:
     found = deployment.take_survey(app, namespace)
     if namespace.json:
         queues = {queue.name: {**asdict(queue), "unconsumed": queue.unconsumed} for queue in found.queues}
-        print_json({"queues": queues, "delayed": found.delayed, "broker": asdict(found.broker)})
+        paused = [asdict(each) for each in found.paused_tasks]
+        print_json({"queues": queues, "delayed": found.delayed, "paused_tasks": paused, "broker": asdict(found.broker)})
     else:
         make_console().print(queue_table(found.queues))
         if any(queue.delayed is None for queue in found.queues):
             print(f"{found.delayed:,} delayed in all queues together")
+        for each in found.paused_tasks:
+            print(
+                f"{escape_control_chars(each.pattern)} is paused since {each.since[:19]} UTC: {each.waiting:,} waiting"
+            )
     if not found.nodes:
         warn("queues", deployment.no_workers(app, found, namespace.timeout))
     return EXIT_OK

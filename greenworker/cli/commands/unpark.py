@@ -6,10 +6,12 @@ import argparse
 from contextlib import closing
 
 from greenworker.app.app import App
-from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options
+from greenworker.app.remote.control import REPLY_TIMEOUT
+from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options, stored_commands
 from greenworker.cli.project import SHOWN, client_app
 from greenworker.errors import EXIT_OK, StateFolderError
-from greenworker.limits.store import all_side_queues
+from greenworker.limits.store import all_side_queues, paused_queue
+from greenworker.protocol.control_state import pause_patterns
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import broker_of
@@ -17,9 +19,9 @@ from greenworker.settings.urls import broker_of
 SUMMARY = "Return delayed tasks to their queues, before going back to Celery."
 
 _DESCRIPTION = """\
-Celery's workers read neither the side queues in which tasks wait for a limit nor, on Redis, the key greenworker:parked,
-which holds the tasks that are not due yet. This moves them all to their queues. They keep their ETA. Stop greenworker's
-workers first."""
+Celery's workers read neither the side queues in which tasks wait for a limit or are paused nor, on Redis, the key
+greenworker:parked, which holds the tasks that are not due yet. This moves them all to their queues. They keep their
+ETA. Stop greenworker's workers first."""
 
 _EPILOG = """\
 exit codes: 0 success; 64 usage error; 69 broker unavailable, or workers still running; 78 invalid settings
@@ -40,7 +42,7 @@ def run(namespace: argparse.Namespace) -> int:
     app = client_app("unpark", namespace)
     settings = app.settings
     is_redis = broker_of(settings.broker.url[0]).driver == "redis"
-    count = (_unpark_redis(settings) if is_redis else 0) + _empty_side_queues(app)
+    count = (_unpark_redis(settings) if is_redis else 0) + _empty_side_queues(app) + _return_paused(app)
     if count or is_redis:
         print(f"{count} delayed task(s) returned to their queues")
     else:
@@ -54,6 +56,16 @@ def _unpark_redis(settings: Settings) -> int:
     timeout = publisher_options(settings).timeout
     with closing(RedisPurger(settings.broker.url, connection_options(settings), timeout)) as purger:
         return purger.unpark()
+
+
+def _return_paused(app: App) -> int:
+    settings = app.settings
+    queues = [app.queue_spec(name) for name in {*app.known_queues(), *settings.worker.consumed_queues}]
+    patterns = pause_patterns(stored_commands(settings, REPLY_TIMEOUT))
+    with closing(driver_for(settings).purger(publisher_options(settings))) as purger:
+        return sum(
+            sum(purger.move(paused_queue(queue.name, each).name, queue)) for each in patterns for queue in queues
+        )
 
 
 def _empty_side_queues(app: App) -> int:

@@ -107,6 +107,11 @@ class HttpRoutes:
             "/resume": self._resume,
             "/revoke": self._revoke,
             "/close_breaker": self._close_breaker,
+            "/pause_task": self._pause_task,
+            "/resume_task": self._resume_task,
+            "/max_running": self._max_running,
+            "/terminate_task": self._terminate_task,
+            "/purge_task": self._purge_task,
             "/dead/retry": self._retry,
             "/dead/drop": self._drop,
             "/failed/retry": self._change_failed,
@@ -251,6 +256,23 @@ class HttpRoutes:
         key = _field(request, "key", str, "") or None
         return await self._broadcast("close_breaker", name=_field(request, "name", str), key=key)
 
+    async def _pause_task(self, request: HttpRequest, trusted: bool) -> Any:
+        return await self._broadcast("pause_task", task_pattern=_task(request))
+
+    async def _resume_task(self, request: HttpRequest, trusted: bool) -> Any:
+        return await self._broadcast("resume_task", task_pattern=_task(request))
+
+    async def _max_running(self, request: HttpRequest, trusted: bool) -> Any:
+        return await self._broadcast("max_running", task_name=_task(request), count=_field(request, "count", int))
+
+    async def _terminate_task(self, request: HttpRequest, trusted: bool) -> Any:
+        requeue = _field(request, "requeue", bool, False)
+        return await self._broadcast("terminate_task", task_pattern=_task(request), requeue=requeue)
+
+    async def _purge_task(self, request: HttpRequest, trusted: bool) -> Any:
+        answer = await self._ask_one("purge_task", pattern=_task(request))
+        return {"ok": "; ".join([_counted(answer["count"], "deleted")["ok"], *answer["notes"]])}
+
     async def _retry(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_retry", queue=self._queue_in(request), ids=_ids(request))
         return _counted(answer["count"], "requeued")
@@ -275,7 +297,8 @@ class HttpRoutes:
         answers = await self._ask_one("broadcast", command=command, arguments=arguments)
         done = [answer["ok"] for answer in answers.values() if "ok" in (answer or {})]
         if done:
-            return {"ok": f"{done[0]} ({len(done)} {'node' if len(done) == 1 else 'nodes'})"}
+            texts = "; ".join(list(dict.fromkeys(done))[:5])
+            return {"ok": f"{texts} ({len(done)} {'node' if len(done) == 1 else 'nodes'})"}
         errors = "; ".join(f"{node}: {answer}" for node, answer in answers.items())
         raise BadRequestError(HTTPStatus.CONFLICT, errors or "no node replied; the command is stored on the broker")
 
@@ -388,6 +411,13 @@ def _field(request: HttpRequest, name: str, kind: type, default: Any = None) -> 
     if not isinstance(value, kind):
         raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected an object with a field {name} of type {kind.__name__}")
     return value
+
+
+def _task(request: HttpRequest) -> str:
+    task: str = _field(request, "task", str)
+    if not re.fullmatch(r"\S{1,255}", task):
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"task: expected a name without spaces, got {task!r:.100}")
+    return task
 
 
 def _ids(request: HttpRequest) -> list[str]:

@@ -124,6 +124,7 @@ class WorkerInspector:
             "tasks": self._surveyor.tasks,
             "delayed": self._surveyor.delayed,
             "node": self._surveyor.node,
+            "purge_task": self._surveyor.purge_task,
             "dead": self._dead,
             "dead_retry": self._retry,
             "dead_drop": self._drop,

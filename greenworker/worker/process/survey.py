@@ -7,12 +7,13 @@ import itertools
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.remote.history import find_tasks
-from greenworker.app.remote.survey import NodeReport, Survey, ask_nodes, ask_some, survey
+from greenworker.app.remote.purge import Purge
+from greenworker.app.remote.survey import GREENWORKER, NodeReport, Survey, ask_nodes, ask_some, survey
 from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.beat.report import schedule_report
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
 KNOWN_NODE_TIMEOUT = 3.0  # the same for nodes that are asked by name, where the wait ends with the last reply
 NODES_MAX_AGE = 15.0  # seconds for which a search relies on the last list of nodes
+DEMAND_MAX_AGE = 180.0  # seconds for which other nodes' last replies count towards the demand
 MAX_SIDE_QUEUES = 1_000  # counted in each poll
 MAX_BREAKERS = 50  # listed one by one
 NODE_FIELDS = ("kind", "queues", "slots", "running", "total", "uptime", "memory_bytes")
@@ -44,19 +46,15 @@ class Surveyor(Backlog):
     def backlog(self) -> dict[str, Any]:
         """Return the state of the broker and its queues, without asking any node."""
         with self._one_at_a_time():
-            return self._backlog(survey(self._app, self._queues(), nodes=False, max_side_queues=MAX_SIDE_QUEUES))
+            asked_at, nodes = self._last_nodes
+            recent = nodes if time.monotonic() - asked_at < DEMAND_MAX_AGE else {}
+            return self._backlog(self._survey(self._queues(), recent, nodes=False))
 
     def fleet(self) -> dict[str, Any]:
         """Return the nodes, their errors and vitals, the queues as they see them, and the schedule."""
         with self._one_at_a_time():
             asks = self._app.settings.cluster.control
-            found = survey(
-                self._app,
-                self.consumer.queues.names,
-                nodes=asks,
-                timeout=REPLY_TIMEOUT,
-                max_side_queues=MAX_SIDE_QUEUES,
-            )
+            found = self._survey(self.consumer.queues.names, {}, nodes=asks)
             self._last_nodes = time.monotonic(), found.nodes
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
@@ -109,6 +107,32 @@ class Surveyor(Backlog):
         """Return the queues that the app names, those of this worker, and those of the other nodes."""
         return sorted({*self._queues(), *self._app.known_queues()})
 
+    def _survey(self, queues: Sequence[str], others: Mapping[str, NodeReport], *, nodes: bool) -> Survey:
+        node, own = self.consumer.node, self.consumer.queues
+        report = NodeReport(
+            GREENWORKER,
+            own.names,
+            list(own.paused),
+            demand=node.dispatcher.demand(),
+            worker_limits=node.task_controls.worker_limits,
+            max_running=node.task_controls.max_running,
+        )
+        return survey(
+            self._app,
+            queues,
+            nodes=nodes,
+            timeout=REPLY_TIMEOUT,
+            max_side_queues=MAX_SIDE_QUEUES,
+            commands=self.consumer.control_state.known,
+            assumed={**others, node.hostname: report},
+        )
+
+    def purge_task(self, pattern: str) -> dict[str, Any]:
+        """Delete the waiting tasks whose names match from all known queues."""
+        queues = [each for each in map(self._app.queue_spec, self.all_queues()) if not each.private]
+        with contextlib.closing(Purge(self._app.settings, queues, pattern)) as purge:
+            return {"count": purge.run().total(), "notes": [*purge.notes, *filter(None, [purge.order_notice])]}
+
     def _queues(self) -> list[str]:
         """Return the queues of this worker, and those that the nodes named when they were last asked."""
         theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))
@@ -124,6 +148,11 @@ class Surveyor(Backlog):
             "breakers_open": dict(Counter(breaker.name for breaker in found.breakers)),
             "breakers_waiting": dict(waiting),
             "depths": {queue.name: queue.depth or 0 for queue in found.queues},
+            "demand": {queue.name: queue.demand for queue in found.queues},
+            "task_controls": {
+                "paused": [asdict(each) for each in found.paused_tasks],
+                "max_running": found.max_running,
+            },
             "ages": {each.name: max(each.oldest or 0.0, here[each.name] or 0.0) or None for each in found.queues},
             "dead": {queue.name: queue.dead for queue in found.queues},
             "broker": asdict(found.broker),

@@ -1,0 +1,214 @@
+"""What operators change about tasks by remote control: pausing them by name, and ``max_running``.
+
+Rules:
+
+* The messages of a paused task are moved to a side queue of their queue and pattern. Its name follows from those two,
+  so a pause needs no limit store.
+* After a resume, or once a limit is removed, the side queues are emptied into their own queues. Every node does that,
+  and again whenever it starts, so no message stays behind if one of them is killed.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import logging
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from typing import Protocol
+
+from greenworker.app.app import App
+from greenworker.app.services import driver_for, publisher_options
+from greenworker.base.clock import backoff
+from greenworker.base.threads import LoopThread
+from greenworker.broker.delivery import Delivery, QueueSpec
+from greenworker.broker.publisher import Outgoing
+from greenworker.errors import GreenworkerError, UsageError
+from greenworker.execution.dispatch import Dispatcher
+from greenworker.execution.middleware import Middleware
+from greenworker.execution.request import Move, Request
+from greenworker.execution.settlement import Settler
+from greenworker.execution.state_table import StateTable
+from greenworker.limits.gates import Gate
+from greenworker.limits.store import SideQueue, paused_queue
+from greenworker.protocol.control_state import PAUSE, RUNNING, now
+
+logger = logging.getLogger(__name__)
+
+RETURN_DELAY, RETURN_DELAY_MAX = 0.25, 10.0  # seconds between checks of the side queues
+RETURN_PERIOD = 60.0  # seconds after a resume during which messages may still be on their way to a side queue
+STOP_TIMEOUT = 5.0
+
+
+class RunningLimits(Protocol):
+    """See WorkerLimits in worker/limits.py."""
+
+    per_worker: list[str]
+
+    def set_max_running(self, task: str, count: int) -> Gate | None: ...
+
+    def removed_side_queue(self, task: str, queue: str) -> SideQueue | None: ...
+
+
+class TaskControls(Middleware):
+    """Applies and persists the commands. ``paused`` maps the name of each paused task to its pattern. Thread-safe."""
+
+    def __init__(
+        self,
+        app: App,
+        *,
+        settler: Settler,
+        dispatcher: Callable[[], Dispatcher],
+        limits: RunningLimits,
+        queues: Mapping[str, QueueSpec],
+        call_soon: Callable[[Callable[[], None]], None],
+        changes: StateTable,
+        changed_at: StateTable,
+    ) -> None:
+        """``changes`` maps subjects (protocol/control_state.py) to their values, which are 0 once they are undone."""
+        self.paused: dict[str, str] = {}
+        self.worker_limits = limits.per_worker
+        self._app = app
+        self._settler = settler
+        self._dispatcher = dispatcher
+        self._limits = limits
+        self._queues = queues
+        self._call_soon = call_soon
+        self._changes = changes
+        self._changed_at = changed_at
+        self._side_queue = functools.lru_cache(1_000)(self._declare_side_queue)
+        self._thread = LoopThread("resumed tasks", self._return_messages)
+        self._return_until = 0.0  # monotonic
+
+    @property
+    def enabled(self) -> bool:
+        return bool(self.paused)
+
+    def watch(self, refresh: Callable[[], None]) -> None:
+        self._refresh = refresh
+
+    def start(self) -> None:
+        """Apply the changes from before this worker started, and log them, since the code does not show them."""
+        self._apply_pauses()
+        for pattern in self._subjects(PAUSE, active=True):
+            logger.warning("Tasks %s are paused until: greenworker control resume_task '%s'", pattern, pattern)
+        for task, count in self.max_running.items():
+            try:
+                self._limits.set_max_running(task, count)
+                logger.warning("Task %s: max_running = %d, set by remote control; this overrides its code", task, count)
+            except GreenworkerError as exc:
+                logger.error("Task %s: max_running = %d, set by remote control, does not apply: %s", task, count, exc)
+        if not all(self._changes.entries.values()):
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Stop returning messages, after the current batch."""
+        self._thread.stop(STOP_TIMEOUT)
+
+    # --- commands -----------------------------------------------------------------------------------------------
+
+    @property
+    def max_running(self) -> dict[str, int]:
+        """The limits that are set by remote control, by task name."""
+        return self._subjects(RUNNING, active=True)
+
+    def set_paused(self, pattern: str, paused: bool) -> None:
+        """Pause or resume the tasks whose names match ``pattern``. Raise UsageError if the broker cannot."""
+        if not self._app.publisher.can_park:
+            raise UsageError("tasks can only be paused by name on RabbitMQ, Redis or the embedded broker; use pause")
+        self._record(f"{PAUSE} {pattern}", int(paused))
+        self._apply_pauses()
+        if paused:
+            self._call_soon(self._move_prefetched)
+
+    def set_max_running(self, task: str, count: int) -> Gate | None:
+        """See WorkerLimits.set_max_running."""
+        gate = self._limits.set_max_running(task, count)
+        self._record(f"{RUNNING} {task}", count)
+        return gate
+
+    def _record(self, subject: str, value: int) -> None:
+        self._changed_at.put({subject: now()})
+        self._changes.put({subject: value})
+        if not value:
+            self._return_until = time.monotonic() + RETURN_PERIOD
+            self._thread.start()
+            self._thread.notify()
+
+    def _subjects(self, kind: str, *, active: bool) -> dict[str, int]:
+        return {
+            subject.removeprefix(f"{kind} "): value
+            for subject, value in list(self._changes.entries.items())
+            if subject.startswith(f"{kind} ") and bool(value) == active
+        }
+
+    def _apply_pauses(self) -> None:
+        patterns = self._subjects(PAUSE, active=True)
+        paused = {name: each for each in patterns for name in self._app.tasks if fnmatch.fnmatchcase(name, each)}
+        self.paused.update(paused)  # in place: the consumer refers to it
+        for name in self.paused.keys() - paused.keys():
+            self.paused.pop(name, None)
+        self._refresh()
+
+    # --- messages of paused tasks -------------------------------------------------------------------------------
+
+    def set_aside(self, pattern: str, delivery: Delivery) -> bool:
+        """Move a paused task's message before it becomes a request, and return whether it did. Runs in the loop."""
+        if delivery.redelivered or delivery.is_from_side_queue:  # it may be running here, or have a permit reserved
+            return False
+        self._settler.move(delivery, self._side_queue(delivery.queue, pattern), self._dispatcher().refresh_prefetch)
+        return True
+
+    def may_start(self, request: Request) -> bool:
+        pattern = self.paused.get(request.message.task)
+        if pattern is None or request.stopping is not None:
+            return True
+        self._move(request, pattern)
+        return False
+
+    def _move_prefetched(self) -> None:
+        paused = dict(self.paused)
+        for request in self._dispatcher().withdraw(lambda each: each.name in paused and each.stopping is None):
+            self._move(request, paused[request.name])
+
+    def _move(self, request: Request, pattern: str) -> None:
+        queue = self._side_queue(request.delivery.queue, pattern)
+        request.move(Move.SETTLE)
+        self._settler.move_request(request, Outgoing(request.moved(), queue.name, queue=queue))
+
+    def _declare_side_queue(self, origin: str, pattern: str) -> QueueSpec:
+        return (self._queues.get(origin) or QueueSpec(origin)).auxiliary_queue(paused_queue(origin, pattern).name)
+
+    # --- in the thread ------------------------------------------------------------------------------------------
+
+    def _return_messages(self) -> None:
+        delays = backoff(RETURN_DELAY, RETURN_DELAY_MAX)
+        while not self._thread.stopping:
+            try:
+                if not self._empty_side_queues() and time.monotonic() > self._return_until:
+                    return
+            except GreenworkerError as exc:
+                logger.warning("Cannot return the messages of resumed tasks to their queues; retrying: %s", exc)
+            self._thread.wait(next(delays))
+
+    def _empty_side_queues(self) -> bool:
+        """Return whether any of them had messages. Raise BrokerError or StateFolderError."""
+        settings, sides = self._app.settings, self._unused_side_queues()
+        with closing(driver_for(settings).purger(publisher_options(settings))) as purger:
+            counts = purger.count([side.name for side in sides])
+            for side in (side for side, count in zip(sides, counts, strict=True) if count):
+                total = 0
+                for moved in purger.move(side.name, self._queues[side.origin]):
+                    total += moved
+                    if self._thread.stopping or side not in self._unused_side_queues():
+                        break
+                if total:
+                    logger.info("Tasks %s: %d waiting message(s) moved back to queue %s", side.task, total, side.origin)
+        return any(counts)
+
+    def _unused_side_queues(self) -> list[SideQueue]:
+        queues, lifted = list(self._queues), self._subjects(RUNNING, active=False)
+        sides = [paused_queue(queue, each) for each in self._subjects(PAUSE, active=False) for queue in queues]
+        removed = (self._limits.removed_side_queue(task, queue) for task in lifted for queue in queues)
+        return [*sides, *filter(None, removed)]
