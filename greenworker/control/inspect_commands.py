@@ -324,6 +324,7 @@ def queue_overview(node: Node) -> Any:
         "delayed": dict(delayed),
         "demand": dict(node.dispatcher.demand()),
         "worker_limits": node.task_controls.worker_limits,
+        "max_running": node.task_controls.max_running,
         "time": time.time(),
     }
 

@@ -44,6 +44,7 @@ class Deployment:
     * ``samples``: queue -> task -> messages in a sample. ``limited``: queue -> task -> messages that wait for a limit.
     * ``breakers`` and ``errors``: see BreakerReport and ``task_failures``. ``schedule``: see ``beat/report``.
     * ``runs``: task -> how many have ``ended``, ``failed`` and ``retried`` on one worker in the last minute.
+    * ``paused_tasks`` and ``max_running``: see Survey.
     """
 
     time: float
@@ -57,6 +58,8 @@ class Deployment:
     errors: Sequence[Row] = ()
     schedule: Row = field(default_factory=dict)
     runs: Mapping[str, Row] = field(default_factory=dict)
+    paused_tasks: Sequence[Row] = ()
+    max_running: Mapping[str, int] = field(default_factory=dict)
 
     def task(self, name: str) -> Iterator[Row]:
         """Yield what each node has reported about a task name."""

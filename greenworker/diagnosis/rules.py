@@ -12,8 +12,18 @@ from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deploy
 from greenworker.diagnosis.queues import check_queues
 from greenworker.diagnosis.schedule import check_schedule
 from greenworker.diagnosis.stuck import check_stuck
+from greenworker.diagnosis.task_controls import check_task_controls
 
-RULES = (check_stuck, check_queues, check_breakers, check_retries, check_failures, check_schedule, check_memory)
+RULES = (
+    check_stuck,
+    check_queues,
+    check_breakers,
+    check_retries,
+    check_failures,
+    check_schedule,
+    check_memory,
+    check_task_controls,
+)
 MAX_PENDING_RESULTS = 100
 MAX_FINDINGS = 500
 

@@ -129,6 +129,31 @@ def test_running_task_can_be_inspected_and_terminated(scene: Scene, browser: Bro
     browser.wait_for(f"{text_of('running-note')} === '0'")
 
 
+def test_task_can_be_paused_limited_terminated_and_purged(scene: Scene, browser: Browser) -> None:
+    def act(button: str, said: str, confirm: str = "") -> None:
+        click(browser, "Act on a task")
+        browser.wait_for("document.getElementById('actions').open")
+        browser.evaluate("document.getElementById('actions-task').value = 'tests.work'")
+        click(browser, button, "#actions")
+        if confirm:
+            click(browser, confirm, "#question")
+        browser.wait_for(f"{text_of('said')}.includes({said!r})")
+
+    go(browser, "overview")
+    (running,) = scene.send("work", 60.0)
+    scene.wait_notes(1, running)
+    act("Pause", "tests.work paused")
+    scene.send("work", 60.0, count=2)
+    act("Terminate and requeue", "1 running task(s) terminated and requeued", "Requeue")
+    browser.wait_for(f"{text_of('faults')}.includes('tests.work is paused; 3 message(s) wait')", 40.0)
+    act("Purge", "3 messages deleted", "Delete")
+    click(browser, "Resume: tests.work")
+    browser.wait_for(f"{text_of('said')}.includes('tests.work resumed')")
+    act("Limit", "at most 1 at once")
+    click(browser, "Undo: tests.work")
+    browser.wait_for(f"{text_of('said')}.includes('has no max_running')")
+
+
 def test_queue_can_be_paused_and_dead_letters_deleted(scene: Scene, browser: Browser) -> None:
     go(browser, "overview")
     click(browser, "Pause celery")

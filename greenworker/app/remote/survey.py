@@ -61,6 +61,7 @@ class NodeReport:
     clock_offset: float | None = None
     demand: Mapping[str, int] = field(default_factory=dict)
     worker_limits: Sequence[str] = ()
+    max_running: Mapping[str, int] = field(default_factory=dict)
 
 
 @record
@@ -113,6 +114,7 @@ class Survey:
         default_factory=dict
     )  # queue -> task -> those that wait for a limit
     paused_tasks: Sequence[PausedTasks] = ()
+    max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
 
 
 def survey(
@@ -154,7 +156,8 @@ def survey(
     patterns = pause_patterns(commands)
     pauses = [paused_queue(name, pattern) for pattern, since in patterns.items() if since for name in names]
     counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in (*sides, *pauses))}))
-    demand = _demand(counts, {**(assumed or {}), **found}, sides, breakers, commands)
+    reported = {**(assumed or {}), **found}
+    demand = _demand(counts, reported, sides, breakers, commands)
     held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
     limited: dict[str, Counter[str]] = {}
     for side in sides:
@@ -176,6 +179,7 @@ def survey(
             for pattern, since in patterns.items()
             if since
         ],
+        {task: count for node in reported.values() for task, count in node.max_running.items()},
     )
 
 
@@ -300,4 +304,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("clock_offset"),
         overview.get("demand", {}),
         overview.get("worker_limits", ()),
+        overview.get("max_running", {}),
     )

@@ -123,6 +123,8 @@ def _diagnose(app: App, found: Survey, facts: Facts, timeout: float) -> Iterator
         queues=[{**asdict(queue), "oldest_age": queue.oldest} for queue in found.queues],
         nodes={name: node.queues for name, node in found.nodes.items()},
         breakers=[asdict(breaker) for breaker in found.breakers],
+        paused_tasks=[asdict(each) for each in found.paused_tasks],
+        max_running=found.max_running,
         errors=[group for node in facts.values() for group in node["failures"]],
         schedule={} if found.broker.alarms else schedule_report(app),
         time=time.time(),

@@ -217,6 +217,13 @@ METRICS = (
     ),
     MetricRow("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
     MetricRow(
+        "greenworker_queue_demand",
+        "gauge",
+        "Waiting, prefetched, running and due tasks on all nodes, without those held by a pause or cluster-wide limit.",
+        ("queue",),
+        _backlog("demand"),
+    ),
+    MetricRow(
         "greenworker_queue_oldest_seconds",
         "gauge",
         "Age of the oldest message. Without a timestamp, as from Celery, a lower bound from the backlog's history.",

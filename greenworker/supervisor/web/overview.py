@@ -279,6 +279,7 @@ class Overview:
             self._backlogs(status["queues"], detailed),
             broker=status["broker"],
             breakers=status["breakers"],
+            **self.backlog.get("task_controls", {}),
             errors=visible(self.fleet.errors, detailed) if self.fleet.nodes else own_failures,
             runs={task["name"]: task["lately"] for task in status["tasks"]},
         )
@@ -361,6 +362,7 @@ class Overview:
         for name in {**paused, **depths}:
             seen = self.fleet.queues.get(name, {})
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
+            queue["demand"] = self.backlog.get("demand", {}).get(name)
             queue["paused_since"] = paused.get(name)
             queue["paused"] = bool(paused[name]) if name in paused else seen.get("paused", False)
             queue["consumers"] = max(consumers[name], seen.get("consumers") or 0) or seen.get("consumers")

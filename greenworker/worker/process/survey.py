@@ -150,8 +150,8 @@ class Surveyor(Backlog):
             "depths": {queue.name: queue.depth or 0 for queue in found.queues},
             "demand": {queue.name: queue.demand for queue in found.queues},
             "task_controls": {
-                "paused": [asdict(each) for each in found.paused_tasks],
                 "max_running": found.max_running,
+                "paused_tasks": [asdict(each) for each in found.paused_tasks],
             },
             "ages": {each.name: max(each.oldest or 0.0, here[each.name] or 0.0) or None for each in found.queues},
             "dead": {queue.name: queue.dead for queue in found.queues},
