@@ -107,7 +107,7 @@ def test_ten_thousand_concurrent_tasks_fit_memory_budget(
 def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
     scene: Scene, marks: Marks, broker: str, told: Told
 ) -> None:
-    """Under 1.2 GB. A cold shutdown loses none: those that it has no time to requeue stay on the broker, unacked."""
+    """Under 1.2 GB. A cold shutdown loses none: another worker requeues those that it has no time for."""
     count = 100_000
     with scene.worker(worker={"concurrency": count, "prefetch_multiplier": 1}) as worker:
         scene.send("sleep_for_good", count=count)
@@ -116,7 +116,23 @@ def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
         assert worker.stop(signal.SIGQUIT, timeout=200.0) == EXIT_PUT_BACK
     told(f"{broker}: {count} asleep at once: {peak / MEGABYTE:.0f} MB at the peak")
     assert peak < 1_200 * MEGABYTE
-    wait_until(lambda: scene.waiting() + scene.held() == count, 60.0, "all are on the broker", scene.waiting)
+    with scene.worker("other", worker={"queues": "other"}):
+        wait_until(lambda: scene.waiting() == count and not scene.held(), 240.0, "all are requeued", scene.waiting)
+
+
+@pytest.mark.full
+@pytest.mark.timing
+@pytest.mark.timeout(600)
+def test_cold_shutdown_requeues_fifty_thousand_running_tasks(scene: Scene, marks: Marks) -> None:
+    """The number that docs/reliability.md promises. No other worker helps, and no lease has to expire."""
+    count = 50_000
+    with scene.worker(worker={"concurrency": count, "prefetch_multiplier": 1}) as worker:
+        scene.send("sleep_for_good", count=count)
+        wait_until(lambda: marks.count == count, 400.0, f"{count} have begun")
+        assert worker.stop(signal.SIGQUIT, timeout=60.0) == EXIT_PUT_BACK
+        assert f"Stopped; {count} running task(s) requeued" in worker.output, "the guardian had to kill it"
+    assert scene.held() == 0
+    wait_until(lambda: scene.waiting() == count, 60.0, "all are requeued", scene.waiting)
 
 
 @pytest.mark.parametrize(
