@@ -18,7 +18,7 @@ import shtab
 from argparse_manpage.manpage import Manpage
 
 import greenworker
-from greenworker.cli.main import COMMANDS, Parser
+from greenworker.cli.main import COMMANDS, Parser, configure
 from greenworker.settings.command_line import WORDS
 from scripts.remote_control import GROUPS
 
@@ -45,7 +45,7 @@ def _summary(name: str) -> str:
 
 
 def _configured(name: str, parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-    importlib.import_module(COMMANDS[name]).configure(parser)
+    configure(importlib.import_module(COMMANDS[name]), parser)
     return parser
 
 

@@ -12,19 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from greenworker.base.records import record
-from greenworker.protocol.message import Envelope
-
-__all__ = [
-    "ACK",
-    "Binding",
-    "Channel",
-    "Delivery",
-    "Envelope",
-    "PredecodedMessage",
-    "QueueSpec",
-    "RawMessage",
-    "Settlement",
-]
+from greenworker.protocol.message import Envelope as Envelope  # noqa: PLC0414 - the drivers import it from here
 
 
 class Settlement(enum.Enum):

@@ -117,11 +117,10 @@ def _ack(replacements: Iterable[Replacement]) -> None:
 class PublisherOptions:
     """Options for a publisher. Durations are in seconds, and ``connections`` is the pool size.
 
-    The last three apply only to the embedded broker.
+    The last two apply only to the embedded broker.
     """
 
     timeout: float = 10.0
     connections: int = 4
     synchronous: str = "normal"
     file_group: str | None = None
-    lease_timeout: float = 60.0

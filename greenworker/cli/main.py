@@ -101,10 +101,16 @@ def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFi
         return exc.exit_code
 
 
+def configure(command: ModuleType, parser: argparse.ArgumentParser) -> None:
+    """Give ``parser`` the help and the arguments of ``command``."""
+    parser.description, parser.epilog = getattr(command, "DESCRIPTION", None), getattr(command, "EPILOG", None)
+    command.configure(parser)
+
+
 def parse(name: str, command: ModuleType, arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command's arguments. On a usage error, print the usage and exit with 64."""
     parser = Parser(prog=f"greenworker {name}")
-    command.configure(parser)
+    configure(command, parser)
     return parse_arguments(parser, arguments)
 
 

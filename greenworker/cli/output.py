@@ -24,24 +24,21 @@ CONFIRMATION = "yes"
 
 def print_stderr(text: str) -> None:
     """Print to stderr. Write errors are ignored, because there is nowhere else to report them."""
-    try:
-        _write_line(_unredirected("stderr"), text)
-    except OSError:
-        _discard_output(_unredirected("stderr"))
+    _write_line(_unredirected("stderr"), text)
 
 
 def announce(text: str) -> None:
     """Print to stdout. Write errors are ignored, because the worker must keep running."""
-    try:
-        _write_line(_unredirected("stdout"), text)
-    except OSError:
-        _discard_output(_unredirected("stdout"))
+    _write_line(_unredirected("stdout"), text)
 
 
 def _write_line(stream: Any, text: str) -> None:
     """``print`` writes the newline separately, and another process's line could come between."""
-    stream.write(f"{text}\n")
-    stream.flush()
+    try:
+        stream.write(f"{text}\n")
+        stream.flush()
+    except OSError:
+        _discard_output(stream)
 
 
 def _unredirected(name: str) -> Any:

@@ -21,7 +21,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from greenworker.app.app import App
 from greenworker.app.services import connection_options, revoke_store, stored_commands
 from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
@@ -29,7 +28,6 @@ from greenworker.bootsteps.blueprint import StepError
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_any
-from greenworker.broker.events import EventDispatcher
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
 from greenworker.consumer.custom_consumers import CustomConsumers
@@ -44,7 +42,6 @@ from greenworker.execution.ledger import REDELIVERY_TIMEOUT
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import STORE_TIMEOUT, SharedRevokes
 from greenworker.execution.state_table import StateTable
-from greenworker.pool.base import Pool
 from greenworker.protocol.control_state import PersistedCommand
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.checks import MAX_QUEUE_NAME_BYTES
@@ -118,6 +115,14 @@ class Consumer:
         ``on_ready`` is called in the loop's greenlet each time consuming starts on a new connection.
         """
         self.parts = parts
+        # For boot steps, under Celery's names
+        self.app = parts.app
+        self.hostname = parts.hostname
+        self.controller: Any = parts.worker  # the WorkController
+        self.timer: Any = parts.timer  # has ``call_after`` and ``call_repeatedly``
+        self.pool = parts.pool
+        self.event_dispatcher = parts.events  # ``send(type, fields)`` publishes an event to monitors
+
         self.blueprint: Blueprint[Consumer] = Blueprint("Consumer", steps, user_steps)
         self.source: Source | None = None
         self.intake = Intake(parts.app, parts.services)
@@ -164,42 +169,10 @@ class Consumer:
         self._has_consumed = False  # written by the loop; once True, the settings are known to work
         self.blueprint.apply(self)
 
-    # --- for boot steps, under Celery's names -------------------------------------------------------------------
-
-    @property
-    def app(self) -> App:
-        """The project's App."""
-        return self.parts.app
-
     @property
     def reconnects(self) -> int:
         """The number of times the task connection was reestablished."""
         return max(0, self.blueprint.restart_count) + self._source_reconnects
-
-    @property
-    def hostname(self) -> str:
-        """The node name."""
-        return self.parts.hostname
-
-    @property
-    def controller(self) -> Any:
-        """The WorkController."""
-        return self.parts.worker
-
-    @property
-    def timer(self) -> Any:
-        """The timer, with ``call_after`` and ``call_repeatedly``."""
-        return self.parts.timer
-
-    @property
-    def pool(self) -> Pool:
-        """The pool that tasks run in."""
-        return self.parts.pool
-
-    @property
-    def event_dispatcher(self) -> EventDispatcher:
-        """The event dispatcher: ``send(type, fields)`` publishes an event to monitors."""
-        return self.parts.events
 
     @property
     def connection(self) -> Any:

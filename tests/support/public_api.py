@@ -20,7 +20,7 @@ from unittest import mock
 import greenworker
 from greenworker import errors
 from greenworker.app.options import SendOptions, TaskOptions
-from greenworker.cli.main import COMMANDS
+from greenworker.cli.main import COMMANDS, configure
 from greenworker.settings import Settings, table
 
 SNAPSHOT = Path(__file__).with_suffix(".txt")
@@ -118,7 +118,7 @@ def _fixtures() -> Iterator[Entry]:
 def _commands() -> Iterator[Entry]:
     for name, module in COMMANDS.items():
         parser = argparse.ArgumentParser()
-        importlib.import_module(module).configure(parser)
+        configure(importlib.import_module(module), parser)
         yield "command greenworker", name
         yield from ((f"flags of {name}", flag) for action in parser._actions for flag in action.option_strings)
         listed, _, codes = f"{parser.description}\n{parser.epilog}".partition("exit codes:")

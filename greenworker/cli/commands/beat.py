@@ -43,12 +43,12 @@ SHOWN = ("worker.app", *BROKER_SETTINGS, *_BEAT_SETTINGS, "log.level", "log.form
 _HEADINGS = ("NAME", "TASK", "SCHEDULE", "LAST", "NEXT")
 _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Send an app's periodic tasks when they are due, for workers to run. The schedule comes from the [beat NAME] sections of
 the INI file and from the app's code. Workers started with -B do the same alongside their tasks. Only one of these nodes
 sends at a time, and another takes over if it disappears."""
 
-_EPILOG = """\
+EPILOG = """\
 signals:
   TERM, INT  exit
   HUP        restart with new code and settings, or keep running if they fail
@@ -65,8 +65,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument(
         "--list", action="store_true", help="list the periodic tasks with their schedules and last and next run times"
     )

@@ -51,7 +51,7 @@ SHOWN = (
     "results.url",
 )
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Send a task and print its id. With --wait, wait for the task to finish and print its result, as JSON if possible. Each
 argument is parsed as JSON if it is valid JSON, and passed as a string otherwise. Options and arguments can be mixed in
 any order. Everything after -- is an argument, even if it starts with a dash.
@@ -60,7 +60,7 @@ With an app (-A, or [worker] app in the INI file), the task is sent with the opt
 queue. Without an app, it is sent by name and the name is not checked: if the worker does not know it, the task fails
 with NotRegistered."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  the task was sent (with --wait: and succeeded)
    1  the task failed (with --wait)
@@ -76,8 +76,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.usage = "%(prog)s [OPTIONS] TASK [ARG ...]"
     parser.add_argument(
         WORDS,

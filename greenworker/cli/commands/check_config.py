@@ -16,7 +16,7 @@ from greenworker.settings.secrets import mask
 
 SUMMARY = "Validate the settings and report every error."
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Load the settings as a worker would with the same flags, files and environment, and report all errors at once, sorted by
 FILE:LINE. This opens no connections and prints no secrets. The only modules it imports are those of boot steps and
 middleware ([worker] steps, [consumer] steps, [worker] middleware).
@@ -24,7 +24,7 @@ middleware ([worker] steps, [consumer] steps, [worker] middleware).
 With --import, it also imports the app and checks the settings in its code. For a Celery project, it lists each setting
 and what it maps to, or why it has no effect."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes: 0 valid settings; 78 invalid settings
 
 examples:
@@ -36,8 +36,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument("--import", dest="imports", action="store_true", help="also import the app (-A)")
     add_arguments(parser, shown=())
     add_celery_flags(parser, shown=False)

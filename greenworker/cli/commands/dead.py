@@ -54,7 +54,7 @@ Found = TypeVar("Found", bound=FoundDeadLetter)
 MoreFields = Sequence[Mapping[str, str]]  # for each message, if any
 _NOT_SHOWN = BROKER_HEADERS | {"argsrepr", "kwargsrepr"}
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Manage the dead-letter queues (NAME.dead) of [worker] queues (-Q). They hold messages that could not be processed, were
 not signed, were rejected by their task, or repeatedly crashed the worker process.
 
@@ -66,7 +66,7 @@ not signed, were rejected by their task, or repeatedly crashed the worker proces
 An ID can be abbreviated to a unique prefix. Instead of IDs, select messages with --task, --reason or --all. A message
 is only removed from the dead-letter queue after it has been requeued, so interrupting the command loses nothing."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  success
    1  no message matched, an ID was not found, or you declined
@@ -84,8 +84,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     reasons = "malformed, unsigned, unknown, rejected, crashed, or part of the reason text"
     add_flags(parser, reason=f"select messages by reason: {reasons}", asking="drop")
 

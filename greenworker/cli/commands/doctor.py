@@ -45,11 +45,11 @@ ALL_CLEAR = {
 }
 ON_SCHEDULE = {"schedule": "No periodic task is overdue"}
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
 list which tasks mostly wait and which block, and the isolation that suits each. This changes nothing."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  no problems, though there may be warnings
    1  at least one problem
@@ -64,8 +64,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     deployment.add_flags(parser)
 
 

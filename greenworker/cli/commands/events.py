@@ -40,14 +40,14 @@ NODE_LOST_AFTER = 2.0  # missed heartbeat intervals after which a node is shown 
 
 _HINT = "No task events yet. Enable them with: greenworker control enable_events"
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Show live events from greenworker and Celery nodes: the nodes, counts of received, succeeded and failed tasks by name,
 and the latest events. If the output is a file or a pipe, print one line per event instead. Exit on Ctrl-C or when the
 pipe is closed.
 
 Nodes send task events if [events] tasks is on (-E), or after: greenworker control enable_events"""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  stopped by Ctrl-C, --limit or a closed pipe
   64  usage error
@@ -62,8 +62,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument("--json", action="store_true", help="print each event as one line of JSON")
     parser.add_argument("-d", "--dump", action="store_true", help="print one line per event, even on a terminal")
     parser.add_argument("--limit", metavar="N", type=positive_int(MAX_EVENTS), help="exit after N events")

@@ -28,7 +28,7 @@ SUMMARY = "List, show, retry or delete failed tasks."
 FILTERS = ("task", "reason", "error", "since", "match")
 MAX_NAMED = 3  # ids in the line for each reason to skip
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Manage the tasks that have failed for good or timed out. Workers keep them on the broker for [task] keep_failed.
 
   list          show one line per task: age, attempts, arguments and error
@@ -40,7 +40,7 @@ An ID can be abbreviated to a unique prefix. Instead of IDs, select tasks with t
 latest. Without [worker] queues (-Q), this covers the queues that "greenworker queues" shows. A task is only deleted
 after it has been sent, so interrupting the command loses nothing."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  success
    1  no task matched or could be retried, an ID was not found, or you declined
@@ -57,8 +57,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument("--error", metavar="TYPE", help="select by the exception's class, such as KeyError")
     parser.add_argument(
         "--since",

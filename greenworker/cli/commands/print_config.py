@@ -18,7 +18,7 @@ from greenworker.settings.printing import given_text, masked_rows, settings_text
 
 SUMMARY = "Print the effective settings, or convert a Celery project's to INI."
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Print the settings that a worker would use with the same flags, files and environment. A comment above each value shows
 its origin: FILE:LINE, an environment variable, the command line or the default. The output is a valid INI file. Values
 that contain a password are masked and commented out. Fill them in before you use them, because masked values are
@@ -28,7 +28,7 @@ With --import, also import the app and print only the values that differ from th
 project's settings to an INI file, with a note on each setting that has no equivalent. The file includes passwords and
 is ready to use, so it is made readable only by its owner. On a terminal, passwords are masked."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes: 0 success; 78 invalid settings
 
 examples:
@@ -41,8 +41,6 @@ _WIDTH = 100
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument("--import", dest="imports", action="store_true", help="also import the app (-A)")
     add_arguments(parser, shown=())
 

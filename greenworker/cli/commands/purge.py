@@ -17,14 +17,14 @@ from greenworker.settings.secrets import mask
 SUMMARY = "Delete the waiting messages of the queues, or those of one task."
 MAX_LISTED = 20  # side queues listed by name; there may be thousands
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Delete the waiting tasks in [worker] queues (-Q), except for exclude_queues (-X). This includes tasks that are waiting
 for an ETA, a rate limit, a max_running permit, resume_task or a slot, whether on the broker or in workers. Running
 tasks are not affected. This cannot be undone, so it asks for confirmation.
 
 With --task, the other messages keep their order, except on RabbitMQ, where they are republished with confirms."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes: 0 success, or you declined; 64 usage error; 69 broker unavailable; 78 invalid settings
 
 examples:
@@ -35,8 +35,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation")
     parser.add_argument("--task", metavar="PATTERN", help="delete only tasks with this name; * matches any text")
     add_arguments(parser, shown=SHOWN_WITH_QUEUES)

@@ -19,12 +19,12 @@ from greenworker.errors import EXIT_OK
 
 SUMMARY = "List the queues, with their waiting, delayed and dead tasks."
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 List the queues that the app or a running worker declares or routes to. Add others, such as those that a router function
 chooses, with -Q. Delayed tasks wait for an ETA, a retry or a limit. ? means that the broker does not tell.
 --json adds each queue's demand, for autoscalers."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes: 0 success; 64 usage error; 69 broker unavailable; 78 invalid settings
 
 examples:
@@ -34,8 +34,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     deployment.add_flags(parser)
 
 

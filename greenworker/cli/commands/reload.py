@@ -19,13 +19,13 @@ from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, settings_from
 
 SUMMARY = "Reload a local worker's code and settings."
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Reload the code and settings of a worker on this machine by sending it HUP. With [worker] processes, the processes are
 replaced one by one without delaying any task. A single process restarts after its running tasks finish. If the new code
 or settings fail to load, the worker keeps running unchanged. Its log shows the result.
 
 Without arguments, this reloads the only running worker. For a systemd service, use systemctl reload."""
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  the signal was sent
   64  usage error, or it is unclear which worker to reload
@@ -77,8 +77,6 @@ class LocalWorker:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.add_argument("pids", nargs="*", type=positive_int(MAX_PID), metavar="PID", help="the worker's PID")
     parser.add_argument("--pidfile", metavar="FILE", help="reload the worker that was started with this --pidfile")
     parser.add_argument("--all", action="store_true", help="reload all matching workers")

@@ -25,11 +25,11 @@ STATS = "stats"
 DETAILS = ("active", "active_queues")
 QUIET = "not accepting tasks"  # shown instead of the queues if the node is shutting down or received SIGTSTP
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 List the greenworker and Celery nodes that respond on a broker, with their used and total slots, total tasks since
 startup, queues, uptime and peak memory."""
 
-_EXAMPLES = """
+EPILOG = f"""{remote.EXIT_CODES}
 examples:
   greenworker status -b amqp://rabbit.example/shop
   greenworker status -C shop.ini -d worker@host1 --json
@@ -37,8 +37,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = remote.EXIT_CODES + _EXAMPLES
     remote.add_destination_flags(parser)
     add_arguments(parser, shown=SHOWN)
 

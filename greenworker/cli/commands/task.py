@@ -47,13 +47,13 @@ MAX_SIDE_QUEUES = 100  # each takes a connection
 FOLLOW_INTERVAL = 0.5  # seconds between two looks, which take another second each
 FIELDS = ("name", "queue", "node", "attempt", "at", "runtime", "due", "result", "exception", "error", "traceback")
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Show a task's state, worker, attempts, last error and result. This asks the workers, which remember their recent tasks,
 and the result backend, and looks at the first 2,000 delayed messages and dead letters. It does not search the queues,
 so a task that no worker has received yet is UNKNOWN. For the id of a chain, group or chord, it also draws the
 workflow's tasks as a tree."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes:
    0  the task was found (with --follow: and succeeded)
    1  the task is unknown (with --follow: did not succeed)
@@ -68,8 +68,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     parser.usage = "%(prog)s [OPTIONS] ID"
     parser.add_argument(WORDS, metavar="ID", nargs="*", help="the task's id")
     parser.add_argument("-f", "--follow", action="store_true", help="print each change until the task ends")

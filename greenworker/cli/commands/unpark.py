@@ -18,12 +18,12 @@ from greenworker.settings.urls import broker_of
 
 SUMMARY = "Return delayed tasks to their queues, before going back to Celery."
 
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Celery's workers read neither the side queues in which tasks wait for a limit or are paused nor, on Redis, the key
 greenworker:parked, which holds the tasks that are not due yet. This moves them all to their queues. They keep their
 ETA. Stop greenworker's workers first."""
 
-_EPILOG = """\
+EPILOG = """\
 exit codes: 0 success; 64 usage error; 69 broker unavailable, or workers still running; 78 invalid settings
 
 examples:
@@ -32,8 +32,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     add_arguments(parser, shown=SHOWN)
 
 

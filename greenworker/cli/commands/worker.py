@@ -11,11 +11,11 @@ from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.settings.command_line import add_arguments, refuse_extra_without_project
 
 SUMMARY = "Run a worker that consumes tasks and runs them on green threads."
-_DESCRIPTION = """\
+DESCRIPTION = """\
 Run a worker in the foreground. It consumes tasks from the broker and runs them on green threads. If [broker] url is not
 set, it uses an embedded broker, a file in [worker] state_directory. It prints "NAME ready" once it accepts tasks."""
 
-_EPILOG = """\
+EPILOG = """\
 examples:
   greenworker worker -A shop.tasks:app -C shop.ini
   greenworker worker -A shop.tasks:app -b amqp://rabbit.example -Q orders,mail -c 2000
@@ -45,8 +45,6 @@ exit codes:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the flags of all settings, and Celery's."""
-    parser.description = _DESCRIPTION
-    parser.epilog = _EPILOG
     add_arguments(parser)
     add_celery_flags(parser)
     parser.set_defaults(extra=None)
