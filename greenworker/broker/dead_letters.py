@@ -79,7 +79,10 @@ class DeadLetters:
         task_id = _safe_task_id(delivery.envelope)
         logger.error(
             "Rejecting message from queue %s (%s), for the broker to dead-letter as the project has configured: %s%s",
-            *(queue.name, kind, reason, f" (task {task_id})" if task_id else ""),
+            queue.name,
+            kind,
+            reason,
+            f" (task {task_id})" if task_id else "",
         )
         return True
 
@@ -98,7 +101,11 @@ class DeadLetters:
         hint = f" (greenworker dead show {task_id})" if task_id else ""
         logger.error(
             "Moving message from queue %s (%s) to %s: %s%s",
-            *(queue.name, kind, queue.dead_letter_queue, reason, hint),
+            queue.name,
+            kind,
+            queue.dead_letter_queue,
+            reason,
+            hint,
         )
         letter = dead_letter(
             delivery.envelope,

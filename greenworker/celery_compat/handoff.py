@@ -11,7 +11,6 @@ import multiprocessing.util
 import pickle
 import threading
 from dataclasses import replace
-from os import getpid
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
@@ -135,7 +134,7 @@ class CeleryHandoff(Handoff):
         for process in billiard.current_process(), multiprocessing.current_process():
             vars(process).update(_name=f"ForkPoolWorker-{index + 1}", _identity=(index + 1,), index=index)
         # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.
-        getattr(multiprocessing.util, "_run_after_forkers", getpid)()
+        getattr(multiprocessing.util, "_run_after_forkers", lambda: None)()
         vars(celery).pop("oid", None)  # names the reply queue of rpc://, which processes cannot share
         if reason_for_fallback():
             celery._local = threading.local()  # holds Celery's own backend and reply queue of each thread

@@ -46,7 +46,9 @@ def parse_user_options(celery: Any, extra: ExtraArguments) -> dict[str, Any]:
         for flag in set(option.opts).intersection(extra.known):
             logger.warning(
                 "The project's option %s is also one of greenworker's, so the project does not receive it: set %s_%s",
-                *(flag, prefix, option.name.upper()),
+                flag,
+                prefix,
+                option.name.upper(),
             )
     command = click.Command(extra.command, params=declared, add_help_option=False)
     try:

@@ -263,7 +263,8 @@ def _raise_open_file_limit(slots: int) -> None:
         logger.warning(
             "The open file limit of %d may be too low for %d concurrent tasks: raise the hard limit "
             "(ulimit -Hn, or LimitNOFILE in a systemd unit)",
-            *(limit, slots),
+            limit,
+            slots,
         )
 
 

@@ -114,9 +114,11 @@ class CustomConsumers:
                 is_lost = self._connection is None or isinstance(exc, self._connection.errors)
                 logger.error(
                     "Restarting step(s) %s in %.1f s because %s: %s: %s",
-                    *(", ".join(step.name for step in self._steps), delay),
+                    ", ".join(step.name for step in self._steps),
+                    delay,
                     "the connection was lost" if is_lost else "a message handler failed",
-                    *(type(exc).__name__, exc),
+                    type(exc).__name__,
+                    exc,
                     exc_info=not is_lost,
                 )
                 self._abort_after(STOP_TIMEOUT)

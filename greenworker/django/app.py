@@ -81,6 +81,7 @@ class DjangoApp(App):
             self._warned = True
             logger.warning(
                 "The priority of task %s has no effect: its queue needs max_priority = 9 in [queue %s]",
-                *(definition.module_path, queue.name),
+                definition.module_path,
+                queue.name,
             )
         return level

@@ -147,7 +147,8 @@ class CoroutineWatch:
             self._reported = True
             logger.warning(
                 "No async task has run for %.1f s: %s. Await the blocking call, or move it to asyncio.to_thread",
-                *(seconds, self._culprit()),
+                seconds,
+                self._culprit(),
             )
 
     def _ping(self) -> None:

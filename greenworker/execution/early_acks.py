@@ -158,7 +158,9 @@ class EarlyAcks:
                 logging.DEBUG if self._warned else logging.WARNING,
                 "Task %s cannot be recorded in %s, so a crash would lose it without a trace: %s. Check [worker] "
                 "state_directory, or use acks_late",
-                *(request, self._directory, exc),
+                request,
+                self._directory,
+                exc,
             )
             self._warned = True
 

@@ -119,7 +119,10 @@ class LinkBuilder:
         except EncodeError as exc:
             logger.error(
                 "Task %s[%s]: the result of %s, next in its chain, cannot be stored: %s",
-                *(cause.task, cause.id, meta.task_id, exc),
+                cause.task,
+                cause.id,
+                meta.task_id,
+                exc,
             )
             self._results.store(unstorable(meta, exc), _do_nothing)
 

@@ -286,7 +286,8 @@ class Settler:
         logger.error(
             "Task %s[%s] is a part of a chord whose body will not be sent: chords need [results] url to be Redis or "
             "the embedded store",
-            *(task.task, task.id),
+            task.task,
+            task.id,
         )
         done()
 

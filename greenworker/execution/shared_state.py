@@ -111,5 +111,7 @@ def _report(request: Request, other: Request, name: str) -> None:
         "Task %s overwrote %s, which task %s had set and may still be using: all tasks of a process share it. Use "
         "local variables or arguments instead, or set isolation = process for this task; with isolation = auto, its "
         "next runs are in child processes. This is logged only once",
-        *(request, name, other),
+        request,
+        name,
+        other,
     )

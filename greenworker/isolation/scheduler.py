@@ -326,7 +326,8 @@ class ChildScheduler(Middleware):
             logger.error(
                 "Cannot start a child process: %s. For the next %g s, tasks with isolation = auto run in the worker "
                 "itself, and those with isolation = process wait",
-                *(exc, START_RETRY_DELAY),
+                exc,
+                START_RETRY_DELAY,
             )
         self._retry_at = now + START_RETRY_DELAY
         if profile.mode == PROCESS and self._pool.server.failure is not None:

@@ -274,7 +274,10 @@ class DatabasePool:
                     "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
                     "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
                     "[worker] database_connections or the size of Django's pool",
-                    *(self._limit(), STALL_TIMEOUT, self._waiting(), self._overflow),
+                    self._limit(),
+                    STALL_TIMEOUT,
+                    self._waiting(),
+                    self._overflow,
                 )
             if waiter.granted.wait(min(CHECK_INTERVAL, self.timeout)):
                 break

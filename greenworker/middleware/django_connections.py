@@ -105,7 +105,9 @@ class TouchLog:
             warn_from_thread(
                 "Connections to database %r are not shared, because of %s. Each task keeps its own until it ends, so "
                 "at most %d can use the database at once. Raise [worker] database_connections if that is too few",
-                *(alias, toucher, self._limit),
+                alias,
+                toucher,
+                self._limit,
             )
 
     def touchers(self) -> dict[str, str]:
@@ -123,7 +125,7 @@ def session_touchers() -> dict[str, str]:
 def share_connections(
     backend: Backend,
     size: int,
-    children: Callable[[], int] = int,
+    children: Callable[[], int] = lambda: 0,
     timeout: float = WAIT_TIMEOUT,
     *,
     share: bool = True,
@@ -137,10 +139,9 @@ def share_connections(
     db = sys.modules["django.db"]
     own_sizes = [_own_pool_size(database["OPTIONS"]) for database in db.connections.settings.values()]
     count = min(each or size for each in own_sizes)
-    if all(own_sizes):  # a child takes nothing from the worker's pools
-        children = int
+    shared = not all(own_sizes)  # a child takes nothing from Django's own pools
     overflow = 0 if any(own_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
-    pool = DatabasePool(backend, lambda: max(1, count - children()), overflow, timeout)
+    pool = DatabasePool(backend, lambda: max(1, count - children() if shared else count), overflow, timeout)
     log = db.connections.greenworker_touch_log = TouchLog(count)
     main_thread = threading.get_ident()
 

@@ -548,7 +548,9 @@ class RemovedLimits:
         if count := return_to_origin(self._app, side):
             logger.warning(
                 "Task %s no longer has that limit here: %d waiting message(s) moved back to queue %s",
-                *(side.task, count, side.origin),
+                side.task,
+                count,
+                side.origin,
             )
         if store.forget(side, answer.mark):
             self._discard(self._app.queue_spec(side.origin).auxiliary_queue(side.name))

@@ -214,7 +214,8 @@ class PoisonDetector(Middleware):
             logging.WARNING if is_first else logging.DEBUG,  # there may be a thousand
             "Task %s was running when its process died, %d times. Until the cause is known, such tasks run in "
             "isolation from each other",
-            *(history.request, history.deaths),
+            history.request,
+            history.deaths,
         )
         self._start_next()
 

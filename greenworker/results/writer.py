@@ -146,7 +146,8 @@ class ResultsWriter:
         if lost:
             logger.error(
                 "%d result(s) were not stored: could not write to %s. Tasks with late acks will run again.",
-                *(lost, self._location),
+                lost,
+                self._location,
             )
 
     def _wait_for_capacity(self) -> None:
@@ -154,7 +155,8 @@ class ResultsWriter:
             if not self._changed.wait(LOG_INTERVAL) and self._may_log():
                 logger.warning(
                     "Tasks are blocked storing their state: %d result(s) are waiting for %s",
-                    *(self._unwritten, self._location),
+                    self._unwritten,
+                    self._location,
                 )
 
     # --- buffering; called with _changed held
@@ -177,7 +179,8 @@ class ResultsWriter:
             logger.warning(
                 "%d results are waiting for %s, which exceeds [results] buffer_limit and spill_bytes: "
                 "taking no new tasks until they are stored",
-                *(self._unwritten, self._location),
+                self._unwritten,
+                self._location,
             )
 
     def _load_document(self, record: Record) -> None:
@@ -286,7 +289,11 @@ class ResultsWriter:
         replacement = replacement_for(record, reason, self._serializer)
         logger.error(
             "The result of task %s (%s, %d bytes) cannot be stored in %s: %s. %s",
-            *(record.task_id, record.meta.status, record.size, self._location, reason),
+            record.task_id,
+            record.meta.status,
+            record.size,
+            self._location,
+            reason,
             "Dropping it" if replacement is None else f"Storing {replacement.meta.status} instead",
         )
         return replacement
@@ -297,7 +304,9 @@ class ResultsWriter:
         if self._may_log() or first:
             logger.error(
                 "%d result(s) not stored yet, starting with task %s; retrying: %s",
-                *(self._unwritten, records[0].task_id, reason),
+                self._unwritten,
+                records[0].task_id,
+                reason,
             )
 
     def _may_log(self) -> bool:

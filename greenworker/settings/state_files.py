@@ -98,7 +98,12 @@ def _share_directory(directory: Path, gid: int) -> None:
         logger.warning(
             "Group %s cannot send tasks: %s (%s) also contains other files, so its permissions were not changed. "
             "To fix this, run: chgrp %s %s && chmod 2770 %s",
-            *(group, directory, describe(directory), group, directory, directory),
+            group,
+            directory,
+            describe(directory),
+            group,
+            directory,
+            directory,
         )
 
 

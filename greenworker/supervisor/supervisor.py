@@ -403,7 +403,8 @@ class Supervisor:
             logger.warning(
                 "[worker] max_memory is %s, but a fresh worker process uses %.0f MiB already, so it is ignored. "
                 "Set it well above that",
-                *(format_size(max_memory), fresh / 2**20),
+                format_size(max_memory),
+                fresh / 2**20,
             )
         return False
 
@@ -428,7 +429,8 @@ class Supervisor:
             logger.error(
                 "The %s has neither reported nor used the CPU for %s. Asking it to dump its stacks; it will be killed "
                 "unless it recovers",
-                *(child, format_duration(round(silent))),
+                child,
+                format_duration(round(silent)),
             )
             child.send_signal(signal.SIGUSR1)
 

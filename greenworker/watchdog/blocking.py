@@ -177,7 +177,9 @@ class BlockWatch:
             block = self._unlogged.popleft()
             logger.warning(
                 "Event loop was blocked for %.1f s while %s was at %s: it is CPU-bound, or makes a blocking call%s",
-                *(block.seconds, describe_task(block.task, block.id), block.location),
+                block.seconds,
+                describe_task(block.task, block.id),
+                block.location,
                 blocking_hint(block.location) + self._policy.advice(block.task),
             )
         if self._held:
@@ -262,8 +264,13 @@ class BlockWatch:
         if seconds >= self._policy.block_after and not ongoing.logged:
             ongoing.logged = True
             log_without_locks(
-                *(self._poll, logger, logging.WARNING, "Event loop blocked for %.1f s: %s is at %s"),
-                *(seconds, ongoing.description, ongoing.location),
+                self._poll,
+                logger,
+                logging.WARNING,
+                "Event loop blocked for %.1f s: %s is at %s",
+                seconds,
+                ongoing.description,
+                ongoing.location,
                 extra={"task_name": ongoing.task, "task_id": ongoing.id},
             )
 

@@ -147,8 +147,12 @@ class Guardian:
         found = find_request(stack)
         who = describe_task("", "") if found is None else describe_task(found[0].name, found[0].id)
         log_without_locks(
-            *(self._poll, logger, logging.WARNING, "Event loop blocked by %s. The main thread is at:\n%s"),
-            *(who, format_stack(stack)),
+            self._poll,
+            logger,
+            logging.WARNING,
+            "Event loop blocked by %s. The main thread is at:\n%s",
+            who,
+            format_stack(stack),
         )
         return MAX_WAIT
 

@@ -108,7 +108,11 @@ class HangWatch:
             logging.WARNING,
             "%s has blocked the event loop for %.0f s, at %s%s. Set a time_limit to stop such a task. "
             "After %g s without CPU activity, the process exits",
-            *(self._culprit(), seconds, location, blocking_hint(location), self._limit),
+            self._culprit(),
+            seconds,
+            location,
+            blocking_hint(location),
+            self._limit,
         )
 
     def _exit_process(self, stack: Sequence[FrameType], seconds: float) -> None:
@@ -119,7 +123,10 @@ class HangWatch:
                 "Event loop hung for %.0f s because of %s, which is in a blocking call that does not yield. Exiting "
                 "with code %d to be restarted; this worker's messages return to their queues. Set a time_limit for "
                 "that task, or run it in a worker with the pool 'threads'. It is at:\n%s",
-                *(seconds, self._culprit(), EXIT_PUT_BACK, format_stack(stack)),
+                seconds,
+                self._culprit(),
+                EXIT_PUT_BACK,
+                format_stack(stack),
             )
             if run is not None:
                 self._record_blame(run.id)

@@ -258,14 +258,15 @@ class ChildWorker:
         worker_process_shutdown.send(self._hostname, pid=os.getpid(), exitcode=0)
         self.coroutines.stop()
         self._app.close()
-        getattr(sys.modules.get("multiprocessing.util"), "_run_finalizers", int)()  # they end its pools, for example
+        if run_finalizers := getattr(sys.modules.get("multiprocessing.util"), "_run_finalizers", None):
+            run_finalizers()  # they end its pools, for example
         # These flush in exit handlers, which a child must not run: most of them belong to the worker.
         if (sentry := sys.modules.get("sentry_sdk")) is not None:
             sentry.flush(FLUSH_TIMEOUT)
         if (datadog := sys.modules.get("ddtrace.trace")) is not None:
             datadog.tracer.shutdown(FLUSH_TIMEOUT)  # unlike flush, it waits for a send that is under way
-        if (trace := sys.modules.get("opentelemetry.trace")) is not None:
-            getattr(trace.get_tracer_provider(), "force_flush", int)(int(FLUSH_TIMEOUT * 1000))
+        if (trace := sys.modules.get("opentelemetry.trace")) and hasattr(trace.get_tracer_provider(), "force_flush"):
+            trace.get_tracer_provider().force_flush(int(FLUSH_TIMEOUT * 1000))
 
 
 class ChildRun:

@@ -365,7 +365,8 @@ class WorkController:
         logger.error(
             "C code held the GIL for %.0f s, blocking everything else (its stack is above). This process will finish "
             "its tasks and exit with code %d so that it is replaced.",
-            *(seconds, EXIT_PUT_BACK),
+            seconds,
+            EXIT_PUT_BACK,
         )
         self._stalled = True
         self._shut_down(ShutdownMode.WARM)

@@ -182,8 +182,8 @@ class Execution:
             clock=worker.clock,
             set_aside=self._limits.set_aside,
             crash_count=lambda: self._poison_detector.deaths,
-            extra_prefetch=int if self._children is None else self._children.extra_prefetch,
-            spread_waiting=int if self._children is None else self._children.spread_waiting,
+            extra_prefetch=(lambda: 0) if self._children is None else self._children.extra_prefetch,
+            spread_waiting=(lambda: 0) if self._children is None else self._children.spread_waiting,
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
         )

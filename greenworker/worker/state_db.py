@@ -128,7 +128,9 @@ class StateFile:
         logger.error(
             "This node's state file %s is damaged (%s). It was moved to %s and replaced with an empty one: revokes, "
             "paused queues and limits set by remote control are lost",
-            *(self.path, " ".join(str(exc.__cause__ or exc).split()), aside),
+            self.path,
+            " ".join(str(exc.__cause__ or exc).split()),
+            aside,
         )
 
     def _fall_back_to_memory(self, exc: Exception) -> None:

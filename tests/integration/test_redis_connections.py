@@ -139,7 +139,15 @@ def test_user_with_minimal_acl_works(tmp_path: Path) -> None:
     with RedisServer(tmp_path) as server:
         admin = client(server.url())
         admin.execute_command(
-            *("ACL", "SETUSER", "worker", "on", ">p@ss:word/1", "~*", "&*", "+@all", "-@dangerous"),
+            "ACL",
+            "SETUSER",
+            "worker",
+            "on",
+            ">p@ss:word/1",
+            "~*",
+            "&*",
+            "+@all",
+            "-@dangerous",
         )
         url = f"redis://worker:p%40ss%3Aword%2F1@127.0.0.1:{server.port}/1"
         round_trip(url)

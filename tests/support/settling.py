@@ -67,8 +67,11 @@ class SettlerBench:
             results=self.results,  # type: ignore[arg-type]
             replacer=self.replacer,  # type: ignore[arg-type]
             dead_letters=DeadLetters(
-                *(self.replacer, self.ledger),  # type: ignore[arg-type]
-                *({"celery": QueueSpec("celery")}, clock, "node"),
+                self.replacer,
+                self.ledger,  # type: ignore[arg-type]
+                {"celery": QueueSpec("celery")},
+                clock,
+                "node",
             ),
             ledger=self.ledger,
             clock=clock,

@@ -147,7 +147,9 @@ class DelayTopology:
             logger.warning(
                 "Tasks waiting for their ETA will be lost if queue %s is deleted and then recreated only by Celery's "
                 "clients. Queue %s would prevent that, but %s",
-                *(queue, relay_of(queue), reason),
+                queue,
+                relay_of(queue),
+                reason,
             )
         return False
 

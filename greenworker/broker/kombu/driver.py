@@ -69,7 +69,8 @@ def _warn_of_redelivery(transport: str, timeout: float) -> None:
         "On kombu's %s transport, a message's visibility timeout of %s s is not extended. A task runs twice if it "
         "waits in the worker for longer, as for an ETA, or is acked late and finishes later. Set visibility_timeout "
         "(for Azure, use_lock_renewal) in the transport options to cover your longest task",
-        *(transport, timeout),
+        transport,
+        timeout,
     )
 
 

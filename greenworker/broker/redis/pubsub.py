@@ -120,7 +120,8 @@ class RedisChannels:
                 logger.log(
                     logging.DEBUG if self._thread.stopping else logging.WARNING,
                     "Lost the pub/sub connection for results, retrying in %.1f s: %s",
-                    *(delay, exc),
+                    delay,
+                    exc,
                 )
                 self._disconnect()
                 self._thread.pause(delay)

@@ -167,7 +167,8 @@ def _with_driver(url: str, celery: Any) -> str:
     logger.warning(
         "Using kombu's transport for broker %s, because the Celery project uses %s. It is slower than greenworker's "
         "native driver and does not support leases",
-        *(mask_url(url), ", ".join(unsupported)),
+        mask_url(url),
+        ", ".join(unsupported),
     )
     return f"{KOMBU_PREFIX}{url}"
 

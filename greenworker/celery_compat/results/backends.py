@@ -122,7 +122,10 @@ class Outage:
             logger.error(
                 "Results cannot be stored in %s: %s: %s. Finished tasks keep their slots until it recovers, for up to "
                 "%g s; then they run again, or lose their results if they were acked early",
-                *(self._name, type(exc).__name__, reason, OUTAGE_TIMEOUT.get()),
+                self._name,
+                type(exc).__name__,
+                reason,
+                OUTAGE_TIMEOUT.get(),
             )
 
     def _end(self) -> None:

@@ -201,7 +201,7 @@ class StepRunner:
     def start(self, body: Coroutine[Any, Any, Any], context: Context) -> asyncio.Task[Any]:
         """Schedule ``body`` on the loop, with the contextvars of ``context``."""
         task = asyncio.Task(BoundCoroutine(body, self), loop=self.loop, context=context)
-        self.loop.call_soon_threadsafe(int)  # wake the loop, which may be asleep and unaware of the task
+        self.loop.call_soon_threadsafe(lambda: None)  # wake the loop, which may be asleep, unaware of the task
         return task
 
     def stop(self) -> None:

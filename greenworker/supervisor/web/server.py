@@ -202,7 +202,9 @@ class HttpServer:
                 if text != logged:
                     logger.error(
                         "[http] listen: cannot listen on %s: %s. Tasks still run; retrying every %g s",
-                        *(self._address, text, BIND_INTERVAL),
+                        self._address,
+                        text,
+                        BIND_INTERVAL,
                     )
                 logged = text
                 await asyncio.sleep(BIND_INTERVAL)

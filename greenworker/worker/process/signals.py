@@ -333,7 +333,11 @@ class HandlerGuard:
             logger.error(
                 "The handler that %s installed for %s raised %s. %s. Signals are sent to the process, which all "
                 "tasks share: use %s instead",
-                *(handler.owner, name, type(exc).__name__, handler.outcome, advice),
+                handler.owner,
+                name,
+                type(exc).__name__,
+                handler.outcome,
+                advice,
                 exc_info=exc,
             )
 

@@ -26,7 +26,7 @@ rivals = [subprocess.Popen([sys.executable, "-Sc", spin]) for _ in range(2)]
 try:
     timer = block_timer(get_backend("gevent"), OWNER, lambda owner, seconds: print(seconds))
     timer.start()
-    spend(0.15, int)
+    spend(0.15, lambda: None)
     spend(0.3, gc.collect)
     timer.lap()
 finally:

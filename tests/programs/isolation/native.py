@@ -96,7 +96,7 @@ SESSION.trust_env = False
 REDIS = redis.Redis.from_url(os.environ["BACKEND"], max_connections=8)
 REDIS.ping()
 LOOP = asyncio.new_event_loop()
-UNSTARTED = threading.Thread(target=int)
+UNSTARTED = threading.Thread(target=lambda: None)
 STARTED = threading.Thread(target=time.sleep, args=[3600], daemon=True)
 STARTED.start()
 subprocess.run("true", check=True)

@@ -28,7 +28,7 @@ def talk(self):
     ours, theirs = socket.socketpair()
     ours.settimeout(10)
     sys.modules["eventlet" if "eventlet" in sys.modules else "gevent"].spawn(theirs.sendall, b"hello")
-    thread = threading.Thread(target=int)
+    thread = threading.Thread(target=lambda: None)
     thread.start()
     thread.join(10)
     return [ours.recv(5).decode(), thread.is_alive()]

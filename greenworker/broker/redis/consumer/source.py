@@ -223,7 +223,8 @@ class RedisSource(Source):
                 logging.WARNING if self._for_celery else logging.INFO,
                 "%d delayed task(s) wait in the Redis key %s, which only greenworker's workers read. If you go back "
                 "to Celery's workers, stop all of greenworker's and run: greenworker unpark",
-                *(parked, self._session.layout.prefix + PARKED),
+                parked,
+                self._session.layout.prefix + PARKED,
             )
 
     def _teardown(self) -> None:
