@@ -123,6 +123,14 @@ def test_pickled_result_uses_original_backend_class() -> None:
     assert type(pickle.loads(pickle.dumps(celery.AsyncResult("1").backend))) is CacheBackend
 
 
+@pytest.mark.parametrize("url", ["cache+memory://", "redis://127.0.0.1:1/0", "db+sqlite://", "rpc://"])
+def test_pickled_result_names_no_greenworker_module(url: str) -> None:
+    """Projects store such pickles, so they must survive a rename here, and load in Celery's own worker."""
+    celery = Celery(backend=url)
+    share_backend(celery)
+    assert b"greenworker" not in pickle.dumps(celery.AsyncResult("1"))
+
+
 @pytest.mark.parametrize("url", ["nothing://here", "db+nothing://here/db"])
 def test_invalid_backend_url_raises_settings_error(url: str) -> None:
     with pytest.raises(SettingsError, match=f"result_backend .* {url.split(':', maxsplit=1)[0][:2]}.* cannot be used"):
@@ -152,6 +160,13 @@ def test_wait_returns_result_stored_later(backend: str, tmp_path: Path, request:
     store.forget("1")
     assert store.get("1") is None
     celery.backend.close()
+
+
+def test_redis_keeps_a_success_whose_status_is_not_the_first_key(redis_url: str) -> None:
+    backend = share_backend(Celery(backend=redis_url))
+    backend.client.set(backend.get_key_for_task("1"), '{"result": "first", "status": "SUCCESS", "task_id": "1"}')
+    backend.store_result("1", "second", "SUCCESS")
+    assert backend.get_task_meta("1", cache=False)["result"] == "first"
 
 
 @pytest.mark.parametrize("before", ["STARTED", "half-way", "FAILURE", "SUCCESS"])
