@@ -119,18 +119,9 @@ class Backend:
 
     name: str  # "gevent", "eventlet" or "native"
     green: bool
-
-    def make_waiter(self) -> LoopWaiter:
-        """Create a waiter for the calling loop."""
-        raise NotImplementedError
-
-    def make_runner(self) -> SlotRunner:
-        """Create a runner whose slots run in the calling thread's hub."""
-        raise NotImplementedError
-
-    def make_caller(self) -> HubCaller:
-        """Create a HubCaller for the calling thread's hub. Only green backends have a hub."""
-        raise NotImplementedError
+    make_waiter: Callable[[], LoopWaiter]  # for the calling loop
+    make_runner: Callable[[], SlotRunner]  # its slots run in the calling thread's hub
+    make_caller: Callable[[], HubCaller]  # for the calling thread's hub, which only green backends have
 
     def original(self, module: str, name: str) -> Any:
         """Return the unpatched ``module.name``."""

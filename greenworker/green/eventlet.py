@@ -28,7 +28,7 @@ import eventlet.semaphore
 from eventlet import patcher
 from greenlet import getcurrent
 
-from greenworker.green.base import Backend, HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
     TIMEOUTS,
@@ -205,15 +205,9 @@ class EventletBackend(Backend):
 
     name = "eventlet"
     green = True
-
-    def make_waiter(self) -> LoopWaiter:
-        return EventletWaiter()
-
-    def make_runner(self) -> SlotRunner:
-        return EventletRunner()
-
-    def make_caller(self) -> HubCaller:
-        return EventletCaller()
+    make_waiter = EventletWaiter
+    make_runner = EventletRunner
+    make_caller = EventletCaller
 
     def original(self, module: str, name: str) -> Any:
         return getattr(patcher.original(module), name)

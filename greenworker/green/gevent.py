@@ -27,7 +27,7 @@ from gevent import get_hub
 from gevent._hub_local import set_hub
 from greenlet import getcurrent, greenlet
 
-from greenworker.green.base import Backend, HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
     TIME_SLICE,
@@ -199,15 +199,9 @@ class GeventBackend(Backend):
 
     name = "gevent"
     green = True
-
-    def make_waiter(self) -> LoopWaiter:
-        return GeventWaiter()
-
-    def make_runner(self) -> SlotRunner:
-        return GeventRunner()
-
-    def make_caller(self) -> HubCaller:
-        return GeventCaller()
+    make_waiter = GeventWaiter
+    make_runner = GeventRunner
+    make_caller = GeventCaller
 
     def original(self, module: str, name: str) -> Any:
         return gevent.monkey.get_original(module, name)

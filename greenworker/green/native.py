@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.threads import without_gc
-from greenworker.green.base import Backend, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 
 
@@ -114,12 +114,8 @@ class NativeBackend(Backend):
 
     name = "native"
     green = False
-
-    def make_waiter(self) -> LoopWaiter:
-        return NativeWaiter()
-
-    def make_runner(self) -> SlotRunner:
-        return NativeRunner()
+    make_waiter = NativeWaiter
+    make_runner = NativeRunner
 
 
 def inherit_context() -> None:
