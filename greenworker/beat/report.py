@@ -14,6 +14,7 @@ from greenworker.broker.beat import Progress
 from greenworker.diagnosis.schedule import GRACE
 from greenworker.schedules import PolledSchedule, latest, time_zone
 
+IMPLICIT = "celery.backend_cleanup"  # Celery schedules it even in projects that never meant to run beat
 MAX_ENTRIES = 200
 LOOK_BACK = timedelta(days=32)
 
@@ -22,7 +23,7 @@ def schedule_report(app: App) -> dict[str, Any]:
     """Return the ``entries`` at ``time``, and whether beat ``has_leader``; or else the ``fault`` that prevents it."""
     now, zone = datetime.now(UTC), time_zone(app.settings.beat.timezone)
     try:
-        tasks = periodic_tasks(app, now)[0][:MAX_ENTRIES]
+        tasks = [task for task in periodic_tasks(app, now)[0] if task.name != IMPLICIT][:MAX_ENTRIES]
         if not tasks:
             return {}
         with closing(leases(app, beat_store(app), tasks)) as stored:

@@ -8,6 +8,7 @@ from itertools import pairwise, takewhile
 
 from greenworker.base.units import MINUTE
 from greenworker.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Row, span
+from greenworker.diagnosis.stuck import level_of
 
 MIN_BACKLOG = 100  # tasks; fewer are no finding unless they are late
 MIN_PERIOD, GROWTH_PERIOD = MINUTE, 2 * MINUTE  # for which a backlog must have lasted, and in which to look for growth
@@ -20,6 +21,7 @@ History = Sequence[Sequence[float]]  # seconds ago and a depth, latest first
 
 # The bottleneck and its fix, by what a node says that the tasks wait for
 BOTTLENECKS = {
+    "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
     "rate": ("the rate_limit of {task}", "raise it: greenworker control rate_limit {task} RATE"),
     "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
     "pool": (
@@ -27,6 +29,10 @@ BOTTLENECKS = {
         "shorten the transactions, or raise [worker] database_connections or the pool's size",
     ),
     "database": ("a row lock or a slow query", "shorten that transaction or query; more workers will not help"),
+    "both": (
+        "a row lock or a slow query that fills the database pool",
+        "shorten it; enlarge the pool if it is no lock",
+    ),
     "cpu": ("CPU", "add cores or machines, and use them with --processes or more workers"),
     "children": ("the number of child processes", "raise [worker] children, or add workers"),
     "slots": ("the number of slots", "raise concurrency (-c), or add workers"),
@@ -61,11 +67,12 @@ def _check_backlog(found: Deployment, queue: Row) -> Iterator[Finding]:
     drain = backlog / taken * period if taken else None
     tasks = Counter(found.samples.get(name) or held)
     longest = max((found.usual(key) or task["age"] for key in tasks for task in found.task(key)), default=0.0)
+    is_nearly_done = backlog < min(MIN_BACKLOG, _taken(found, name, age) or 0.0)
     if growth and (drain is None or drain > MIN_PERIOD):
         kind, state = "growing", f"grows by {growth:,.0f} a minute"
     elif drain and lasted >= MIN_PERIOD and backlog >= MIN_BACKLOG and drain > LONG_DRAIN:
         kind, state = "behind", f"needs {span(drain)} to drain"
-    elif age > max(LONG_WAIT, PATIENT_RUNS * longest):
+    elif age > max(LONG_WAIT, PATIENT_RUNS * longest) and not is_nearly_done:
         kind, state = "late", "is late"
     else:
         return
@@ -120,7 +127,7 @@ def _history(found: Deployment, queue: Row) -> History:
 
 def _taken(found: Deployment, queue: str, period: float) -> float | None:
     """Return how many of a queue's tasks have started in ``period`` seconds, or None if a node does not say."""
-    if not found.nodes or any(queue in queues and name not in found.vitals for name, queues in found.nodes.items()):
+    if not found.nodes or sum(queue in queues for queues in found.nodes.values()) > len(_consumers(found, queue)):
         return None
     total = 0.0
     for node in _consumers(found, queue):
@@ -147,17 +154,17 @@ def _growth(history: History, backlog: int) -> float:
 
 def _bottleneck(found: Deployment, queue: str, tasks: Mapping[str, int]) -> tuple[str, str]:
     """Return a sentence about what most nodes say keeps the queue's tasks from starting, and the fix."""
-    causes = Counter(filter(None, (_cause(node, queue, tasks) for node in _consumers(found, queue))))
+    causes = Counter(filter(None, (_cause(found, node, queue, tasks) for node in _consumers(found, queue))))
     if not causes:
         return "", "add workers; greenworker inspect stacks shows what the running tasks wait for"
     key, task, line = causes.most_common(1)[0][0]
     cause, fix = (text.format(task=task) for text in BOTTLENECKS[key])
     return f". The bottleneck is {cause}" + (
-        f", in {task} at {line}" if line and key in {"pool", "database"} else ""
+        f", in {task} at {line}" if line and key in {"pool", "database", "both"} else ""
     ), fix
 
 
-def _cause(node: Row, queue: str, sample: Mapping[str, int]) -> tuple[str, str, str] | None:
+def _cause(found: Deployment, node: Row, queue: str, sample: Mapping[str, int]) -> tuple[str, str, str] | None:
     tasks, is_full = node["tasks"], node["busy"] >= node["slots"]
     if not tasks:
         return None
@@ -169,7 +176,9 @@ def _cause(node: Row, queue: str, sample: Mapping[str, int]) -> tuple[str, str, 
     signs = {task["held_by"], task["waits_for"]}
     holds = {
         "rate": "rate" in signs,
+        "stuck": level_of(task, found.usual(name)) == PROBLEM,
         "cpu": "cpu" in signs or (node["cpu"] >= CPU_BOUND and not task["in_children"]),
+        "both": signs == {"pool", "database"},
         "pool": "pool" in signs,
         "database": "database" in signs,
         "slots": is_full,

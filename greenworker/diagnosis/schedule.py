@@ -10,12 +10,12 @@ from typing import Any
 
 from greenworker.base.units import DAY, MINUTE
 from greenworker.diagnosis.model import UNKNOWN, WARNING, Deployment, Finding, listing, span
+from greenworker.diagnosis.queues import age_of
 
 GRACE = MINUTE  # a takeover takes 20 s, and clocks may differ
 STALE_AFTER = (
     7 * DAY
 )  # progress this far behind says nothing about the present: the project may use Celery's beat again
-IMPLICIT = "celery.backend_cleanup"  # Celery schedules it even in projects that never meant to run beat
 START_BEAT = "run greenworker beat, or add -B to a worker"
 
 
@@ -31,14 +31,14 @@ def timetable(found: Deployment) -> list[dict[str, Any]]:
             overdue = entry["due"] is not None and now - entry["due"] > GRACE
         else:
             expected = entry["expected_since"]
-            overdue = expected is not None and max(watched_since, seen or 0.0) < expected
-        rows.append({**entry, "seen": seen, "overdue": overdue and entry["task"] != IMPLICIT})
+            overdue = expected is not None and max(watched_since, (seen or 0.0) + GRACE / 2) < expected
+        rows.append({**entry, "seen": seen, "overdue": overdue})
     return rows
 
 
 def check_schedule(found: Deployment) -> Iterator[Finding]:
     now = found.schedule.get("time", 0.0)
-    rows = [row for row in timetable(found) if row["task"] != IMPLICIT]
+    rows = timetable(found)
     listed = [row for row in rows if row["listed"] and now - (row["due"] or now) < STALE_AFTER]
     if found.schedule.get("has_leader"):
         if late := [row for row in rows if row["listed"] and row["overdue"]]:
@@ -62,7 +62,11 @@ def check_schedule(found: Deployment) -> Iterator[Finding]:
 
 def _sees_every_run(found: Deployment) -> bool:
     """Return whether a task that was sent would have reached a worker that reports it."""
-    return set(found.nodes) <= set(found.vitals) and not any(queue["depth"] for queue in found.queues)
+    return set(found.nodes) <= set(found.vitals) and all(
+        queue["consumers"] and not queue["paused"] and (age_of(found, queue) or 0.0) < GRACE / 2
+        for queue in found.queues
+        if queue["depth"]
+    )
 
 
 def _names(rows: list[dict[str, Any]]) -> str:

@@ -39,7 +39,7 @@ def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], q
     waiting = queued + sum(sum(task["waiting"].values()) for task in tasks.values() if task["waited"] >= MIN_WAIT)
     if not waiting or any(task["ended_ago"] is not None and task["ended_ago"] < STUCK_AFTER for task in tasks.values()):
         return None
-    levels = {name: _level(task, found.usual(name)) for name, task in tasks.items() if task["running"]}
+    levels = {name: level_of(task, found.usual(name)) for name, task in tasks.items() if task["running"]}
     for level, counted in (PROBLEM, {PROBLEM}), (UNKNOWN, {PROBLEM, UNKNOWN}):
         overdue = {name: tasks[name]["running"] for name in levels if levels[name] in counted}
         if 2 * sum(overdue.values()) > sum(task["running"] for task in tasks.values()):
@@ -58,7 +58,7 @@ def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], q
     return None
 
 
-def _level(task: Row, usual: float | None) -> str | None:
+def level_of(task: Row, usual: float | None) -> str | None:
     """Return PROBLEM if a name's running tasks are overdue, UNKNOWN if they may be, and otherwise None."""
     if task["age"] < max(STUCK_AFTER, USUAL_FACTOR * (usual or 0.0)):
         return None

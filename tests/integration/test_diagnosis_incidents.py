@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from contextlib import closing
 
@@ -49,6 +50,11 @@ def wait_until_idle(shop):
     wait_until(lambda: not any(task["running"] or task["waiting"] for task in vitals(shop)["tasks"].values()), 60.0)
 
 
+def test_an_idle_worker_does_not_count_its_queues(shop):
+    wait_until(lambda: len(vitals(shop)["queues"]["celery"]) == 5)
+    assert not (shop.scene.folder / "counted").exists()
+
+
 @pytest.mark.parametrize(("task", "state"), [("green", "All 4 slot(s)"), ("child", "All child processes")])
 def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
     gate = shop.scene.folder / task
@@ -59,7 +65,7 @@ def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
         wait_until(lambda: (found := vitals(shop)["tasks"][f"shop.{task}"])["line"] and found["age"] > 1)
         code, found = diagnose(shop, "stuck")
         assert (code, found["level"]) == (1, "problem") and found["text"].startswith(state)
-        assert f"of shop.{task} have run for" in found["text"] and found["text"].endswith("shop.py:28 (wait)")
+        assert f"of shop.{task} have run for" in found["text"] and re.search(r"shop.py:\d+ \(wait\)$", found["text"])
         stacks = shop.scene.client.control.inspect(NODE, 20.0).stacks()
         assert any("time.sleep(0.2)" in each["stack"] for each in stacks.values())
     finally:
@@ -73,6 +79,7 @@ def test_a_long_backlog_is_a_warning_with_its_tasks_and_bottleneck(shop):
         code, found = diagnose(shop, "behind")
         assert (code, found["level"]) == (0, "warning")
         assert "the oldest for" in found["text"] and "100% shop.slow. The bottleneck is the number of" in found["text"]
+        assert (shop.scene.folder / "counted").exists()
         sample = impatient_driver(shop.scene.client.settings).sample_tasks("celery", 5)
         assert sample == ([] if shop.scene.url.startswith("amqp") else ["shop.slow"] * 5)
     finally:
@@ -82,7 +89,7 @@ def test_a_long_backlog_is_a_warning_with_its_tasks_and_bottleneck(shop):
 
 def test_a_schedule_without_beat_is_a_warning(shop):
     code, found = diagnose(shop, "no_beat")
-    assert code == 0 and found["text"].endswith("have not run: often (shop.tick)")
+    assert code == 0 and found["text"].endswith("have not run: often (shop.tick)")  # without celery.backend_cleanup
 
 
 @pytest.mark.full

@@ -11,7 +11,7 @@ import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, fields, replace
 from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any
 
@@ -286,7 +286,8 @@ class Overview:
 
     def _backlogs(self, queues: Sequence[Mapping[str, Any]], detailed: bool = True) -> Deployment:
         """Return the queues with their history, and what was observed at the last poll of the nodes."""
-        fleet, observed = self.fleet, dict(self.fleet.observed)
+        fleet = self.fleet  # after a reload, its data may come from a newer version
+        observed = {each.name: fleet.observed[each.name] for each in fields(Deployment) if each.name in fleet.observed}
         if not detailed:
             observed["vitals"] = {
                 name: {**node, "tasks": {key: {**task, "line": None} for key, task in node["tasks"].items()}}

@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 from celery import Celery
 
@@ -12,6 +13,8 @@ from greenworker.diagnosis import memory, queues, schedule, stuck
 vitals.INTERVAL = 0.1
 stuck.STUCK_AFTER = stuck.MIN_WAIT = queues.MIN_PERIOD = memory.MIN_PERIOD = report.GRACE = schedule.GRACE = 1.0
 queues.LONG_DRAIN = 10.0
+driver_for = vitals.driver_for
+vitals.driver_for = lambda settings: Path("counted").touch() or driver_for(settings)
 
 app = Celery("shop", broker=os.environ["BROKER"])
 app.conf.beat_schedule = {"often": {"task": "shop.tick", "schedule": 1.0}}

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import random
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +14,9 @@ from greenworker.diagnosis.memory import MemorySample, find_leak
 from greenworker.diagnosis.model import Deployment
 from greenworker.diagnosis.queues import age_of
 from greenworker.diagnosis.rules import check_deployment
+from greenworker.service.ipc import Report
+from greenworker.supervisor.web.metrics import render_metrics
+from greenworker.supervisor.web.overview import Overview, Totals
 
 NOW = 1_800_000_000.0
 
@@ -131,6 +137,8 @@ BACKLOGS = {
     "growing, but seconds of work": (backlog(growing, rate=5_000.0), None),
     "right after start": (backlog(lambda ago: 36_000, uptime=25.0, rate=0.0), None),
     "a Celery worker helps": (backlog(lambda ago: 36_000, others=["celery@old"]), None),
+    "the rest of a batch of long tasks": (backlog(lambda ago: 6 + ago // 25, rate=1 / 25, uptime=600.0), None),
+    "a few that never get their turn": (backlog(lambda ago: 6, rate=0.0), "late"),
     "few long tasks": (backlog(lambda ago: 8, tasks={"a": hung(400.0, usual=600.0)}, rate=4 / 600), None),
 }
 
@@ -150,7 +158,9 @@ def test_backlog(case):
         ({"in_children": True}, {"slots": 99, "waiting_for_child": 8}, "the number of child processes"),
         ({"held_by": "limit"}, {"slots": 99}, "the concurrency limit of a"),
         ({"held_by": "rate"}, {"slots": 99}, "the rate_limit of a"),
-        ({"held_by": "pool", "waits_for": "database"}, {"slots": 99}, "the database pool, in a at shop.py:7"),
+        ({"held_by": "pool"}, {"slots": 99}, "the database pool, in a at shop.py:7"),
+        ({"held_by": "pool", "waits_for": "database"}, {"slots": 99}, "a row lock or a slow query that fills the"),
+        ({"age": 90.0}, {}, "that a does not finish"),
         ({"waits_for": "database"}, {}, "a row lock or a slow query, in a at shop.py:7"),
     ],
 )
@@ -172,6 +182,22 @@ def test_the_age_of_messages_without_timestamps_follows_from_what_all_nodes_have
     assert 200 - 15 <= age_of(found, found.queues[0]) <= 200
 
 
+def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without_the_token():
+    supervisor = SimpleNamespace(workers=[], last_report=Report(), last_iteration_at=time.monotonic(), exits=0)
+    overview = Overview(supervisor, Totals())
+    overview.set_backlog({"depths": {"q": 20}}, "")
+    vitals = {"n0": node({"fetch": hung()}, lambda ago: 20 * (ago < 400), rate=0.0)}
+    answer = {"nodes": {"n0": {"queues": ["q"], "total": 0}}, "queues": [], "errors": [], "delayed": 0}
+    overview.fleet.update({**answer, "observed": {"vitals": vitals, "from a newer worker": 1}})
+    assert "shop.py:7" in overview.status(True)["findings"][0]["text"]
+    assert "shop.py" not in json.dumps(overview.status(False))
+    assert {
+        'greenworker_finding{kind="stuck",subject="fetch on n0"} 1.0',
+        'greenworker_finding{kind="late",subject="q"} 1.0',
+        'greenworker_queue_oldest_seconds{queue="q"} 395.0',
+    } <= set(render_metrics(overview, "")[0].decode().splitlines())
+
+
 # --- the schedule
 
 
@@ -187,8 +213,8 @@ def entry(name="report", **fields):
     }
 
 
-def scheduled(*entries, has_leader=False, ran=(), uptime=3_600.0, **fields):
-    vitals = node({name: task(running=0, ended_ago=30.0) for name in ran}, uptime=uptime)
+def scheduled(*entries, has_leader=False, ran=(), uptime=3_600.0, backlog=lambda ago: 0, **fields):
+    vitals = node({name: task(running=0, ended_ago=30.0) for name in ran}, backlog, uptime=uptime)
     return deployment(vitals, schedule={"time": NOW, "has_leader": has_leader, "entries": entries}, **fields)
 
 
@@ -200,10 +226,10 @@ SCHEDULES = {
     "Celery's beat sends it": (scheduled(entry(), ran=["report"]), None),
     "Celery's beat has taken over": (scheduled(entry(listed=True, due=NOW - 900), ran=["report"]), None),
     "right after start": (scheduled(entry(), uptime=30.0), "unknown"),
-    "it may be in the queue": (scheduled(entry(), depth=5), "unknown"),
+    "it may be in the queue": (scheduled(entry(), depth=900, backlog=lambda ago: 900), "unknown"),
     "a Celery worker may have run it": (scheduled(entry(), others=["celery@old"]), "unknown"),
     "a node that has left may have run it": (scheduled(entry(), entry("often"), ran=["often"]), "unknown"),
-    "only Celery's own cleanup": (scheduled(entry("celery.backend_cleanup")), None),
+    "beat never ran, and the queue moves": (scheduled(entry(), depth=5), "no_beat"),
 }
 
 
