@@ -78,7 +78,8 @@ def _check_backlog(found: Deployment, queue: Row) -> Iterator[Finding]:
         return
     text = f"{name} {state}; {backlog:,} task(s) wait" + (f", the oldest for {span(age)}" if age >= MIN_PERIOD else "")
     if tasks:
-        text += ": " + ", ".join(f"{count / tasks.total():.0%} {key}" for key, count in tasks.most_common(MAX_NAMES))
+        text += ": " if found.samples.get(name) or not queue["depth"] else ". Workers hold "
+        text += ", ".join(f"{count / tasks.total():.0%} {key}" for key, count in tasks.most_common(MAX_NAMES))
     cause, fix = _bottleneck(found, name, tasks)
     yield Finding(WARNING, "backlog", text + cause, fix, kind, name)
 

@@ -50,9 +50,7 @@ def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], q
                 f"{state} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task['running']:,} of {name} "
                 f"have run for {span(task['age'])} ({normally})" + (f", at {task['line']}" if task["line"] else "")
             )
-            fix = (
-                f"give that call a timeout, or {name} a time_limit; greenworker inspect stacks has the ids to terminate"
-            )
+            fix = f"add a timeout there, or a time_limit; to stop them now: greenworker control terminate_task {name}"
             kind, fix = ("stuck", fix) if level == PROBLEM else ("busy", f"if that is too long, {fix}")
             return Finding(level, "stuck", text, fix, kind, f"{name} on {node}", ("stack", task["id"], node))
     return None

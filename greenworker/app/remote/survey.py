@@ -110,9 +110,7 @@ class Survey:
     delayed: int
     side_queues: Sequence[SideQueue] = ()
     breakers: Sequence[BreakerReport] = ()
-    limited: Mapping[str, Mapping[str, int]] = field(
-        default_factory=dict
-    )  # queue -> task -> those that wait for a limit
+    limited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # waiting for a limit, by queue and task
     paused_tasks: Sequence[PausedTasks] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
 
