@@ -137,7 +137,7 @@ def _taken(found: Deployment, queue: str, period: float) -> float | None:
             return None
         # Before its start, the node that it has replaced probably worked as fast.
         ago, _, taken = next((point for point in points if point[0] >= period), points[-1])
-        total += taken * max(1.0, period / ago)
+        total += taken if ago >= period else taken * period / ago
     return total
 
 

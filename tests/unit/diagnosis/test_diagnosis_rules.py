@@ -182,6 +182,11 @@ def test_the_age_of_messages_without_timestamps_follows_from_what_all_nodes_have
     assert 200 - 15 <= age_of(found, found.queues[0]) <= 200
 
 
+def test_a_point_that_was_recorded_just_now_gives_no_age():
+    found = deployment(node({}, queues={"q": [(0.0, 500, 0), (60.0, 0, 900)]}), depth=500)
+    assert age_of(found, found.queues[0]) is None
+
+
 def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without_the_token():
     supervisor = SimpleNamespace(workers=[], last_report=Report(), last_iteration_at=time.monotonic(), exits=0)
     overview = Overview(supervisor, Totals())
