@@ -19,6 +19,7 @@ from greenworker.app.services import control_state_store, driver_for, publisher_
 from greenworker.cli.main import run
 from greenworker.errors import EXIT_INTERRUPTED, UsageError
 from greenworker.limits.store import paused_queue
+from greenworker.protocol.redelivery import mark_returned
 from tests.support.diagnosis import NODE, Shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -36,7 +37,7 @@ class Incident(Shop):
     """The project of tests/programs/task_controls, with the operator's commands."""
 
     def __init__(self, scene: Scene) -> None:
-        super().__init__(scene, "celery")
+        super().__init__(scene, "celery", scene.results_url if scene.results_url.startswith("redis") else None)
         (scene.folder / "shop.py").write_text(load_program("task_controls/shop"))
 
     def start(self, **sections: Any) -> Worker:
@@ -141,6 +142,7 @@ def test_max_running_is_set_lowered_and_removed(shop: Incident) -> None:
     assert not counted(shop.seen("start", first + rest + last))
 
 
+@pytest.mark.timing  # the worker has one second to answer the purge
 def test_purge_deletes_one_task_wherever_it_waits(shop: Incident, capsys: pytest.CaptureFixture[str]) -> None:
     scene, gate = shop.scene, shop.gate()
     shop.control("pause_task", LATE)
@@ -191,9 +193,39 @@ def test_nothing_is_lost_or_duplicated_if_a_worker_is_killed_during_a_pause(kind
     assert sorted(shop.seen("start", held)) == sorted(held)
 
 
+def test_unpark_returns_paused_messages_without_the_duplicate_of_a_killed_worker(open_scene: OpenScene) -> None:
+    shop = Incident(open_scene("rabbitmq"))
+    scene, side = shop.scene, paused_queue("celery", MAIL).name
+    scene.client.control.pause_task(MAIL)
+    messages = [scene.client.message(EARLY, (), {}, {}) for _ in range(2)]
+    first, second = (scene.client.outgoing(each, queue=side) for each in messages)
+    redelivered = [replace(each, envelope=mark_returned(each.envelope)) for each in (first, second)]
+    scene.client.publisher.publish([first, *redelivered])
+    assert shop.cli("unpark") == 0
+    assert ids_in_queue(scene) == [each.id for each in messages]
+
+
 @pytest.mark.full
-def test_limits_of_the_project_give_way_to_the_operator(open_scene: OpenScene) -> None:
-    shop = Incident(open_scene("redis"))
+def test_resumed_task_is_not_taken_for_its_moved_message_after_a_reconnect(open_scene: OpenScene) -> None:
+    shop = Incident(open_scene("rabbitmq"))
+    scene, gate, proxy = shop.scene, shop.gate(), shop.scene.proxy()
+    shop.start(broker={"url": scene.through(proxy)})
+    shop.control("pause_task", MAIL)
+    held = scene.send(EARLY, count=3)
+    wait_until(lambda: shop.paused() == {MAIL: 3})
+    shop.wait_seen("start", scene.send(OTHER, str(gate), count=10))
+    shop.control("resume_task", MAIL)
+    wait_until(lambda: len(scene.client.control.inspect(NODE, 20.0).reserved()) == 3)
+    proxy.cut()
+    scene.workers[0].wait_for_line("Connection to the broker lost")
+    gate.touch()
+    shop.wait_seen("end", held)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["redis", "rabbitmq"])
+def test_limits_of_the_project_give_way_to_the_operator(kind: str, open_scene: OpenScene) -> None:
+    shop = Incident(open_scene(kind, results="redis"))
     scene, gate, worker = shop.scene, shop.gate(), shop.start()
     metered = scene.send("shop.mail.metered", count=4)
     limited = scene.send("shop.limited", str(gate), count=8)
@@ -257,6 +289,7 @@ def ids_in_queue(scene: Scene) -> list[str]:
         return [each.envelope.headers["id"] for each in queue.browse()]
 
 
+@pytest.mark.timing
 def test_purge_works_on_a_redis_that_is_out_of_memory(
     tmp_path: Path, redis_url: str, open_scene: OpenScene, capsys: pytest.CaptureFixture[str]
 ) -> None:
