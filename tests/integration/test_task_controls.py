@@ -25,7 +25,6 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.redis_server import RedisServer, client
 from tests.support.scene import BROKERS, OpenScene, Scene, counted
-from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 MAIL = "shop.mail.*"
@@ -171,7 +170,8 @@ def test_task_history_says_when_it_is_cut(shop: Incident, capsys: pytest.Capture
     assert "returned only the latest 200" in printed.err
 
 
-@pytest.mark.parametrize("kind", quick_only(BROKERS, "redis"))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", BROKERS)
 def test_nothing_is_lost_or_duplicated_if_a_worker_is_killed_during_a_pause(kind: str, open_scene: OpenScene) -> None:
     shop = Incident(open_scene(kind, broker={"lease_timeout": "2s"}))
     scene = shop.scene
