@@ -306,7 +306,7 @@ def _refuse_trio() -> None:
 
     def epoll() -> None:
         raise RuntimeError(
-            "trio cannot run in a process with green threads: route this task to a separate queue, served by a worker "
+            "trio cannot run in a process with green threads: set isolation = process for this task, or use a worker "
             "with [worker] pool = threads"
         )
 
