@@ -27,7 +27,7 @@ from tests.support.scene import BROKERS, amqp_channel, sqlite_url, waiting_on
 
 
 def store_at(url: str) -> FailedStore:
-    store = make_driver([url], ConnectionOptions()).failed_store(PublisherOptions())
+    store = make_driver([url], ConnectionOptions(global_keyprefix="{shop}:")).failed_store(PublisherOptions())
     assert store is not None
     return store
 

@@ -172,6 +172,19 @@ def test_filters_and_confirmations(shop: Shop, monkeypatch: pytest.MonkeyPatch) 
     assert ids() == [other]
 
 
+def test_a_task_that_failed_twice_is_sent_once_and_one_without_its_body_never(shop: Shop) -> None:
+    for count in (1, 2):
+        shop.scene.call("green.early", "twice", task_id="failed-twice")
+        shop.wait_kept(count)
+    shop.scene.call("green.early", 1, "x" * 4_000_000)
+    shop.wait_kept(3)
+    shop.broken.unlink()
+    _, output, errors = shop.failed("retry", "--all")
+    assert output == "1 failed task sent again\n" and "too large" in errors
+    shop.wait_result("failed-twice", "twice")
+    assert [each["kind"] for each in shop.kept()] == ["TypeError"]
+
+
 def test_kept_tasks_are_not_work(shop: Shop) -> None:
     shop.scene.send("green.early", 1)
     shop.wait_kept(1)
@@ -181,6 +194,7 @@ def test_kept_tasks_are_not_work(shop: Shop) -> None:
     assert len(shop.kept()) == 1
 
 
+@pytest.mark.full
 def test_a_retry_is_signed_again_only_with_the_right_key(open_shop: Callable[..., Shop]) -> None:
     shop = open_shop(security={"keys": KEY})
     config = shop.scene.folder / "client.ini"
@@ -205,6 +219,21 @@ def test_an_early_acked_task_that_a_shutdown_interrupts_is_kept(open_shop: Calla
         shop.scene.wait_notes(1, task_id)
         worker.stop(signal.SIGQUIT)
     assert [(each["id"], each["kind"]) for each in shop.kept()] == [(task_id, "TaskLostError")]
+
+
+@pytest.mark.full
+def test_failures_during_an_outage_are_kept_when_the_broker_is_back(open_shop: Callable[..., Shop]) -> None:
+    shop = open_shop("redis")
+    proxy = shop.scene.proxy()
+    with shop.worker(broker={"url": shop.scene.through(proxy)}) as worker:
+        (task_id,) = shop.scene.send("shop.hang", 1, time_limit=1)
+        shop.scene.wait_notes(1, task_id)
+        proxy.refuse()
+        assert "TimeLimit" in repr(shop.scene.outcome(task_id))
+        assert shop.kept() == []
+        proxy.refuse(False)
+        assert [each["id"] for each in shop.wait_kept(1)] == [task_id]
+    assert "cannot be kept" not in worker.output
 
 
 def test_without_permission_tasks_are_acked_and_one_warning_says_so(
