@@ -87,6 +87,7 @@ def test_a_long_backlog_is_a_warning_with_its_tasks_and_bottleneck(shop):
         wait_until_idle(shop)
 
 
+@pytest.mark.full
 def test_a_schedule_without_beat_is_a_warning(shop):
     code, found = diagnose(shop, "no_beat")
     assert code == 0 and found["text"].endswith("have not run: often (shop.tick)")  # without celery.backend_cleanup

@@ -48,4 +48,4 @@ def slow():
 
 @app.task(name="shop.leak")
 def leak():
-    kept.append(b"x" * 4_000_000)
+    kept.append(b"x" * 10_000_000)
