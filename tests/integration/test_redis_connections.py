@@ -24,8 +24,9 @@ from tests.support.amqp_scenes import number_of
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitMQ, free_port
-from tests.support.redis_scenes import DEADLINE, Consumer, Keys, consuming, open_publisher, outgoing, publish
+from tests.support.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.redis_server import MASTER_NAME, RedisServer, Sentinel, client, missing
+from tests.support.sources import DEADLINE
 
 
 @pytest.fixture(autouse=True)

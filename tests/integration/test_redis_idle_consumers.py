@@ -16,8 +16,9 @@ from greenworker.broker.redis.consumer import lease, line
 from greenworker.broker.redis.keys import line_key
 from tests.conftest import skip_or_fail
 from tests.support.polling import wait_until
-from tests.support.redis_scenes import DEADLINE, QUEUE, Consumer, Keys, consuming, publish
+from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, publish
 from tests.support.redis_server import RedisServer, client, missing
+from tests.support.sources import DEADLINE
 
 NEVER = 600.0
 

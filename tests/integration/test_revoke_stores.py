@@ -75,7 +75,7 @@ def test_read_times_out_if_another_reader_holds_lock(rabbitmq_url: str) -> None:
     store.add(RevokedTasks(["a"]), TIMEOUT)
     with amqp_channel(rabbitmq_url) as channel:
         channel.queue_declare(f"{QUEUE.name}.lock", exclusive=True)
-        with pytest.raises(BrokerError, match="timed out waiting for another worker to finish reading it"):
+        with pytest.raises(BrokerError, match="timed out waiting for another client to finish reading it"):
             store.read(0.2)
     assert store.read(TIMEOUT).ids == ("a",)
 

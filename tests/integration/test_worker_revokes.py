@@ -33,7 +33,7 @@ def test_revoked_tasks_never_run(scene: Scene) -> None:
         scene.call_in_worker("consumer.revoke", [later.id, retried.id, running.id, "to come", "for another"])
         assert reason(later) == reason(retried) == "revoked"
         assert scene.events(running) == ["begin"], "what runs already is left to run"
-        assert scene.call_in_worker("running.terminate", [running.id]) == 1
+        assert scene.call_in_worker("execution.running.terminate", [running.id]) == 1
         assert reason(running) == "terminated"
         assert reason(scene.call("tidy", task_id="to come")) == "revoked"
         assert worker.stop() == 0
