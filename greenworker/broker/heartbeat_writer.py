@@ -12,6 +12,7 @@ import contextlib
 import os
 import posix
 import ssl
+import weakref
 from typing import Any
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -29,12 +30,15 @@ class HeartbeatWriter:
         self.tail = b""  # the remainder of a partly written heartbeat
         self._socket: Any = None
         self._identity: tuple[int, int] | None = None  # detects reuse of the socket's file descriptor
+        self._finalizer: weakref.finalize[..., HeartbeatWriter] | None = None
 
     def attach(self, sock: Any) -> None:
         """Send heartbeats to ``sock`` from now on."""
         with self.lock:
             self._socket, self.tail = sock, b""
             self._identity = socket_identity(sock)
+            # Not ``__del__``: in a reference cycle, the socket's own finalizer may run first and close the descriptor.
+            self._finalizer = weakref.finalize(self, _forget_if_lost, sock, self._identity)
             if getattr(sock, "_sslobj", None) is not None:
                 sock._sslobj = LockedTls(sock._sslobj, self.lock)
 
@@ -45,6 +49,8 @@ class HeartbeatWriter:
         """
         with self.lock:
             self._socket, self.tail = None, b""
+            if self._finalizer is not None:
+                self._finalizer.detach()
 
     def is_lost(self) -> bool:
         """Return whether other code has closed the socket, as a process does with all its files when it daemonizes.
@@ -52,15 +58,10 @@ class HeartbeatWriter:
         The file descriptor may have been reused since, so the socket is then forgotten without being used or closed.
         """
         sock = self._socket
-        if sock is None or socket_identity(sock) == self._identity:
+        if sock is None or not _forget_if_lost(sock, self._identity):
             return False
         self.detach()
-        with contextlib.suppress(OSError):
-            sock.detach()
         return True
-
-    def __del__(self) -> None:
-        self.is_lost()  # otherwise Python would close whichever file has the descriptor now
 
     def __enter__(self) -> None:
         self.lock.acquire()
@@ -100,6 +101,15 @@ class HeartbeatWriter:
             return int(posix.write(self._socket.fileno(), data) if tls is None else tls.write(data))
         except _WOULD_BLOCK:
             return 0
+
+
+def _forget_if_lost(sock: Any, identity: tuple[int, int] | None) -> bool:
+    """Return whether the descriptor is no longer that of ``sock``. If so, keep Python from closing it."""
+    if socket_identity(sock) == identity:
+        return False
+    with contextlib.suppress(OSError):
+        sock.detach()
+    return True
 
 
 def socket_identity(sock: Any) -> tuple[int, int] | None:

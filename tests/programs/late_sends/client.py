@@ -1,4 +1,5 @@
 import atexit
+import gc
 import os
 import sys
 import threading
@@ -20,6 +21,7 @@ if way == "atexit":
 elif way == "thread":
     threading.Thread(target=after_main).start()
 else:
+    gc.set_threshold(1, 1, 1)  # reorders the objects, so that the socket is finalized before its owner
     work.delay()
     if way == "daemon" and os.fork():
         os.wait()
@@ -27,6 +29,7 @@ else:
     os.closerange(3, 256)
     others = [open(f"{way}{number}", "w") for number in range(20)]  # they get the numbers of what was closed
     work.delay()
+    gc.collect()
     for other in others:
         other.write("whole")
         other.close()
