@@ -53,7 +53,7 @@ below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certif
 parses it for each call, and greenworker [does not](connections.md#http-clients); a project that shares one client
 avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at it.
 {overload}
-## Overhead
+## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
 
@@ -74,8 +74,8 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 - Ratios carry over to other machines better than values.
 - Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
-- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop` and the
-  Django projects.
+- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
+  and the Django projects.
 
 Measured on {places}.
 """

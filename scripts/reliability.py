@@ -51,8 +51,9 @@ Celery projects that use a kombu transport or `broker_write_url` wait in the sam
 
 ## Chords
 
-With results in Redis or the embedded store, a chord ends with its body or with `ChordError`. Each part counts once,
-however often it is delivered. Other backends, and `result_chord_ordered = False`, use Celery's implementation.
+With results in Redis or the embedded store, a chord ends with its body or with `ChordError`, except in the cases below.
+Each part counts once, however often it is delivered. Other backends, and `result_chord_ordered = False`, use Celery's
+implementation.
 
 - The body is sent twice only if a worker dies right after sending it.
 - An unfinished chord is kept for at least 7 days after its latest part. But Celery's client stores a chord's size only
