@@ -133,6 +133,9 @@ class PoisonDetector(Middleware):
             self.on_release(request)
 
     def on_release(self, request: Request) -> None:
+        history = self._histories.get(request)
+        if history is not None and history.delete_record:  # before the next suspect may start, and kill the process
+            self._try(lambda: self._log.delete(_key(request)))
         with self._lock:
             history = self._histories.pop(request, None)
             if history is None:
@@ -143,8 +146,6 @@ class PoisonDetector(Middleware):
             is_last = not self._histories
         if is_last:
             self._set_deaths(0)
-        if history.delete_record:
-            self._try(lambda: self._log.delete(_key(request)))
         self._start_next()
 
     def blame(self, task_id: str, running: Iterable[Request], log: StartLog) -> None:

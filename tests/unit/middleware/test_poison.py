@@ -168,6 +168,24 @@ def test_suspect_is_not_blamed_for_later_poison_task() -> None:
     assert list(log.starts) == ["endless:0"]
 
 
+def test_next_suspect_waits_until_the_record_of_a_finished_one_is_deleted() -> None:
+    class SlowLog(Log):
+        def delete(self, key: str) -> None:
+            if key == "harmless:0":
+                process.end(bystander)  # another task finishes meanwhile
+                assert not process.resumed, "a crash now would count against the finished task"
+            super().delete(key)
+
+    log = SlowLog()
+    log.starts = {f"{name}:0": StartRecord(1, False, GONE) for name in ("harmless", "deadly")}
+    process = Process(log)
+    harmless, _, bystander = map(process.take, ("harmless", "deadly", "bystander"))
+    process.submit_resumed()
+    process.end(harmless)
+    process.submit_resumed()
+    assert process.runs("deadly") and list(log.starts) == ["deadly:0"]
+
+
 def test_slow_suspect_neither_blocks_others_nor_takes_their_blame() -> None:
     log = Log()
     log.starts = {f"id-{number}:0": StartRecord(1, False, GONE) for number in range(3)}
