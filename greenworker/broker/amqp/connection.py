@@ -45,6 +45,7 @@ from greenworker.green.base import LoopWaiter
 
 CHUNK_BYTES = 32_768  # about 40 typical messages; at four times this size, each costs 25 % more CPU time
 USER_TIMEOUT_MS = 30_000  # py-amqp's default of 1,000 drops a peer that stops reading for 1.3 s
+CLOSE_TIMEOUT = 2.0  # seconds
 
 _FRAME_HEADER = struct.Struct(">BHI")
 _DELIVERY_TAG = struct.Struct(">QB")
@@ -209,6 +210,17 @@ class AmqpConnection(pyamqp.Connection):
             with contextlib.suppress(OSError):  # already closed by other code: see HeartbeatWriter.is_lost
                 sock.close()
         super().collect()
+
+    def close_gracefully(self) -> None:
+        """Close, and wait briefly for the reply: RabbitMQ logs a warning otherwise. Does not raise."""
+        self.reply_timeout = CLOSE_TIMEOUT
+        try:
+            if not self.blocked:
+                self.close()
+        except (OSError, AMQPError):
+            pass  # the connection is already broken
+        finally:
+            self.close_nowait()
 
     def close_nowait(self) -> None:
         """Send connection.close, then close the socket without waiting for the reply.

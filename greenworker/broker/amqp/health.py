@@ -85,9 +85,7 @@ def _connected(urls: Sequence[str], connecting: ConnectionOptions) -> Iterator[A
     connection = open_first(urls, replace(connecting, heartbeat=HEARTBEAT), math.inf, open_amqp).connection
     try:
         yield connection
-        if not connection.blocked:  # RabbitMQ logs a warning unless we wait for its reply
-            with contextlib.suppress(OSError, AMQPError):  # the answers are valid all the same
-                connection.close()
+        connection.close_gracefully()
     except (OSError, AMQPError) as exc:
         raise BrokerError(f"RabbitMQ did not answer: {type(exc).__name__}: {exc}") from exc
     finally:

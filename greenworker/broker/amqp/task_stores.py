@@ -70,7 +70,7 @@ class AmqpRevokes:
         except (AMQPError, OSError) as exc:
             raise BrokerError(f"queue {self._queue.name}: {exc}") from exc
         finally:
-            connection.close_nowait()  # RabbitMQ requeues the messages before it deletes the lock
+            connection.close_gracefully()  # RabbitMQ requeues the messages before it deletes the lock
 
 
 def lock_queue(connection: AmqpConnection, queue: str, deadline: float) -> None:
