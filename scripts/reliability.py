@@ -77,6 +77,9 @@ A task is *confirmed* once its `delay()` has returned. For power failures, see [
 
 - Redis replicates asynchronously. A failover after a crash can lose the latest tasks and results, and repeat tasks that
   were just acked.
+- If Redis is killed in the middle of writing its append-only file, it may keep half of a script there, and lose those
+  tasks at the restart after next ([a bug](https://github.com/valkey-io/valkey/pull/4342) seen in Redis 7.0). After a
+  crash, run `redis-check-aof --fix` before starting it, as the tests do. `aof-load-truncated no` enforces that.
 - RabbitMQ 4 drops a quorum queue's message on its 21st redelivery. If a task may outlast 20 lost connections, set the
   policy `"delivery-limit": -1`.
 - RabbitMQ 4 refuses messages over 16 MiB (`max_message_size`). A larger retry or callback is logged and given up, and a
