@@ -162,6 +162,19 @@ def test_purge_deletes_one_task_wherever_it_waits(shop: Incident, capsys: pytest
     assert not counted(shop.seen("start", kept))
 
 
+def test_purge_finds_a_task_in_the_queue_that_it_is_routed_to(
+    open_scene: OpenScene, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shop = Incident(open_scene("redis"))
+    shop.scene.send(EARLY, count=3, queue="mail")
+    with (shop.scene.folder / "client.ini").open("a") as ini:
+        ini.write(f"\n[route {MAIL}]\nqueue = mail\n")
+    assert shop.cli("purge", "--task", MAIL, "--force", "-Q", "celery") == 0
+    assert capsys.readouterr().out == "celery: 0 messages deleted\n"
+    assert shop.cli("purge", "--task", MAIL, "--force") == 0
+    assert "mail: 3 messages deleted" in capsys.readouterr().out
+
+
 def test_task_history_says_when_it_is_cut(shop: Incident, capsys: pytest.CaptureFixture[str]) -> None:
     shop.wait_seen("end", shop.scene.send(OTHER, count=201))
     assert shop.cli("inspect", "task_history", "n=1000", "--json", "-d", NODE, "-t", "20s") == 0

@@ -204,6 +204,15 @@ def _demand(
     return sum((Counter(node.demand) for node in nodes.values()), unpaused)
 
 
+def queues_to_search(app: KnowsQueues) -> tuple[str, ...]:
+    """Return the queues that the operator has named, or else all that the app or a node knows, less those excluded."""
+    settings = app.settings
+    if settings.origin("worker", "queues").is_set_by_operator:
+        return settings.worker.consumed_queues
+    names = {*settings.worker.queues, *(queue.name for queue in survey(app).queues)}
+    return tuple(sorted(names.difference(settings.worker.exclude_queues)))
+
+
 def _read_commands(settings: Settings) -> list[PersistedCommand]:
     try:
         return stored_commands(settings, REPLY_TIMEOUT)

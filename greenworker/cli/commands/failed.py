@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 
 from greenworker.app.app import App
 from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed
-from greenworker.app.remote.survey import survey
+from greenworker.app.remote.survey import queues_to_search
 from greenworker.app.services import failed_store, revoke_store
 from greenworker.base.units import parse_duration
 from greenworker.cli.commands import dead
@@ -83,7 +83,7 @@ def run(namespace: argparse.Namespace) -> int:
     """Find the selected tasks and apply the action to them."""
     action, ids, limit = dead.read_action(COMMAND, namespace, FILTERS)
     app = client_app(COMMAND, namespace)
-    queues = _queues(app)
+    queues = app.settings.worker.consumed_queues if failed_store(app.settings) is None else queues_to_search(app)
     with contextlib.ExitStack() as stack:
         found, total = _latest(app, queues, stack, lambda task: _matches(task, ids, namespace), limit)
         found = dead.resolve_ids(ids, found)
@@ -102,14 +102,6 @@ def run(namespace: argparse.Namespace) -> int:
         print_stderr(f"No such failed task: {', '.join(missing)}")
         return dead.EXIT_NOT_FOUND
     return code
-
-
-def _queues(app: App) -> Sequence[str]:
-    settings = app.settings
-    if settings.origin("worker", "queues").is_set_by_operator or failed_store(settings) is None:
-        return settings.worker.consumed_queues
-    names = {*settings.worker.queues, *(queue.name for queue in survey(app).queues)}
-    return sorted(names.difference(settings.worker.exclude_queues))
 
 
 def _latest(

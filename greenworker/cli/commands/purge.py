@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from greenworker.app.remote.purge import Purge, PurgeLocation
+from greenworker.app.remote.survey import queues_to_search
 from greenworker.cli.output import confirm_delete, warn
 from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app
 from greenworker.errors import EXIT_OK
@@ -22,7 +23,8 @@ Delete the waiting tasks in [worker] queues (-Q), except for exclude_queues (-X)
 for an ETA, a rate limit, a max_running permit, resume_task or a slot, whether on the broker or in workers. Running
 tasks are not affected. This cannot be undone, so it asks for confirmation.
 
-With --task, the other messages keep their order, except on RabbitMQ, where they are republished with confirms."""
+With --task, the default is all queues that "greenworker queues" shows. The other messages keep their order, except on
+RabbitMQ, where they are republished with confirms."""
 
 EPILOG = """\
 exit codes: 0 success, or you declined; 64 usage error; 69 broker unavailable; 78 invalid settings
@@ -43,7 +45,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Ask for confirmation, delete the messages and print the counts."""
     app = client_app("purge", namespace)
-    queues = app.settings.worker.consumed_queues
+    queues = app.settings.worker.consumed_queues if namespace.task is None else queues_to_search(app)
     purge = Purge(app.settings, [app.queue_spec(name) for name in queues], namespace.task)
     try:
         existing = {name: count for name, count in purge.waiting.items() if count is not None}
