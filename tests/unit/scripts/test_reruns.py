@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -24,9 +25,12 @@ SAMPLES = "tests/support/failing_tests.py"
     ],
     ids=["marked", "unmarked", "fixture", "stopped early"],
 )
-def test_only_timing_failures_ask_for_a_rerun(names: list[str], options: list[str], exit_code: int) -> None:
+def test_only_timing_failures_ask_for_a_rerun(
+    names: list[str], options: list[str], exit_code: int, tmp_path: Path
+) -> None:
     plugins = ["-p", "tests.support.reruns", "-p", "xdist", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
     command = [sys.executable, "-m", "pytest", "--noconftest", *plugins, *options]
+    command += [f"--basetemp={tmp_path}"]  # or it deletes the directories of earlier runs, which can take minutes
     command += [f"{SAMPLES}::{name}" for name in names]
     environ = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # starts faster
     done = subprocess.run(command, cwd=REPOSITORY, env=environ, capture_output=True, text=True, timeout=50, check=False)
