@@ -136,7 +136,7 @@ def test_doctor_warns_about_file_limit_connections_and_blocking_drivers(open_sce
         'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
     )
     shop.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
-    worker = shop.start(worker={"concurrency": 200, "include": "pycurl, django.db"})
+    worker = shop.start(worker={"concurrency": 200, "database_connections": 500, "include": "pycurl, django.db"})
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (256, 256))
     warnings = shop.findings("warning")
     assert "256 for 200 slots" in warnings["files"]

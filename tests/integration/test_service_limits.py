@@ -275,7 +275,7 @@ def test_metrics_and_the_dashboard_show_a_breaker_and_a_click_closes_it(
             scene.send("wait.plain", "acme", 0, busy_url, "urllib")
             worker.wait_for_line("for acme is open")
             scene.send("wait.plain", "acme", count=5)
-            browser.wait_for("/for acme is paused .* 5 tasks are waiting/.test(document.body.innerText)", 30.0)
+            browser.wait_for("document.body.innerText.includes('for acme is open; 5 task(s) wait')", 30.0)
             if folder := os.environ.get("PICTURES"):
                 browser.picture(Path(folder) / "breaker.png", 1280, "light")
             metrics = get("/metrics", Authorization=f"Bearer {token}")

@@ -1,5 +1,6 @@
 """A Celery project whose tasks call a function of this module, green or in a child."""
 
+import _ssl
 import contextlib
 import http.server
 import os
@@ -118,7 +119,8 @@ def overlapping_handshakes():
     def connect(issuer):
         listener, context = socket.create_server(("127.0.0.1", 0)), client(bundle("private"))
         thread = threading.get_native_id()
-        context._msg_callback = lambda *message: moved.add(threading.get_native_id() != thread)
+        on_message = _ssl._SSLContext._msg_callback  # under eventlet, the subclass's property calls itself
+        on_message.__set__(context, lambda *message: moved.add(threading.get_native_id() != thread))
         threading.Thread(target=serve, args=(listener, issuer), daemon=True).start()
         try:
             context.wrap_socket(

@@ -140,7 +140,7 @@ class Socket:
     """A fake py-amqp transport that returns ``data`` in two pieces and discards writes."""
 
     connected = True
-    sock = None
+    sock = SimpleNamespace(setsockopt=lambda *option: None)
 
     def __init__(self, data: bytes) -> None:
         half = len(data) // 2
