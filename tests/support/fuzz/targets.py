@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import pickle
+import socket
 import struct
 import tempfile
 import time
@@ -140,7 +141,7 @@ class Socket:
     """A fake py-amqp transport that returns ``data`` in two pieces and discards writes."""
 
     connected = True
-    sock = SimpleNamespace(setsockopt=lambda *option: None)
+    sock = socket.socket()  # never connected: only its options are set
 
     def __init__(self, data: bytes) -> None:
         half = len(data) // 2
