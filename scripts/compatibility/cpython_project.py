@@ -57,9 +57,7 @@ def run_tests(folder):
 
     support.use_resources = []  # no network, and nothing that is large or slow
     support.verbose = 0
-    socket.getaddrinfo(
-        "localhost", 80
-    )  # starts a thread that stays; tests wait for any new thread to end
+    socket.getaddrinfo("localhost", 80)  # starts a thread that stays; tests wait for any new thread to end
     module, wanted = json.loads(Path(folder, "wanted.json").read_text())
     journal = Journal(Path(folder, "journal"))
     tests = flatten(unittest.defaultTestLoader.loadTestsFromName(f"test.{module}"))
