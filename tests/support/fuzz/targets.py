@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import pickle
-import socket
 import struct
 import tempfile
 import time
@@ -141,7 +140,7 @@ class Socket:
     """A fake py-amqp transport that returns ``data`` in two pieces and discards writes."""
 
     connected = True
-    sock = socket.socket()  # never connected: only its options are set
+    sock = SimpleNamespace(setsockopt=lambda *option: None, shutdown=lambda how: None, close=lambda: None)
 
     def __init__(self, data: bytes) -> None:
         half = len(data) // 2
