@@ -33,7 +33,6 @@ from greenworker.cli.project import (
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
-from greenworker.green.handshakes import offload_handshakes
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.green.roots.contexts import install_lazy_roots
 from greenworker.middleware.django_connections import share_connections
@@ -206,8 +205,6 @@ def _load(settings: Settings, extra: ExtraArguments) -> App:
     """Load ``[worker] app`` and import ``[worker] include``. Raise SettingsError or AppError on failure."""
     if settings.worker.lazy_ca_certificates and settings.worker.pool in GREEN_POOLS:
         install_lazy_roots(get_backend(settings.worker.pool))
-    if settings.worker.pool == "gevent":
-        offload_handshakes(get_backend("gevent"))
     replace_build_tracer()
     app = load_project(app_name(settings), extra)
     for module in settings.worker.include:

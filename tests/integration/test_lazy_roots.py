@@ -11,7 +11,6 @@ from typing import Any
 import certifi
 import pytest
 
-from greenworker.base.resources import cpu_count
 from greenworker.green.roots.bundles import split_bundle
 from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates, trust
@@ -64,13 +63,6 @@ def test_verification_results_match_plain_process(scene: Scene, place: str, plai
 @places
 def test_requests_httpx_and_urllib_parse_no_bundle(scene: Scene, place: str) -> None:
     assert scene.run(place, "libraries") == [[200] * 3, [False] * 3]
-
-
-@places
-def test_overlapping_handshakes_verify_as_usual(scene: Scene, place: str, request: pytest.FixtureRequest) -> None:
-    verdicts, used_threads = scene.run(place, "overlapping_handshakes")
-    assert verdicts == ["trusted", "refused 20"] * 4
-    assert used_threads == (place == "green" and "gevent" in request.node.name and cpu_count() > 1)
 
 
 @places

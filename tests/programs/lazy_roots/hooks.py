@@ -1,15 +1,11 @@
 """A Celery project whose tasks call a function of this module, green or in a child."""
 
-import _ssl
-import contextlib
 import http.server
 import os
 import shutil
-import socket
 import ssl
 import threading
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -103,32 +99,3 @@ def others_run_while_parsing():
     threading.Timer(0.005, ran.set).start()
     client(path)
     return ran.is_set()
-
-
-def overlapping_handshakes():
-    """Return the verdicts of handshakes that overlap, and whether any has left the thread that began it."""
-    issuers, moved = ["private", "other"] * 4, set()
-    all_started = threading.Barrier(len(issuers), timeout=20)
-
-    def serve(listener, issuer):
-        with listener, listener.accept()[0] as raw, contextlib.suppress(OSError):
-            raw.recv(1, socket.MSG_PEEK)
-            all_started.wait()
-            server(f"for-{issuer}").wrap_socket(raw, server_side=True).recv(1)
-
-    def connect(issuer):
-        listener, context = socket.create_server(("127.0.0.1", 0)), client(bundle("private"))
-        thread = threading.get_native_id()
-        on_message = _ssl._SSLContext._msg_callback  # under eventlet, the subclass's property calls itself
-        on_message.__set__(context, lambda *message: moved.add(threading.get_native_id() != thread))
-        threading.Thread(target=serve, args=(listener, issuer), daemon=True).start()
-        try:
-            context.wrap_socket(
-                socket.create_connection(listener.getsockname(), 20), server_hostname="localhost"
-            ).close()
-        except ssl.SSLCertVerificationError as exc:
-            return f"refused {exc.verify_code}"
-        return "trusted"
-
-    with ThreadPoolExecutor(len(issuers)) as pool:
-        return [list(pool.map(connect, issuers)), any(moved)]

@@ -27,12 +27,3 @@ def test_get_server_certificate_sends_hostname_and_accepts_timeout(pool: str, fi
 @green_pools
 def test_a_non_blocking_send_raises_when_the_buffer_is_full(pool: str, files: tuple[str, str]) -> None:
     run_patched(pool, load_program("green_patching/tls"), "send", *files)
-
-
-@pytest.mark.parametrize("case", ["interrupt", "close"])
-def test_descriptor_stays_open_while_a_thread_runs_the_handshake(case: str, files: tuple[str, str]) -> None:
-    run_patched("gevent", load_program("green_patching/handshakes"), case, *files)
-
-
-def test_handshake_times_out(files: tuple[str, str]) -> None:
-    run_patched("gevent", load_program("green_patching/handshakes"), "timeout", *files)
