@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import closing
 
@@ -49,6 +50,8 @@ def backlog(
         if tls:
             context, bundle = private_authority(stand.folder)
             stand.environ.update(SSL_CERT_FILE=str(bundle), REQUESTS_CA_BUNDLE=str(bundle))
+            # A machine's own configuration may prefer P-384, whose handshakes take five times as long as the default's.
+            stand.environ.setdefault("OPENSSL_CONF", os.devnull)
         _send_copies(stand, task, count) if send is None else _send_workflows(stand, task, count, send)
         with slow_server(tls=context) as url:
             database.execute(
