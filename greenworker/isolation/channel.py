@@ -16,6 +16,8 @@ import signal
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import fields
+from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn
 
 from greenworker.execution.outcome import Outcome
@@ -26,6 +28,8 @@ INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which task
 LENGTH = struct.Struct("Q")
 CHUNK_BYTES = 65_536
 MAX_ERROR_DEPTH = 4  # of exceptions within exceptions that are taken apart
+
+_envelope_values = attrgetter(*(each.name for each in fields(Envelope)))
 
 
 class Job(NamedTuple):
@@ -39,6 +43,15 @@ class Job(NamedTuple):
     has_limits: bool
     state: Any
 
+    def flatten(self) -> tuple[Any, ...]:
+        """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""
+        number, envelope, *rest = self
+        return number, _envelope_values(envelope), rest
+
+    @classmethod
+    def unflatten(cls, number: int, envelope: tuple[Any, ...], rest: list[Any]) -> Job:
+        return cls(number, Envelope(*envelope), *rest)
+
 
 class ReportKind(enum.IntEnum):
     """What a child reports. Each message is a pair of this and a value."""
@@ -47,7 +60,7 @@ class ReportKind(enum.IntEnum):
     BODY_STARTED = 1  # only for a job with time limits
     BODY_ENDED = 2  # likewise, and for a body that was told to stop
     EVENT = 3  # with the event's type and fields
-    DONE = 4  # with a JobResult
+    DONE = 4  # with a flattened JobResult
     STACK = 5  # with the job's number and the locations of its body, every few seconds
 
 
@@ -66,6 +79,14 @@ class JobResult(NamedTuple):
     state: Any
     usage: Usage
     retire: bool
+
+    def flatten(self) -> tuple[Any, ...]:
+        """See ``Job.flatten``."""
+        return self.outcome, self.state, tuple(self.usage), self.retire
+
+    @classmethod
+    def unflatten(cls, outcome: Outcome, state: Any, usage: tuple[float, float, float], retire: bool) -> JobResult:
+        return cls(outcome, state, Usage(*usage), retire)
 
 
 def frame(data: bytes) -> bytes:

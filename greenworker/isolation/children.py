@@ -127,14 +127,13 @@ class ChildProcess:
             bool(request.time_limit or request.soft_time_limit),
             self._services.handoff.export(request, self.pid),
         )
-        self._jobs.sendall(frame(pickle.dumps(job)))
+        self._jobs.sendall(frame(pickle.dumps(job.flatten())))
         self.has_job = True
         while True:
             kind, value = self._receiver.receive()
             if kind == ReportKind.DONE:
                 self._number += 1
-                result: JobResult = value
-                return result
+                return JobResult.unflatten(*value)
             if kind == ReportKind.BODY_STARTED:
                 self._start_limits(request)
             elif kind == ReportKind.BODY_ENDED:

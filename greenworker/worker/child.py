@@ -103,7 +103,7 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> 
         child.send(ReportKind.READY)
         while True:
             child.coroutines.run_until_readable(jobs)
-            copy_context().run(child.run, receiver.receive())
+            copy_context().run(child.run, Job.unflatten(*receiver.receive()))
     child.stop()
 
 
@@ -187,7 +187,7 @@ class ChildWorker:
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
         result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
-        self.send(ReportKind.DONE, result, plain=type(outcome) is Succeeded)
+        self.send(ReportKind.DONE, result.flatten(), plain=type(outcome) is Succeeded)
 
     def _report_stack(self, thread: int) -> None:
         """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
