@@ -52,12 +52,21 @@ The web server takes 200 ms, and shares the cores with the worker, PostgreSQL an
 below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certifi's plus the server's own CA. Celery
 parses it for each call, and greenworker [does not](connections.md#http-clients); a project that shares one client
 avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at it.
+
+Every worker runs with OpenSSL's default configuration, so the key exchange is X25519, and the server sends one P-256
+certificate. Costlier handshakes narrow the lead: with an `OPENSSL_CONF` that prefers P-384, the first two rows are 2.8
+and 2.7 times Celery's best (medians of five rounds). greenworker runs these tasks on one core, and Celery's prefork and
+thread pools use both.
 {overload}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
 
 {table}
+
+`auto` adds about 10 µs to a task, half of it for timing each greenlet switch. Redis counts the commands inside scripts,
+and so does this page. Of a lone task's 21, one sends it, eight take it, four ack it, and the rest pass the turn between
+idle workers. A backlog is taken and acked in batches.
 
 ## Serialization
 
