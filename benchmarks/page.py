@@ -64,9 +64,9 @@ One process with a concurrency of 1,000, unless the row says otherwise. Lower is
 
 {table}
 
-`auto` adds about 10 µs to a task, half of it for timing each greenlet switch. Redis counts the commands inside scripts,
-and so does this page. Of a lone task's 21, one sends it, eight take it, four ack it, and the rest pass the turn between
-idle workers. A backlog is taken and acked in batches.
+`isolation = auto` adds about 10 µs to a task, roughly half of it for timing greenlet switches. Redis counts the
+commands inside scripts, and so does this page. On an idle fleet, one command publishes a task, eight fetch it, four ack
+it, and the rest choose the worker to wake next and renew leases. A backlog is fetched and acked in batches.
 
 ## Serialization
 
