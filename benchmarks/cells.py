@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from benchmarks import django_tasks, fleet, memory, mixed, overload, rates, scraping, waiting
+from benchmarks import django_tasks, fleet, hazards, memory, mixed, overload, rates, scraping, waiting
 from benchmarks.contenders import CONTENDERS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
+from benchmarks.services import Service
 from benchmarks.trial import Figures, Trial
 
 OURS = "greenworker"
@@ -183,6 +184,31 @@ def overload_cell(title: str, goals: Sequence[Goal], task: str, count: int, dela
     )
 
 
+def hazard_cell(title: str, goals: Sequence[Goal], service: Service, count: int, **options: Any) -> Cell:
+    """``options`` are those of ``hazards.backlog``."""
+    measure = partial(hazards.backlog, service=service, count=count, **options)
+    return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS), goals, once=True)
+
+
+def loses(most: float) -> Goal:
+    return Goal(hazards.LOST, read(NO_FLAGS, hazards.LOST), most=most)
+
+
+def reaches(least: float) -> Goal:
+    return Goal(SUCCEEDED, read(NO_FLAGS, SUCCEEDED), least=least)
+
+
+def keeps(least: float) -> Goal:
+    return Goal("times the rate of the older commit", over_older_commit, least=least)
+
+
+def percent_lost(medians: Medians) -> float:
+    return 100 * medians[NO_FLAGS][hazards.LOST] / medians[NO_FLAGS][hazards.ENDED]
+
+
+FEW_REFUSED = (Goal("% of the calls refused", percent_lost, most=1),)
+WITHIN_BUDGET = (Goal(hazards.PEAK, read(NO_FLAGS, hazards.PEAK), most=1.1 * hazards.BUDGET_MB),)
+
 CELLS = {
     "django-https": django_cell(
         "Webhook: read a row, `requests.post` over HTTPS, write the row", "deliver", (800, 200), 3, WIDE_POOLS, tls=True
@@ -227,6 +253,59 @@ CELLS = {
     "query": overload_cell("A query that takes 200 ms", AS_FAST_AS_BEFORE, "query", 1_000),
     "query-distant": overload_cell("The same, with the database 5 ms away", AS_FAST_AS_BEFORE, "query", 1_000, 0.005),
     "lookup-distant": overload_cell("Five short queries, 5 ms away", AS_FAST_AS_BEFORE, "lookup", 3_000, 0.005),
+    "internal": hazard_cell(
+        "A service with 8 threads and a listen queue", (loses(0), reaches(30)), Service(threads=8), 2_000
+    ),
+    "notify": hazard_cell(
+        "A service that answers 503 beyond 20 calls at once",
+        (loses(5), reaches(60)),
+        Service(capacity=20),
+        2_000,
+        time_limit=30,
+    ),
+    "notify-workers": hazard_cell("The same, with three workers", FEW_REFUSED, Service(capacity=20), 2_000, workers=3),
+    "notify-names": hazard_cell(
+        "The same, with five task names",
+        FEW_REFUSED,
+        Service(capacity=20),
+        2_000,
+        tasks=[f"notify{number}" for number in range(5)],
+    ),
+    "mail": hazard_cell(
+        "A mail server that takes ten connections",
+        (loses(0),),
+        Service(is_mail=True, capacity=10),
+        1_000,
+        tasks=["mail"],
+    ),
+    "outage": hazard_cell(
+        "A service that hangs for the first 20 s",
+        (Goal("times as many lost as in prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, hazards.LOST), most=2),),
+        Service(hangs=(0, 20)),
+        2_000,
+        time_limit=25,
+    ),
+    "quota": hazard_cell(
+        "300 calls a minute; three retries on 429",
+        (loses(0),),
+        Service(quota=300),
+        2_000,
+        tasks=["retry_on_429"],
+        time_limit=480,
+    ),
+    "upload": hazard_cell("Hold 20 MB during a 2 s call", WITHIN_BUDGET, Service(seconds=2), 300, tasks=["upload"]),
+    "convert": hazard_cell("Run a program that holds 40 MB for 2 s", WITHIN_BUDGET, Service(), 150, tasks=["convert"]),
+    "roomy": hazard_cell("A service without a limit", (keeps(0.8),), Service(), 4_000),
+    "roomy-flaky": hazard_cell("The same, with 3 % random 503s", (keeps(0.8),), Service(flaky_share=0.03), 4_000),
+    "roomy-hosts": hazard_cell("50 hosts, of which three are down", (keeps(0.8),), Service(), 4_000, hosts=(47, 3)),
+    "uneven": hazard_cell(
+        "Calls of 1 to 20 s, without a limit",
+        (keeps(0.5),),
+        Service(is_uneven=True),
+        1_000,
+        tasks=["ask"],
+        time_limit=60,
+    ),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",
         rates.empty_tasks,

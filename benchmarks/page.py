@@ -8,6 +8,7 @@ from html import escape
 
 from benchmarks import record
 from benchmarks.cells import CELLS, DJANGO, DJANGO_POOLS, NO_FLAGS, OURS, over_best_celery
+from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
 from benchmarks.mixed import PSS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, TASKS
@@ -57,7 +58,7 @@ Every worker runs with OpenSSL's default configuration, so the key exchange is X
 certificate. Costlier handshakes narrow the lead: with an `OPENSSL_CONF` that prefers P-384, the first two rows are 2.8
 and 2.7 times Celery's best (medians of five rounds). greenworker runs these tasks on one core, and Celery's prefork and
 thread pools use both.
-{overload}
+{overload}{hazards}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
@@ -97,6 +98,15 @@ that greenworker needs to adapt.
 
 {table}
 """
+HAZARDS = """
+## Services with limits
+
+The tasks of that project below catch their errors, so a refused call is lost work that looks like a success. A call
+takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
+learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
+
+{table}
+"""
 
 
 def files(cells: Mapping[str, Measured]) -> dict[str, Callable[[], str]]:
@@ -120,7 +130,11 @@ def _page(cells: Mapping[str, Measured]) -> str:
     django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
     overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
     others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
+    hazards = {name: cell for name, cell in overload.items() if LOST in cell.medians().get(NO_FLAGS, ())}
+    overload = {name: cell for name, cell in overload.items() if name not in hazards}
+    hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     return TEXT.format(
+        hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         django="\n".join(_django_rows(django)),
         overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
         drawn=CELLS[DRAWN].title,
@@ -157,9 +171,10 @@ def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
             yield f"| {_title(name, cell)} | {' | '.join(figures)} | {over_best_celery(medians):.1f} | `{name}` |"
 
 
-def _overload_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+def _overload_rows(
+    measured: Mapping[str, Measured], units: tuple[str, ...] = (SUCCEEDED, FAILED, RUN_TIME)
+) -> Iterator[str]:
     """A row for each task and worker."""
-    units = (SUCCEEDED, FAILED, RUN_TIME)
     yield f"| Task | Worker | {' | '.join(units)} | `scripts/bench` |"
     yield f"|---|---|{'---:|' * len(units)}---|"
     for name, cell in measured.items():

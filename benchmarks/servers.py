@@ -31,7 +31,7 @@ def slow_server(capacity: float = math.inf, tls: ssl.SSLContext | None = None) -
     def listen(loop: asyncio.AbstractEventLoop) -> Awaitable[asyncio.Server]:
         return loop.create_server(lambda: SlowResponder(serving, capacity), HOST, 0, backlog=BACKLOG, ssl=tls)
 
-    with _in_thread(listen) as port:
+    with in_thread(listen) as port:
         yield f"https://localhost:{port}/" if tls else f"http://{HOST}:{port}/"
 
 
@@ -74,7 +74,7 @@ def distant(port: int, delay: float) -> Iterator[int]:
             reader, writer = await asyncio.open_connection(HOST, port)
             await asyncio.gather(_forward(client_reader, writer, delay), _forward(reader, client_writer, 0))
 
-    with _in_thread(lambda loop: asyncio.start_server(connect, HOST, 0, backlog=BACKLOG)) as proxy_port:
+    with in_thread(lambda loop: asyncio.start_server(connect, HOST, 0, backlog=BACKLOG)) as proxy_port:
         yield proxy_port
 
 
@@ -86,7 +86,7 @@ async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, d
 
 
 @contextmanager
-def _in_thread(listen: Callable[[asyncio.AbstractEventLoop], Awaitable[asyncio.Server]]) -> Iterator[int]:
+def in_thread(listen: Callable[[asyncio.AbstractEventLoop], Awaitable[asyncio.Server]]) -> Iterator[int]:
     """Run the server that ``listen`` makes in a thread, and yield its port."""
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         loop = runner.get_loop()

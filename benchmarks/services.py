@@ -1,0 +1,103 @@
+"""Web and mail servers with the limits that real ones have, for benchmarks and tests."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+
+from benchmarks.servers import BACKLOG, HOST, RESPONSE_SECONDS, in_thread
+
+
+@dataclass
+class Service:
+    """How a server behaves, and what it has seen. Its times count from the first call."""
+
+    seconds: float = RESPONSE_SECONDS
+    is_uneven: bool = False  # calls take 1 to 20 s instead, like those to a language model
+    is_mail: bool = False
+    capacity: float = math.inf  # it refuses more calls at once
+    threads: int | None = None  # it queues more calls at once
+    quota: float = math.inf  # calls in each ``quota_period``
+    quota_period: float = 60.0
+    sends_retry_after: bool = False
+    flaky_share: float = 0.0  # of the calls get 503, whatever the load
+    hangs: tuple[float, float] = (0.0, 0.0)  # from when until when
+
+    def __post_init__(self) -> None:
+        self.serving = self.peak = self.refused = self.calls = 0
+        self._began_at = 0.0
+        self._period = self._spent = 0
+        self._dice = random.Random(1)
+        self._threads = asyncio.Semaphore(self.threads) if self.threads else nullcontext()
+
+    @contextmanager
+    def running(self) -> Iterator[str]:
+        """Serve on a free port, and yield ``host:port``."""
+        with in_thread(lambda loop: asyncio.start_server(self._serve, HOST, 0, backlog=BACKLOG)) as port:
+            yield f"{HOST}:{port}"
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # The client has gone, or the server stops.
+        with closing(writer), suppress(asyncio.IncompleteReadError, OSError, asyncio.CancelledError):
+            if self.is_mail:
+                await self._receive_mail(reader, writer)
+                return
+            while await reader.readuntil(b"\r\n\r\n"):
+                writer.write(f"HTTP/1.1 {await self._respond()}\r\nContent-Length: 0\r\n\r\n".encode())
+
+    async def _respond(self) -> str:
+        self.calls += 1
+        self._began_at = self._began_at or time.monotonic()
+        age = time.monotonic() - self._began_at
+        if refusal := self._refusal(age):
+            self.refused += 1
+            return refusal
+        seconds = min(20, 1 + self._dice.expovariate(1 / 3)) if self.is_uneven else self.seconds
+        if self.hangs[0] <= age < self.hangs[1]:
+            seconds += self.hangs[1] - age
+        with self._counted():
+            async with self._threads:
+                await asyncio.sleep(seconds)
+        return "200 OK"
+
+    def _refusal(self, age: float) -> str:
+        if self.serving >= self.capacity or self._dice.random() < self.flaky_share:
+            return "503 Service Unavailable"
+        if age // self.quota_period > self._period:
+            self._period = int(age // self.quota_period)
+            self._spent = 0
+        self._spent += 1
+        if self._spent <= self.quota:
+            return ""
+        header = f"\r\nRetry-After: {math.ceil(self.quota_period - age % self.quota_period)}"
+        return "429 Too Many Requests" + (header if self.sends_retry_after else "")
+
+    async def _receive_mail(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.calls += 1
+        if self.serving >= self.capacity:
+            self.refused += 1
+            writer.write(b"421 Too many connections\r\n")
+            return
+        with self._counted():
+            writer.write(b"220 Hello\r\n")
+            while (command := (await reader.readline()).strip().upper()) not in {b"QUIT", b""}:
+                if command == b"DATA":
+                    writer.write(b"354 Go on\r\n")
+                    await reader.readuntil(b"\r\n.\r\n")
+                    await asyncio.sleep(self.seconds)
+                writer.write(b"250 OK\r\n")
+        writer.write(b"221 Bye\r\n")
+
+    @contextmanager
+    def _counted(self) -> Iterator[None]:
+        self.serving += 1
+        self.peak = max(self.peak, self.serving)
+        try:
+            yield
+        finally:
+            self.serving -= 1
