@@ -39,6 +39,7 @@ from greenworker.app.retries import inherited_arguments, retry_message, without_
 from greenworker.app.send import outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
+from greenworker.base.observations import report_swallowed
 from greenworker.errors import AppError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.results import ResultMeta
@@ -352,6 +353,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         if throw:
             raise retry
         self._send_retry(context, retry)
+        report_swallowed(is_retry=True)
         return retry
 
     def _retry_headers(

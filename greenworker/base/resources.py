@@ -6,6 +6,7 @@ import math
 import os
 import resource
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
@@ -15,6 +16,31 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 def resident_bytes(pid: int | str = "self") -> int:
     """Return the resident set size of a process in bytes. Raise OSError if it is gone."""
     return _pages(pid)[1] * _PAGE_BYTES
+
+
+def anonymous_bytes(pid: int) -> int:
+    """Return the part of a process's resident set that no file backs. Raise OSError if it is gone."""
+    _, resident, shared, *_ = _pages(pid)
+    return (resident - shared) * _PAGE_BYTES
+
+
+def child_pids(pid: int) -> list[int]:
+    """Return the children of a process."""
+    children: list[int] = []
+    with suppress(OSError):  # it has exited, or the kernel does not list children
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            children += map(int, (thread / "children").read_bytes().split())
+    return children
+
+
+def default_memory_budget(groups: Path = GROUPS, root: Path = ROOT, meminfo: Path = Path("/proc/meminfo")) -> int:
+    """Return three quarters of the cgroup's memory limit, or else half of the memory that the machine has available."""
+    physical = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
+    limit = min(memory_limits(groups, root), default=physical)
+    if limit < physical:  # cgroups v1 gives a huge number for none
+        return limit * 3 // 4
+    available = _read(meminfo).partition("MemAvailable:")[2].split()
+    return (int(available[0]) * 1024 if available else physical) // 2
 
 
 def available_bytes() -> int:

@@ -26,6 +26,7 @@ from kombu.exceptions import OperationalError
 
 from greenworker.app.context import CURRENT
 from greenworker.app.send import outages
+from greenworker.base.observations import report_swallowed
 from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_task
 from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, own_request
 from greenworker.errors import BrokerError
@@ -116,6 +117,8 @@ class ProducerProxy:
 
     def publish(self, body: Any, **options: Any) -> Any:
         """See kombu.Producer.publish. Raise kombu's OperationalError if the broker does not confirm a task."""
+        if _is_own_retry(options):  # with throw=False, the task still ends as a success
+            report_swallowed(is_retry=True)
         if self._producers.use_publisher:
             if CURRENT.get() is not None and _is_event(body, options):
                 self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})
@@ -153,6 +156,12 @@ class ProducerProxy:
                 return self.__getattr__("publish")(body, **options)
 
         return outages.retry(publish, lambda exc: isinstance(exc, OperationalError), timeout)
+
+
+def _is_own_retry(options: Mapping[str, Any]) -> bool:
+    request = own_request(options.get("correlation_id"))
+    headers = options.get("headers") or {}
+    return request is not None and headers.get("retries") == request.message.retries + 1
 
 
 def _is_event(body: Any, options: Mapping[str, Any]) -> bool:

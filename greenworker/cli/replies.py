@@ -28,7 +28,8 @@ MIN_WIDTH_FOR_ARGUMENTS = 100  # minimum terminal width for showing task argumen
 MAX_ARGUMENTS_CHARS = 100
 MAX_GROUP_ROWS = 5  # tasks listed above a stack that they share
 MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
-NO_WRAP_FIELDS = frozenset({"id", "age"})  # fields that are never wrapped
+NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapped
+WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
 
@@ -170,8 +171,14 @@ def _records(reply: Any) -> Sequence[Mapping[str, Any]]:
     if not items or len(items) < len(reply) or not all(isinstance(item, Mapping) for item in items):
         return []
     same = len({tuple(item) for item in items}) == 1
-    flat = not any(isinstance(value, (Mapping, list)) for item in items for value in item.values())
+    flat = all(_fits_cell(name, value) for item in items for name, value in item.items())
     return items if same and flat else []
+
+
+def _fits_cell(name: str, value: Any) -> bool:
+    if isinstance(value, list):
+        return name == "tasks" and all(isinstance(each, str) for each in value)
+    return not isinstance(value, Mapping)
 
 
 def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
@@ -195,7 +202,8 @@ def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> Renderabl
 def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
     """Render a table, or name-value rows for each record if most cells would wrap."""
     cells = [[_cell(name, record[name]) for name in names] for record in records]
-    needed = sum(max(map(len, column)) + 3 for column in zip(*cells, strict=True))
+    widths = dict(zip(names, (max(map(len, column)) for column in zip(*cells, strict=True)), strict=True))
+    needed = sum(min(chars, WRAPPED_WIDTHS.get(name, chars)) + 3 for name, chars in widths.items())
     if needed > MAX_OVERFLOW * width:
         parts = [{name: record[name] for name in names} for record in records]
         return Group(*(Padding(_rows(part, width), (0, 0, 1, 0)) for part in parts))
@@ -210,6 +218,8 @@ def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], wid
 def _cell(name: str, value: Any) -> str:
     if name == "age" and isinstance(value, (int, float)):
         return format_elapsed(value)
+    if isinstance(value, list):
+        return ", ".join(value)
     return "" if value is None else text_of(value)
 
 

@@ -437,6 +437,17 @@ def concurrency(node: Node) -> Any:
     return node.pool.limits()
 
 
+@commands.inspect
+def services(node: Node) -> Any:
+    """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and the limits that result.
+
+    For each of up to 20 hosts, the reply has the ``tasks`` that call it, the calls ``running`` now, the ``seconds`` of
+    a recent call, ``calls_per_minute``, ``refusals_per_minute``, all ``refusals`` so far, and the ``limit`` on its
+    tasks at once with its ``reason``. Celery nodes do not support this command.
+    """
+    return node.pool.services()
+
+
 @commands.command("inspect", internal=True)
 def deployment_facts(node: Node) -> Any:
     """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""

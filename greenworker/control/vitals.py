@@ -180,6 +180,7 @@ class Vitals:
             "queues": queues,
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
             "leaks": self._leaks(),
+            "swallowed": node.pool.policy.swallowed(now) if isinstance(node.pool, PacedPool) else {},
         }
 
     def _queues(self) -> list[str]:

@@ -10,6 +10,7 @@ from greenworker.diagnosis.errors import check_breakers, check_failures, check_r
 from greenworker.diagnosis.memory import check_memory
 from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deployment, Finding, Row, span
 from greenworker.diagnosis.queues import check_queues
+from greenworker.diagnosis.refusals import check_refusals
 from greenworker.diagnosis.schedule import check_schedule
 from greenworker.diagnosis.stuck import check_stuck
 from greenworker.diagnosis.task_controls import check_task_controls
@@ -20,6 +21,7 @@ RULES = (
     check_breakers,
     check_retries,
     check_failures,
+    check_refusals,
     check_schedule,
     check_memory,
     check_task_controls,

@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from greenworker.base.resources import child_pids
 from greenworker.errors import StopTask
 from greenworker.execution.request import Request, current_request
 
@@ -79,13 +80,13 @@ def _thread_states(pids: list[int]) -> Iterator[bytes]:
         with suppress(OSError):  # it has exited
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 yield (thread / "stat").read_bytes().rpartition(b") ")[2][:1]
-        pids += _children(pid)
+        pids += child_pids(pid)
 
 
 def _kill(pids: list[int]) -> None:
     while pids:
         pid = pids.pop()
-        pids += [child for child in _children(pid) if _start_time(child) is not None]
+        pids += [child for child in child_pids(pid) if _start_time(child) is not None]
         with suppress(ProcessLookupError, PermissionError):  # it has exited, or runs as another user
             os.kill(pid, signal.SIGKILL)
 
@@ -97,11 +98,3 @@ def _start_time(pid: int) -> bytes | None:
     except OSError:
         return None
     return fields[START_TIME] if fields and int(fields[SESSION]) == os.getsid(0) else None
-
-
-def _children(pid: int) -> list[int]:
-    children: list[int] = []
-    with suppress(OSError):  # it has exited, or the kernel does not list children
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            children += map(int, (thread / "children").read_bytes().split())
-    return children

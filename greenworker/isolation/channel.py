@@ -62,6 +62,7 @@ class ReportKind(enum.IntEnum):
     EVENT = 3  # with the event's type and fields
     DONE = 4  # with a flattened JobResult
     STACK = 5  # with the job's number and the locations of its body, every few seconds
+    OBSERVED = 6  # with the job's number and an Observation
 
 
 class Usage(NamedTuple):

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.base.clock import Timer, TimerEntry
+from greenworker.base.observations import current_report
 from greenworker.base.records import record
 from greenworker.errors import StopTask, TerminateTask
 from greenworker.execution.middleware import HookLists
@@ -140,6 +141,9 @@ class ChildProcess:
                 self._cancel_timers()
             elif kind == ReportKind.STACK:
                 self.stack = value[1] if value[0] == self._number else ()
+            elif kind == ReportKind.OBSERVED:
+                if value[0] == self._number and (report := current_report()) is not None:
+                    report(value[1])
             else:
                 self._services.send_event(*value)
 

@@ -1,9 +1,10 @@
-"""Middleware that tells the pool which runs have failed, for ``concurrency = auto``."""
+"""Middleware that tells the pool which runs have not ended well, for ``adaptive/policy``."""
 
 from __future__ import annotations
 
+from greenworker.adaptive.policy import Verdict
 from greenworker.execution.middleware import Middleware
-from greenworker.execution.outcome import Failed, Outcome, Retried, TimedOut
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.pool.paced import PacedRun
 
@@ -16,6 +17,9 @@ class MarkFailures(Middleware):
         return False
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
-        is_failure = isinstance(outcome, Retried | TimedOut) or (isinstance(outcome, Failed) and not outcome.expected)
-        if is_failure and isinstance(request.run, PacedRun):
-            request.run.failed = True
+        if not isinstance(request.run, PacedRun):
+            return
+        if isinstance(outcome, Retried | TimedOut) or (isinstance(outcome, Failed) and not outcome.expected):
+            request.run.verdict = Verdict.FAILURE
+        elif isinstance(outcome, Rejected | Requeued | Revoked):
+            request.run.verdict = Verdict.NEITHER

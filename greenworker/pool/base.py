@@ -119,6 +119,10 @@ class Pool(Protocol):
         """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
         return {}
 
+    def services(self) -> dict[str, dict[str, Any]]:
+        """Return what has been observed of the busiest hosts that tasks call."""
+        return {}
+
     def on_cpu_sample(self, run: object, seconds: float) -> int:
         """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
 

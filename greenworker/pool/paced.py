@@ -5,7 +5,7 @@ Rules:
 * Tasks start when the event loop has nothing else to run, and no started task still waits for its early ack. They start
   in batches that are expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks
   and results. Tasks that mostly wait get longer batches, which hardly add to their run time (``TaskName.slack``).
-* A task is *held* while its name is at one of its limits (``pool/adaptive``), or uses the database and no connection is
+* A task is *held* while its name is at one of its limits (``adaptive/``), or uses the database and no connection is
   free, or has a task waiting for one of the project's own pools. Tasks of other names pass it. Within a name, the order
   stays.
 * While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy.
@@ -14,7 +14,6 @@ Rules:
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -23,20 +22,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
+from greenworker.adaptive.database import DatabaseLimit
+from greenworker.adaptive.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
+from greenworker.adaptive.services import TaskState
 from greenworker.base.clock import Clock, Timer
+from greenworker.base.observations import Observation
 from greenworker.green.base import SlotHandle, SlotRunner
 from greenworker.green.block_timer import cpu_wait
-from greenworker.pool.adaptive import AutoLimit, DatabaseLimit
 from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run
+from greenworker.pool.memory_watch import MemoryWatch
 from greenworker.pool.slots import WAITING, JobRun, SlotPool
-
-logger = logging.getLogger(__name__)
 
 # All in seconds
 BATCH_TIME, MAX_BATCH_TIME = 0.02, 0.25  # of CPU time; more than the first if the broker is slow to confirm acks
 MIN_COST = 1e-5
 CHECK_INTERVAL = 0.05  # between checks while tasks wait, and so the longest wait for an idle loop
-GROWTH_INTERVAL = 0.2  # between doublings of the limit of a name whose tasks merely wait
+BACKLOG_INTERVAL = 0.2  # between looks at the running tasks of a name that is at its limit
 MIN_STALL, POOL_STALL, MAX_STALL = 0.25, 1.0, 5.0  # without a task entering or leaving the database, until one starts
 
 SLACK_SHARE, MAX_SLACK = 0.25, 0.05  # of a run's time outside the database; the second in seconds
@@ -47,6 +48,7 @@ ACK_FACTOR = 4  # a batch is worth this many waits for its acks
 BUSY_CHECKS, MAX_DOUBLINGS = 10, 10  # checks without an idle loop after which each starts twice as many tasks
 DATABASE_MEMORY = 20  # runs without the database after which a name no longer counts as using it
 PEAK_DIVISOR = 16  # a batch exceeds a name's highest concurrency so far by one task, plus that part
+MAX_OBSERVATIONS = 100_000  # from native threads, that wait for the hub's thread
 NAME_SHARE = 0.95  # of the slots, for one name
 
 
@@ -59,31 +61,26 @@ class TaskName:
     """The state of one task name. It belongs to the hub's thread, except ``in_database`` and ``pool_waiters``."""
 
     __slots__ = (
-        *("active_at", "auto", "cost", "database", "database_uses", "grown_at", "held", "in_database"),
-        *("load", "load_at", "outside", "peak", "pool_waiters", "running", "started_at", "starting", "uses_database"),
+        *("active_at", "cost", "database", "database_uses", "held", "in_database", "load", "load_at", "looked_at"),
+        *("outside", "peak", "pool_waiters", "started_at", "starting", "task", "uses_database"),
     )
 
-    def __init__(self, auto: AutoLimit | None) -> None:
-        self.auto = auto
+    def __init__(self, task: TaskState) -> None:
+        self.task = task
         self.database = DatabaseLimit()
         self.held: deque[PacedRun] = deque()
-        self.running = self.in_database = self.pool_waiters = 0
+        self.in_database = self.pool_waiters = 0
         self.starting = 0  # in the batch that is being put together
         self.peak = 0  # the most that have run at once
         self.uses_database = 0  # a countdown of runs
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
         self.outside, self.database_uses = 0.0, 1.0  # averages of a run: seconds outside the database, and visits to it
         self.load = self.load_at = 0.0  # its share of the loop's thread, as of that monotonic time
-        self.started_at = self.grown_at = 0.0  # monotonic: its last start, and the last growth of its limit
+        self.started_at = self.looked_at = 0.0  # monotonic: its last start, and the last look at its backlog
         self.active_at = 0.0  # its last start or exit from the database
 
-    @property
-    def is_at_limit(self) -> bool:
-        return self.auto is not None and self.running >= self.auto.limit
-
-    @property
-    def is_blocked(self) -> bool:
-        return self.pool_waiters > 0 or (self.auto is not None and self.running >= self.auto.limit)
+    def is_blocked(self, now: float) -> bool:
+        return self.pool_waiters > 0 or self.task.is_at_limit(now)
 
     @property
     def slack(self) -> float:
@@ -103,7 +100,7 @@ class TaskName:
 
         That ends after a second for each of them without a start, in case they are polling for a task that waits.
         """
-        running = self.running
+        running = self.task.running
         return (
             running >= MIN_RUNNING
             and self.recent_load(now) >= COMPUTING_SHARE * running
@@ -114,13 +111,17 @@ class TaskName:
 class PacedRun(JobRun):
     """The run of a request. ``queue`` is where it waits, until it is handed to a slot."""
 
-    __slots__ = ("database_since", "database_time", "database_uses", "epoch", "failed", "name", "queue", "request")
+    __slots__ = (
+        *("database_since", "database_time", "database_uses", "name", "observed", "queue", "request"),
+        *("running_at_start", "verdict"),
+    )
 
     name: TaskName
     request: Any  # the subject, until the run has been counted
     queue: deque[PacedRun] | None
-    epoch: int
-    failed: bool
+    running_at_start: int  # of its name
+    verdict: Verdict
+    observed: Observed | None
     database_since: float
     database_time: float
     database_uses: int
@@ -128,6 +129,10 @@ class PacedRun(JobRun):
     def on_pool_wait(self, change: int) -> None:
         """Note that its task begins (1) or ends (-1) a wait for a library's connection pool, in any thread."""
         cast(PacedPool, self._owner).on_pool_wait(self.name, change)
+
+    def observe(self, seen: Observation) -> None:
+        """Take in what a hook has seen its task do, in any thread."""
+        cast(PacedPool, self._owner).on_observed(self, seen)
 
 
 class PacedPool(SlotPool):
@@ -146,16 +151,18 @@ class PacedPool(SlotPool):
         reuse: bool,
         timer: Timer,
         clock: Clock,
-        auto_floor: int | None,
+        policy: ConcurrencyPolicy,
+        measure_memory: Callable[[], int],
     ) -> None:
-        """``auto_floor`` is the limit with which each name begins, or None unless ``concurrency = auto``."""
         super().__init__(runner, size, capabilities, reuse=reuse)
         self.pending_acks: Callable[[], int] = lambda: 0
         self.free_connections: Callable[[], int] = lambda: self._size
         self.count_computing: Callable[[list[Any]], float] = lambda requests: 0  # those with CPU-bound subprocesses
         self._timer = timer
         self._now = clock.monotonic
-        self._auto_floor = auto_floor
+        self.policy = policy
+        self._memory = MemoryWatch(policy, measure_memory)
+        self._observations: deque[tuple[PacedRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
         self._thread = threading.get_native_id()
         self._names: dict[str, TaskName] = {}  # no more than there are registered tasks
         self._incoming: deque[PacedRun] = deque()
@@ -175,30 +182,32 @@ class PacedPool(SlotPool):
     def held(self) -> int:
         """Leaves out those that wait only for a turn in the database, which comes soon."""
         is_full = self.free_connections() <= 0
-        names = (name for name in self._holding if name.is_blocked or (is_full and name.uses_database))
+        now = self._now()
+        names = (name for name in self._holding if name.is_blocked(now) or (is_full and name.uses_database))
         return sum(len(name.held) for name in names)
 
     def held_by(self) -> dict[str, str]:
         """Return what holds each name that has held tasks: its ``limit``, a connection ``pool`` or the ``database``."""
         is_full = self.free_connections() <= 0
+        now = self._now()
         return {
-            key: "limit" if name.is_at_limit else "pool" if name.pool_waiters or is_full else "database"
+            key: "limit" if name.task.is_at_limit(now) else "pool" if name.pool_waiters or is_full else "database"
             for key, name in self._names.items()
-            if name.held and (name.is_blocked or name.uses_database)
+            if name.held and (name.is_blocked(now) or name.uses_database)
         }
 
     def limits(self) -> dict[str, dict[str, Any]]:
-        return {
-            key: {
-                "limit": auto.limit,
-                "running": name.running,
-                "waiting": len(name.held),
-                "cause": auto.cause,
-                "reason": auto.reason,
-            }
-            for key, name in self._names.items()
-            if (auto := name.auto) is not None
-        }
+        limits = {}
+        for key, name in self._names.items():
+            if name.task.limit is not None:
+                limit, cause, reason = self.policy.explain(name.task, self._now())
+                counts = {"limit": limit, "running": name.task.running, "waiting": len(name.held)}
+                limits[key] = {**counts, "cause": cause, "reason": reason}
+        return limits
+
+    def services(self) -> dict[str, dict[str, Any]]:
+        self._apply_observations()
+        return self.policy.services(self._now())
 
     def submit(self, job: Job, subject: Any = None) -> JobRun:
         if subject is None:
@@ -207,7 +216,10 @@ class PacedPool(SlotPool):
             raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
         run = PacedRun(self, job, subject)
         run.name = name = self._names.get(subject.message.task) or self._add_name(subject.message.task)
-        run.request, run.failed, run.database_time, run.database_uses = subject, False, 0.0, 0
+        run.request = subject
+        run.verdict = SUCCESS
+        run.observed = None
+        run.database_time = run.database_uses = 0
         if subject.run is None:
             run.queue = self._incoming
         else:  # middleware has deferred it, and may have reserved a permit or a child process for it since
@@ -236,7 +248,7 @@ class PacedPool(SlotPool):
         if not super().abandon(run):
             return False
         if isinstance(run, PacedRun):
-            run.failed = True
+            run.verdict = Verdict.FAILURE
             self._count(run)
         self._watch()
         return True
@@ -255,7 +267,19 @@ class PacedPool(SlotPool):
             return 0
         name, now = run.name, self._now()
         name.load, name.load_at = name.recent_load(now) + seconds / LOAD_PERIOD, now
-        return name.running
+        return name.task.running
+
+    def on_observed(self, run: PacedRun, seen: Observation) -> None:
+        self._observations.append((run, seen, self._now()))
+        if threading.get_native_id() == self._thread:
+            self._apply_observations()
+
+    def _apply_observations(self) -> None:
+        while self._observations:
+            run, seen, at = self._observations.popleft()
+            if run.request is not None:
+                run.observed = run.observed or Observed()
+                self.policy.on_observed(run.name.task, run.observed, seen, run.request.started_at, at)
 
     def on_pool_wait(self, name: TaskName, change: int) -> None:
         name.pool_waiters += change
@@ -288,12 +312,9 @@ class PacedPool(SlotPool):
     # --- starting -------------------------------------------------------------------------------------------------
 
     def _add_name(self, key: str) -> TaskName:
-        def log(text: str) -> None:  # later, because a handler may yield
-            self._timer.call_later(0, partial(logger.info, "Concurrency of task %s %s", key, text))
-
-        floor = self._auto_floor
-        auto = None if floor is None else AutoLimit(floor, math.ceil(self._size * NAME_SHARE), log)
-        name = self._names[key] = TaskName(auto)
+        name = self._names[key] = TaskName(self.policy.add_task(key, math.ceil(self._size * NAME_SHARE)))
+        if name.task.limit is not None:
+            self._memory.check(self._now())  # before its tasks take any
         return name
 
     def _watch(self) -> None:
@@ -313,6 +334,8 @@ class PacedPool(SlotPool):
     def _start_batch(self, count: int | None = None) -> None:
         """Start the tasks that fit into one batch, or else up to ``count``."""
         self._measure()
+        self._apply_observations()
+        now = self._now()
         room = 0 if self._draining else self._size - self.busy
         room, budget = (room, self._batch_time) if count is None else (min(room, count), math.inf)
         connections, batch, expected = self.free_connections(), self._batch, 0.0
@@ -325,10 +348,10 @@ class PacedPool(SlotPool):
                     break
                 if (
                     (name.held and queue is not name.held)
-                    or (count is not None and name.fills_loop(self._now()))
+                    or (count is not None and name.fills_loop(now))
                     or (
-                        (name.uses_database or name.auto or name.pool_waiters)
-                        and not self._may_start(name, connections)
+                        (name.uses_database or name.task.limit or name.pool_waiters)
+                        and not self._may_start(name, connections, now)
                     )
                 ):
                     if queue is name.held:
@@ -340,34 +363,36 @@ class PacedPool(SlotPool):
                 if not name.starting:
                     batch.append(name)
                 name.starting += 1
-                self._start(queue.popleft())
+                self._start(queue.popleft(), now)
                 room, expected = room - 1, expected + name.cost
                 if name.uses_database:
                     connections -= 1
         if batch:
             self._end_batch(expected, measure=count is None)
 
-    def _may_start(self, name: TaskName, connections: int) -> bool:
-        if name.is_blocked:
+    def _may_start(self, name: TaskName, connections: int, now: float) -> bool:
+        if name.is_blocked(now):
             return False
-        if name.auto is not None and name.running > name.peak + name.peak // PEAK_DIVISOR:
+        if name.task.limit is not None and name.task.running > name.peak + name.peak // PEAK_DIVISOR:
             return False  # a server that refuses the first of a large batch would refuse the rest too
         if name.uses_database and connections > 0 and name.in_database + name.starting >= name.database.limit:
             name.database.was_reached = True
             return False
         return connections > 0 or not name.uses_database
 
-    def _start(self, run: PacedRun) -> None:
-        name = run.name
-        run.queue, run.epoch = None, 0 if name.auto is None else name.auto.epoch
-        name.running += 1
+    def _start(self, run: PacedRun, now: float) -> None:
+        task = run.name.task
+        task.running += 1
+        run.queue = None
+        run.running_at_start = task.running
+        self.policy.on_started(task, now)
         self._unstarted -= 1
         self._hand_over(run)
 
     def _end_batch(self, expected: float, *, measure: bool) -> None:
         self._expected, self._batch_at = expected, self._now()
         for name in self._batch:
-            name.starting, name.peak = 0, max(name.peak, name.running)
+            name.starting, name.peak = 0, max(name.peak, name.task.running)
             name.started_at = name.active_at = self._batch_at
             if name in self._holding:
                 del self._holding[name]
@@ -402,17 +427,25 @@ class PacedPool(SlotPool):
         return stays
 
     def _count(self, run: PacedRun) -> None:
+        if self._observations:
+            self._apply_observations()
         request, name, run.request = run.request, run.name, None
         if request is None:  # it was abandoned earlier
             return
-        if request.started_at:  # otherwise middleware has deferred it
-            if name.auto is not None:
-                name.auto.on_finished(run.epoch, name.running, failed=run.failed)
+        now = self._now()
+        if not request.started_at:
+            self.policy.on_deferred(name.task, now)
+        else:
+            if name.task.limit is not None:
+                self._memory.check(now, name.task)
+            self.policy.on_ended(
+                name.task, run.observed, run.verdict, request.started_at, now, running_at_start=run.running_at_start
+            )
             if name.uses_database:
                 name.uses_database -= 1
                 name.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - name.database_uses)
-            name.outside += RUN_WEIGHT * (self._now() - request.started_at - run.database_time - name.outside)
-        name.running -= 1
+            name.outside += RUN_WEIGHT * (now - request.started_at - run.database_time - name.outside)
+        name.task.running -= 1
 
     def _cancel_queued(self) -> None:
         for queue in (self._incoming, *(name.held for name in self._holding)):
@@ -450,17 +483,17 @@ class PacedPool(SlotPool):
             self._watch()
 
     def _check_name(self, name: TaskName, now: float) -> None:
-        if name.auto is not None and name.is_at_limit:
-            if now - name.grown_at >= GROWTH_INTERVAL:
+        if name.task.is_at_limit(now):
+            self._memory.check(now)
+            if now - name.looked_at >= BACKLOG_INTERVAL:
+                name.looked_at = now
                 runs = (slot.run for slot in self._slots)
                 requests = [run.request for run in runs if type(run) is PacedRun and run.name is name and run.request]
-                is_cpu_bound = name.auto.on_programs(name.running, self.count_computing(requests))
-                if not is_cpu_bound and now - name.grown_at < 2 * GROWTH_INTERVAL:  # or it has just reached the limit
-                    name.auto.on_backlog(now)
-                name.grown_at = now
+                ages = [now - (request.started_at or now) for request in requests]
+                self.policy.on_backlog(name.task, now, ages, self.count_computing(requests))
         elif (name.uses_database or name.pool_waiters) and self.busy < self._size and not self._draining:
             shortest = MIN_STALL if self.free_connections() > 0 and not name.pool_waiters else POOL_STALL
             if now - name.active_at >= min(max(shortest, 2 * name.database.seconds), MAX_STALL):
                 name.active_at = now
-                self._start(name.held.popleft())
-                name.peak = max(name.peak, name.running)
+                self._start(name.held.popleft(), now)
+                name.peak = max(name.peak, name.task.running)

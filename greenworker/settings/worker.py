@@ -94,9 +94,22 @@ class WorkerSettings:
         1_000,
         SlotCount(1, MAX_SLOTS),
         "Number of tasks that may run at once (slots in the pool). With auto, that is 1000, and in a green pool each "
-        "task name has a limit that grows while its tasks succeed and shrinks if load makes them fail.",
+        "task name has a limit that starts at one per core, grows with each run that ends well, and shrinks if load "
+        "does harm.",
         flags=("-c", "--concurrency"),
         default_note="1000; auto for a Celery project",
+    )
+    memory_budget: int | None = optional(
+        Size(units.MIB, 1_024 * units.GIB),
+        "With concurrency = auto, the memory that the worker may use with all its processes, children and the tasks' "
+        "subprocesses. Near it, concurrency stops growing, but each task name may still run one task per core.",
+        default_note="three quarters of the cgroup's limit, or else half of the memory available at startup",
+    )
+    observe_calls: bool = setting(
+        True,
+        Boolean(),
+        "Watch the tasks' HTTP and SMTP calls and logged errors, for concurrency = auto and inspect services. With no, "
+        "refusals that a task catches go unnoticed, and mail gets no limit of its own. Requires a green pool.",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),

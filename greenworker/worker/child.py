@@ -25,6 +25,7 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any
 
+from greenworker.base.observations import Observation
 from greenworker.base.resources import resident_bytes
 from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import resolve
@@ -33,6 +34,7 @@ from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.observer import observe_calls
 from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
@@ -147,6 +149,8 @@ class ChildWorker:
 
         if uses_django():
             reuse_cache_connections()
+        if backend.green and settings.worker.observe_calls:
+            observe_calls()
         start_context = StartContext()
         start_context.capture(alone=True)
         self._middleware = MiddlewareStack()
@@ -178,6 +182,7 @@ class ChildWorker:
         for on_release in hooks.on_release:
             on_release(request)
         self._current = None
+        run.ended = True
         seconds, cpu = time.monotonic() - began, time.process_time() - cpu
         blocked = cpu if cpu > MIN_BLOCK else 0.0
         if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
@@ -314,6 +319,12 @@ class ChildRun:
 
     def cancel(self) -> bool:
         return False
+
+    def observe(self, seen: Observation) -> None:
+        """Pass on what a hook has seen the task do."""
+        if os.getpid() == self._pid:
+            with suppress(ConnectionError):  # the worker has died, which must not change the task's call
+                self._child.send(ReportKind.OBSERVED, (self.number, seen))
 
     def start_body(self) -> ChildRun:
         """Have the worker start the time limits."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import gc
 import logging
@@ -18,6 +17,7 @@ from greenworker.app.app import App
 from greenworker.base.clock import Clock, SystemClock, Timer
 from greenworker.base.node_names import node_name
 from greenworker.base.resources import resident_bytes
+from greenworker.base.tree_memory import trim_memory
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.order import load_user_steps
 from greenworker.broker.delivery import QueueSpec
@@ -75,6 +75,8 @@ class TaskExecution(Protocol):
     def prepare_project(self) -> None: ...
 
     def recover(self) -> None: ...
+
+    def has_max_running(self, name: str) -> bool: ...
 
     def blame(self, task_id: str) -> None: ...
 
@@ -389,6 +391,4 @@ def freeze_and_trim_memory() -> None:
     """
     gc.collect()
     gc.freeze()
-    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
-    if malloc_trim is not None:
-        malloc_trim(0)
+    trim_memory()

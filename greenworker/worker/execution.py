@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from kombu.clocks import LamportClock
 
 from greenworker.app.context import CURRENT
+from greenworker.app.limits import limits_of
 from greenworker.app.services import failed_store, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
 from greenworker.base.resources import available_bytes
@@ -36,6 +37,7 @@ from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Middleware, MiddlewareStack
+from greenworker.execution.observer import observe_calls
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request, Stage
 from greenworker.execution.running import RunningTasks
@@ -67,6 +69,7 @@ from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.limits import WorkerLimits
+from greenworker.worker.service_file import ServiceFile
 from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
@@ -108,6 +111,7 @@ class Execution:
             self._hub_calls.proxy,
         )
 
+        self._has_max_running: dict[str, bool] = {}  # by task name, without remote control
         self.history = TaskHistory()
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
@@ -156,6 +160,7 @@ class Execution:
         self._early_acks = EarlyAcks(
             directory, inflight_key(worker), worker.timer, worker.call_soon, lambda: worker.consumer.source
         )
+        self._service_file = _service_file(worker)
         if isinstance(worker.pool, PacedPool):
             worker.pool.pending_acks, self._early_acks.on_acked = self._early_acks.pending, worker.pool.on_acked
             worker.pool.count_computing = count_computing
@@ -202,6 +207,8 @@ class Execution:
             limiter.start()
         if self._children is not None:
             self._children.start()
+        if self._service_file is not None:
+            self._service_file.start()
         self._removed_limits.start()
         self.task_limits.apply()
         self.task_controls.start()
@@ -212,6 +219,8 @@ class Execution:
         """Stop, after the consumer: first the services that still publish or store, then the stores and publishers."""
         if self._children is not None:
             self._children.stop()
+        if self._service_file is not None:
+            self._service_file.save()
         self._coroutines.stop()
         self.task_controls.stop()
         self._replacer.stop()
@@ -241,6 +250,13 @@ class Execution:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""
         self._poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
 
+    def has_max_running(self, name: str) -> bool:
+        """Return whether a task has a ``max_running``, from its code, the settings or remote control."""
+        if name not in self._has_max_running:
+            tasks = self._app.tasks
+            self._has_max_running[name] = name in tasks and limits_of(tasks[name]).max_running is not None
+        return self._has_max_running[name] or name in self.task_controls.max_running
+
     def _worker_middleware(self) -> Iterator[Middleware]:
         """Yield the middleware that stays in the worker, outermost first. Add new middleware here.
 
@@ -258,7 +274,7 @@ class Execution:
             yield self._children  # after the limits, or one tenant's backlog would fill the queue for children
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
-        if worker.settings.worker.has_auto_concurrency:
+        if worker.capabilities.green:
             yield MarkFailures()
         yield TaskEvents(self.events)
         yield self.history
@@ -360,6 +376,8 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
     shared_state.watch(tasks)
     if worker.capabilities.terminate:
         track_subprocesses()
+    if worker.capabilities.green and worker.settings.worker.observe_calls:
+        observe_calls()
     if uses_django():
         reuse_cache_connections()
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
@@ -369,6 +387,14 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
             "cannot share a connection or session. Create it in the task, or set isolation = process",
             ", ".join(withheld),
         )
+
+
+def _service_file(worker: WorkController) -> ServiceFile | None:
+    settings = worker.settings.worker
+    if not (isinstance(worker.pool, PacedPool) and settings.has_auto_concurrency and settings.observe_calls):
+        return None
+    path = state_directory(worker.settings) / f"services-{inflight_key(worker)}.json"
+    return ServiceFile(path, worker.pool.policy, worker.timer)
 
 
 def _prefetch_bytes(settings: Settings) -> int:

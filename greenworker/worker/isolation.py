@@ -44,7 +44,10 @@ class Isolation:
         self.needs_server = bool(set(self.modes.values()) - {GREEN})
         self.server: ForkServer | None = None  # set by the controller
         if not self.in_worker and not _has_concurrency(settings):
-            settings = replace(settings, worker=replace(settings.worker, concurrency=_max_children(settings)))
+            slots = _max_children(settings)
+            if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
+                slots = AutoSlots(slots)
+            settings = replace(settings, worker=replace(settings.worker, concurrency=slots))
         self.settings = settings
         self._app = app
         self._scheduler: ChildScheduler | None = None

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
+from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.app.app import App
 from greenworker.app.task_sections import prepare_tasks
-from greenworker.base.resources import cpu_count
+from greenworker.base.resources import cpu_count, default_memory_budget
+from greenworker.base.tree_memory import TreeMemory
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.broker.task_stores import this_process
@@ -86,6 +91,20 @@ def make_pool(
 def make_paced_pool(parent: WorkController) -> Pool:
     """Create the green pool of a worker. With several processes, each begins with its share of the cores."""
     worker = parent.settings.worker
+
+    def log(text: str) -> None:  # later, because a handler may yield
+        parent.timer.call_later(0, partial(logging.getLogger(PacedPool.__module__).info, "%s", text))
+
+    def has_max_running(task: str) -> bool:
+        return parent.execution.has_max_running(task)  # the consumer step creates that later
+
+    policy = ConcurrencyPolicy(
+        floor=max(1, cpu_count() // (worker.processes or 1)) if worker.has_auto_concurrency else None,
+        memory_budget=worker.memory_budget or default_memory_budget(),
+        clock_offset=parent.clock.utcnow().timestamp() - parent.clock.monotonic(),
+        has_max_running=has_max_running,
+        log=log,
+    )
     return PacedPool(
         parent.backend.make_runner(),
         worker.slots.minimum,
@@ -93,7 +112,8 @@ def make_paced_pool(parent: WorkController) -> Pool:
         reuse=worker.reuse_greenlets,
         timer=parent.timer,
         clock=parent.clock,
-        auto_floor=max(1, cpu_count() // (worker.processes or 1)) if worker.has_auto_concurrency else None,
+        policy=policy,
+        measure_memory=TreeMemory(os.getppid() if worker.processes else os.getpid()).measure,
     )
 
 

@@ -35,7 +35,7 @@ AGENTS = (
     "requests",
 )
 TIMEOUT = 90.0
-AT_ONCE = 3
+AT_ONCE = 2  # which a worker on two cores starts without having earned more
 MODES = {"gevent": ["-P", "gevent"], "eventlet": ["-P", "eventlet"], "children": ["--isolation", "process"]}
 RUNS = {"proj.fetch": 1, "proj.meet": AT_ONCE + 1, "proj.send": 1, "proj.endless": 1}
 NEW_RELIC_LOOKUPS = ("aws", "azure", "azureappservice", "azurefunction", "docker", "gcp", "kubernetes", "pcf")
@@ -73,13 +73,22 @@ class Project:
         ) as worker:
             yield worker
             assert worker.stop(timeout=TIMEOUT) == 0
-            for complaint in ("Traceback", "Incompatible with green threads", "NOT LOOPBACK"):
+            for complaint in (
+                "Traceback",
+                "Incompatible with green threads",
+                "NOT LOOPBACK",
+                "not observed",
+                "Cannot observe",
+            ):
                 assert complaint not in worker.output
 
     def run_tasks(self) -> None:
         """Run the tasks in RUNS."""
         with Celery("client", broker=self.broker, backend=self.backend, set_as_current=False) as client:
             assert client.send_task("proj.fetch", [f"https://127.0.0.1:{self.https.server_port}"]).get(TIMEOUT) == 200
+            (services,) = client.control.broadcast("services", reply=True, limit=1, timeout=TIMEOUT)[0].values()
+            observed = services[f"127.0.0.1:{self.https.server_port}"]
+            assert (observed["tasks"], observed["running"], observed["refusals"]) == (["proj.fetch"], 0, 0)
             results = [client.send_task("proj.meet", [AT_ONCE]) for _ in range(AT_ONCE)]
             assert [result.get(TIMEOUT) for result in results] == [AT_ONCE] * AT_ONCE
             assert client.AsyncResult(client.send_task("proj.send").get(TIMEOUT)).get(TIMEOUT) == 0
@@ -99,6 +108,7 @@ def test_datadog(project: Project, how: str, mode: str) -> None:
     environ = {
         "DD_TRACE_AGENT_URL": f"http://127.0.0.1:{project.http.server_port}",
         "DD_DOGSTATSD_URL": f"udp://127.0.0.1:{project.http.server_port}",
+        "DD_TRACE_HTTPLIB_ENABLED": "true",
         "DD_TRACE_API_VERSION": "v0.4",
         "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",
         "DD_REMOTE_CONFIGURATION_ENABLED": "false",

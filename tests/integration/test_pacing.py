@@ -45,8 +45,11 @@ def test_low_capacity_service_is_not_flooded(scene: Scene, worker: Worker) -> No
     assert "(concurrency = auto)" in worker.output
 
 
+@pytest.mark.full
 def test_tasks_that_wait_for_each_other_all_start(scene: Scene, worker: Worker) -> None:
-    assert sorted(backlog(scene, "meet", 200)) == list(range(200))
+    """That takes one doubling, and so 30 s."""
+    results = [scene.call("meet") for _ in range(2 * cpu_count())]
+    assert sorted(each.get(timeout=60) for each in results) == list(range(len(results)))
 
 
 def test_tasks_wait_for_a_connection_before_they_start(scene: Scene, worker: Worker) -> None:

@@ -152,6 +152,15 @@ class InspectMethods:
         """
         return self.ask("concurrency")
 
+    def services(self) -> Any:
+        """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and the limits that result.
+
+        For each of up to 20 hosts, the reply has the ``tasks`` that call it, the calls ``running`` now, the
+        ``seconds`` of a recent call, ``calls_per_minute``, ``refusals_per_minute``, all ``refusals`` so far, and the
+        ``limit`` on its tasks at once with its ``reason``. Celery nodes do not support this command.
+        """
+        return self.ask("services")
+
     def deployment_facts(self) -> Any:
         """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
         return self.ask("deployment_facts")
@@ -411,9 +420,9 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
-queue_overview registered conf report clock hub isolation concurrency deployment_facts vitals memsample memdump objgraph
-hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task max_running unrevoke rate_limit
-time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart
-autoscale enable_events disable_events heartbeat shutdown election
+queue_overview registered conf report clock hub isolation concurrency services deployment_facts vitals memsample memdump
+objgraph hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task max_running unrevoke
+rate_limit time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume pool_grow pool_shrink
+pool_restart autoscale enable_events disable_events heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

@@ -73,6 +73,18 @@ def _concurrency(key: str) -> Callable[[Overview], Values]:
     return lambda overview: [((each["name"],), each[key]) for each in overview.concurrency()]
 
 
+def _services(key: str) -> Callable[[Overview], Values]:
+    return lambda overview: [
+        ((each["host"],), each[key]) for each in overview.measured_services() if each[key] is not None
+    ]
+
+
+def _service_tasks(overview: Overview) -> Values:
+    for each in overview.measured_services():
+        for task in each["tasks"]:
+            yield (each["host"], task), 1
+
+
 def _free_slots(overview: Overview) -> Values:
     yield (), sum(max(0, each.metrics.get("slots", 0) - each.report.running) for each in overview.workers)
 
@@ -185,7 +197,8 @@ METRICS = (
     MetricRow(
         "greenworker_task_concurrency_info",
         "gauge",
-        "Always 1. What has set that limit: backlog, maximum, failures, probe, unrelated_failures or subprocesses.",
+        "Always 1. What has set that limit: backlog, maximum, service, mail, memory, slower, failures, probe, "
+        "unrelated_failures or subprocesses.",
         ("task", "cause"),
         lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
     ),
@@ -195,6 +208,48 @@ METRICS = (
         "Prefetched tasks that wait for their name's concurrency limit or for the database, with concurrency = auto.",
         ("task",),
         _concurrency("waiting"),
+    ),
+    MetricRow(
+        "greenworker_service_calls_running",
+        "gauge",
+        "Calls in progress to one of the busiest hosts that tasks call.",
+        ("host",),
+        _services("running"),
+    ),
+    MetricRow(
+        "greenworker_service_call_seconds",
+        "gauge",
+        "The mean time of a call to this host, over about a minute.",
+        ("host",),
+        _services("seconds"),
+    ),
+    MetricRow(
+        "greenworker_service_calls_per_minute",
+        "gauge",
+        "Calls to this host, averaged over about a minute.",
+        ("host",),
+        _services("calls_per_minute"),
+    ),
+    MetricRow(
+        "greenworker_service_refusals_per_minute",
+        "gauge",
+        "Those that it refused: HTTP 429 and 502 to 504, SMTP 4xx, timeouts and refused connections.",
+        ("host",),
+        _services("refusals_per_minute"),
+    ),
+    MetricRow(
+        "greenworker_service_concurrency_limit",
+        "gauge",
+        "How many tasks may use this host at once, if concurrency = auto limits them; 0 during a pause.",
+        ("host",),
+        _services("limit"),
+    ),
+    MetricRow(
+        "greenworker_service_task_info",
+        "gauge",
+        "Always 1. This task calls this host.",
+        ("host", "task"),
+        _service_tasks,
     ),
     MetricRow("greenworker_children", "gauge", "Child processes for tasks.", (), _isolation("children")),
     MetricRow(

@@ -168,6 +168,7 @@ class Overview:
         self.fleet = Fleet()
         self._evicted: int | None = None  # keys that the broker has evicted so far
         self._evicted_at: float | None = None  # when that number last grew
+        self._measured_hosts: set[str] = set()
         self._supervisor = supervisor
         self._started_at = time.time()
 
@@ -244,6 +245,7 @@ class Overview:
             "tasks": tasks,
             "isolation": self.isolation(),
             "concurrency": self.concurrency(),
+            "services": self.services(),
             "failures": [
                 {
                     "exception": exception,
@@ -330,6 +332,22 @@ class Overview:
             for name, limits in list(by_name.items())[:MAX_SERIES]
         ]
 
+    def services(self) -> list[dict[str, Any]]:
+        """Return the busiest hosts that tasks call, summed over the workers: see ``inspect services``."""
+        by_host: dict[str, list[Mapping[str, Any]]] = {}
+        for child in self.workers:
+            for host, row in child.metrics.get("services", {}).items():
+                by_host.setdefault(host, []).append(row)
+        return [_service(host, rows) for host, rows in list(by_host.items())[:MAX_SERIES]]
+
+    def measured_services(self) -> list[dict[str, Any]]:
+        """Return those that may label a metric. A crawler's busiest hosts keep changing, and each would be a series."""
+        services = self.services()
+        for each in services:
+            if len(self._measured_hosts) < MAX_SERIES:
+                self._measured_hosts.add(each["host"])
+        return [each for each in services if each["host"] in self._measured_hosts or each["limit"] is not None]
+
     def history(self, hours: bool = False) -> dict[str, Any]:
         """Return the body of /history."""
         history = self.totals.hours if hours else self.totals.minutes
@@ -403,6 +421,22 @@ class Overview:
         if report.reloading:
             return "reloading"
         return "starting" if reason else "ready"
+
+
+def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    limited = [row for row in rows if row["limit"] is not None]
+    seconds = [row["seconds"] for row in rows if row["seconds"] is not None]
+    return {
+        "host": host,
+        "tasks": sorted({task for row in rows for task in row["tasks"]}),
+        **{
+            key: sum(row[key] for row in rows)
+            for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals")
+        },
+        "seconds": sum(seconds) / len(seconds) if seconds else None,
+        "limit": sum(row["limit"] for row in limited) if limited else None,
+        "reason": (limited or rows)[0]["reason"],
+    }
 
 
 def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -> dict[str, Any]:

@@ -75,6 +75,7 @@ class WorkerInspector:
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
             "isolation": {**isolation, "tasks": dict(itertools.islice(isolation["tasks"].items(), MAX_SERIES))},
             "concurrency": dict(limits),
+            "services": worker.pool.services(),
             "added": self._added(),
             **self._measures.take(),
         }

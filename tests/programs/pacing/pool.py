@@ -4,6 +4,7 @@ import sys
 import time
 from types import SimpleNamespace
 
+from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.green.backends import get_backend
 from greenworker.pool import paced
 from greenworker.pool.base import CAPABILITIES
@@ -18,8 +19,16 @@ class Bench:
         self.clock, self.gate, self.started = FakeClock(), Gate(), []
         self.timer = FakeTimer(self.clock)
         runner = get_backend(POOL).make_runner()
+        policy = ConcurrencyPolicy(floor=floor, memory_budget=1 << 30, log=print)
         self.pool = paced.PacedPool(
-            runner, size, CAPABILITIES[POOL], reuse=True, timer=self.timer, clock=self.clock, auto_floor=floor
+            runner,
+            size,
+            CAPABILITIES[POOL],
+            reuse=True,
+            timer=self.timer,
+            clock=self.clock,
+            policy=policy,
+            measure_memory=lambda: 1 << 20,
         )
         self.pool.start()
 
@@ -137,8 +146,10 @@ def other_names_pass_one_at_its_limit():
     bench.submit("b")
     wait_until(lambda: "b0" in bench.started)
     assert (bench.settle(), bench.pool.held, bench.pool.limits()["a"]["waiting"]) == (3, 198, 198)
-    bench.advance(3)
-    wait_until(lambda: bench.pool.limits()["a"]["running"] == 95)
+    for running in 4, 8, 16, 32, 64, 95:
+        bench.clock.advance(30)
+        bench.advance(paced.CHECK_INTERVAL)
+        wait_until(lambda running=running: bench.pool.limits()["a"]["running"] == running)
     bench.submit("c")
     wait_until(lambda: "c0" in bench.started)
     bench.finish()

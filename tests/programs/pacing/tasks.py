@@ -12,8 +12,10 @@ from django.db import connection
 from django.db.models import Max
 from shop.models import Order
 
+from greenworker.base.resources import cpu_count
+
 calls = []
-barrier = threading.Barrier(200)
+barrier = threading.Barrier(2 * cpu_count())
 engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.QueuePool, pool_size=4, max_overflow=0)
 redis_pools = {
     "redis": redis.ConnectionPool.from_url(os.environ["BROKER_URL"], max_connections=4),

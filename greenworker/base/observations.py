@@ -1,0 +1,60 @@
+"""What is observed inside a run, and how it reaches the pool. ``execution/observer`` has the hooks.
+
+A child process sends each observation to its worker. A host is ``name:port``: nothing else of a call is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from greenworker.base.current import current_run
+
+CONNECTION_REFUSED = "connection refused"
+TOO_MANY_REQUESTS = "HTTP 429"
+
+
+class CallStarted(NamedTuple):
+    """A call has begun. ``number`` is unique within the run."""
+
+    number: int
+    host: str
+
+
+class CallEnded(NamedTuple):
+    """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503". ``retry_after`` is in seconds."""
+
+    number: int
+    refusal: str = ""
+    retry_after: float | None = None
+
+
+class MailTime(NamedTuple):
+    """The run has spent ``seconds`` in smtplib."""
+
+    host: str
+    seconds: float
+
+
+class Swallowed(NamedTuple):
+    """The run has logged an error, has lost a call or has sent its own retry, and may still end as a success."""
+
+    is_retry: bool
+
+
+Observation = CallStarted | CallEnded | MailTime | Swallowed
+Report = Callable[[Observation], None]
+
+
+def current_report() -> Report | None:
+    """Return the function that takes the current run's observations, or None if no such run is in progress."""
+    run = current_run()
+    if run is None or run.ended:  # a thread that a task has started may outlive it
+        return None
+    return getattr(run, "observe", None)
+
+
+def report_swallowed(*, is_retry: bool) -> None:
+    """Report a failure that the current run, if there is one, may not raise."""
+    if (report := current_report()) is not None:
+        report(Swallowed(is_retry))

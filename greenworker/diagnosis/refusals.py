@@ -1,0 +1,45 @@
+"""Finds tasks that succeed although their calls are refused, and so may be losing work without a trace."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from greenworker.diagnosis.model import WARNING, Deployment, Finding, Row, listing
+
+HEADROOM = 0.8  # of what the service has accepted
+MAX_TASKS = 5  # for which a section is printed
+
+
+def check_refusals(found: Deployment) -> Iterator[Finding]:
+    by_host: dict[str, list[Row]] = {}
+    for node in found.vitals.values():
+        for host, row in node.get("swallowed", {}).items():  # an older node has none
+            by_host.setdefault(host, []).append(row)
+    for host, rows in by_host.items():
+        runs: Counter[str] = Counter()
+        for row in rows:
+            runs.update(row["runs"])
+        text = (
+            f"{runs.total():,} run(s) of {listing(runs)} succeeded although {host} refused their call "
+            f"({rows[0]['refusal']}), so their work may be lost"
+        )
+        tasks = [task for task, _ in runs.most_common(MAX_TASKS)]
+        yield Finding(WARNING, "refusals", text, _fix(tasks, rows), "refused_calls", host)
+
+
+def _fix(tasks: Sequence[str], rows: Sequence[Row]) -> str:
+    """Return the advice, with sections that divide what the service has accepted among the tasks."""
+    share = HEADROOM / len(tasks)
+    at_once = sum(row["at_once"] for row in rows)
+    per_minute = sum(row["per_minute"] or 0 for row in rows)
+    if per_minute >= 1:
+        keys = f"rate_limit = {max(1, int(share * per_minute))}/m\nrate_scope = cluster"
+    elif at_once:
+        keys = f"max_running = {max(1, int(share * at_once))}\nrunning_scope = cluster"
+    else:
+        return (
+            "have the task retry a refused call. No limit would help: the service also refuses with few calls at once"
+        )
+    sections = "\n".join(f"[limit {task}]\n{keys}" for task in tasks)
+    return f"have the task retry a refused call, or stay within what the service has accepted:\n{sections}"

@@ -1,0 +1,185 @@
+"""What refusals, quotas and mail servers do to the tasks that use a service."""
+
+import math
+from statistics import mean
+
+import pytest
+
+from greenworker.adaptive.policy import MAX_LISTED, MAX_SERVICES, Verdict
+from greenworker.base.observations import TOO_MANY_REQUESTS, MailTime
+from tests.support.backlogs import FLOOR, FULL_RATE, Backlog, Server
+
+seeds = pytest.mark.parametrize("seed", range(3))
+
+
+@seeds
+@pytest.mark.parametrize("capacity", [5, 20, 50])
+def test_a_hard_limit_costs_a_few_calls_and_is_probed_rarely(seed, capacity):
+    backlog = Backlog(seed, task=Server(capacity=capacity).call)
+    assert backlog.run(29).lost() <= 5
+    assert backlog.run(90).lost() <= 10
+    assert backlog.rate() > 0.7 * capacity / 0.2
+    assert backlog.explain()[1] == "service"
+
+
+@seeds
+@pytest.mark.parametrize(("workers", "names"), [(3, 1), (1, 5), (3, 5)])
+def test_workers_and_names_share_a_small_service(seed, workers, names):
+    server = Server(capacity=20)
+    backlog = Backlog(seed, workers, **{f"task{number}": server.call for number in range(names)}).run(60)
+    assert backlog.lost_share() < 0.01
+    assert min(backlog.rate(name=name) for name in backlog.bodies) > 50 / names
+
+
+def test_added_capacity_is_found():
+    server = Server(capacity=20)
+    backlog = Backlog(task=server.call).run(10)
+    server.capacity = math.inf
+    assert backlog.run(35).rate(since=42) > 0.9 * FULL_RATE
+
+
+def test_an_outage_does_not_erase_a_ceiling():
+    server = Server(capacity=20)
+    backlog = Backlog(task=server.call).run(10)
+    server.capacity = 0
+    backlog.run(2)
+    server.capacity = 20
+    assert backlog.run(10).lost(since=12.1) == 0
+    assert backlog.rate(since=15) > 70
+
+
+@pytest.mark.parametrize(("share", "refusal"), [(0.002, "timeout"), (0.03, TOO_MANY_REQUESTS), (0.1, "HTTP 503")])
+def test_random_refusals_do_not_reduce_throughput(share, refusal):
+    server = Server(refuses=lambda run: run.dice.random() < share and (refusal,))
+    assert mean(Backlog(seed, task=server.call).run(20).rate() for seed in range(6)) > 0.75 * FULL_RATE
+
+
+def test_a_hard_limit_is_found_among_random_refusals():
+    server = Server(capacity=20, refuses=lambda run: run.dice.random() < 0.03 and ("HTTP 502",))
+    backlog = Backlog(task=server.call).run(120)
+    assert backlog.lost_share() < 0.045
+    assert backlog.rate() > 60
+
+
+@pytest.mark.parametrize("raises", [False, True])
+@pytest.mark.parametrize("fault", [{"capacity": 0}, {"capacity": 1}, {"seconds": 100}], ids=str)
+def test_bad_hosts_among_many_do_not_slow_the_others(raises, fault):
+    servers = [Server(f"host{number}:443", **(fault if number < 3 else {})) for number in range(50)]
+
+    def body(run):
+        if not (yield from run.dice.choice(servers).call(run)) and raises:
+            run.verdict = Verdict.FAILURE
+
+    assert Backlog(task=body).run(15).rate(since=7) > 0.95 * FULL_RATE
+
+
+@pytest.mark.parametrize("other_calls", [1, 3])
+def test_a_second_service_of_each_run_is_protected_too(other_calls):
+    roomy = Server("roomy:443", seconds=0.01)
+    small = Server(capacity=20)
+
+    def body(run):
+        for _ in range(other_calls):
+            yield from roomy.call(run)
+        return (yield from small.call(run))
+
+    assert Backlog(task=body).run(60).lost_share() < 0.01
+
+
+def window_quota(sends_retry_after):
+    spent = {}
+
+    def refuses(run):
+        minute, second = divmod(run.backlog.now, 60)
+        spent[minute] = spent.get(minute, 0) + 1
+        return spent[minute] > 300 and (TOO_MANY_REQUESTS, 60 - second if sends_retry_after else None)
+
+    return refuses
+
+
+def bucket_quota(burst):
+    empty_at = -math.inf
+
+    def refuses(run):
+        nonlocal empty_at
+        if run.backlog.now < empty_at + 0.2:
+            return (TOO_MANY_REQUESTS,)
+        empty_at = max(empty_at, run.backlog.now - burst * 0.2) + 0.2
+        return None
+
+    return refuses
+
+
+@pytest.mark.parametrize("seconds", [0.02, 0.2, 2])
+@pytest.mark.parametrize(
+    ("quota", "option"), [(window_quota, True), (window_quota, False), (bucket_quota, 300), (bucket_quota, 5)]
+)
+def test_a_quota_of_300_a_minute_is_used_with_few_refusals(seconds, quota, option):
+    backlog = Backlog(task=Server(seconds=seconds, refuses=quota(option)).call).run(600)
+    assert backlog.lost_share() < 0.03
+    assert backlog.rate() > 3.5
+
+
+def test_retry_after_is_bounded_and_pauses_all_names_of_the_service():
+    server = Server(refuses=lambda run: (TOO_MANY_REQUESTS, 86_400))
+    backlog = Backlog(task=server.call, other=server.call, elsewhere=waits_long).run(299)
+    assert backlog.lost(since=3) == 0
+    assert backlog.explain()[:2] == (0, "service")
+    assert backlog.rate(name="elsewhere") > 0
+    assert backlog.run(100).lost(since=3) == 1
+
+
+def waits_long(run):
+    yield 100
+    return True
+
+
+def sends_mail(server, other_seconds=0.0):
+    def body(run):
+        yield other_seconds
+        began = run.backlog.now
+        is_sent = yield from server.call(run)
+        run.observe(MailTime(server.host, run.backlog.now - began))
+        return is_sent
+
+    return body
+
+
+def test_mail_names_share_one_task_per_core_for_each_server():
+    server = Server("mail:25")
+    backlog = Backlog(task=sends_mail(server), other=sends_mail(server), bulk=sends_mail(Server("bulk:25"))).run(100)
+    assert backlog.running == 2 * FLOOR
+    assert backlog.explain()[:2] == (FLOOR, "mail")
+    assert sum("mail:25" in line for line in backlog.lines) == 1
+
+
+def test_each_mail_name_may_run_one():
+    server = Server("mail:25")
+    backlog = Backlog(**{f"task{number}": sends_mail(server) for number in range(5)}).run(10)
+    assert all(4.5 < backlog.rate(since=2, name=name) < 5.5 for name in backlog.bodies)
+
+
+@pytest.mark.parametrize(("limited", "other_seconds"), [(["task"], 0), ([], 1)])
+def test_other_names_find_a_mail_servers_limit_by_refusals(limited, other_seconds):
+    server = Server("mail:25", capacity=10)
+    backlog = Backlog(limited=limited, task=sends_mail(server, other_seconds)).run(60)
+    assert server.peak == 10
+    assert backlog.lost_share() < 0.03
+
+
+def test_a_restarted_worker_begins_with_what_was_learned():
+    def start():
+        mail = Server("mail:25", capacity=FLOOR + 1)
+        return Backlog(task=Server(capacity=20).call, a=sends_mail(mail), b=sends_mail(mail))
+
+    first = start().run(10)
+    second = start()
+    second.policy.restore({host: {**row, "saved_at": 0} for host, row in first.policy.learned().items()})
+    assert first.lost() > 0
+    assert second.run(25).lost() == 0
+
+
+def test_a_crawlers_hosts_are_bounded():
+    backlog = Backlog(task=lambda run: Server(f"{run.dice.random()}:443").call(run)).run(10)
+    assert len(backlog.policy.services(backlog.now)) == MAX_LISTED
+    assert len(backlog.policy._services) == MAX_SERVICES

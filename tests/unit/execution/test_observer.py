@@ -1,0 +1,37 @@
+"""The hooks' guards against library versions that differ. tests/integration/test_services.py has the real libraries."""
+
+import sys
+from contextvars import copy_context
+from types import SimpleNamespace
+
+from greenworker.base.current import CURRENT
+from greenworker.execution import observer
+
+
+def install(monkeypatch, transport):
+    monkeypatch.setitem(sys.modules, "future_httpx", SimpleNamespace(HTTPTransport=transport))
+    observer._install("future_httpx", observer.HOOKS["httpx"][:1])
+
+
+def test_a_method_with_other_parameters_is_left_alone(monkeypatch, caplog):
+    class Transport:
+        def handle_request(self, method, url): ...
+
+    original = Transport.handle_request
+    install(monkeypatch, Transport)
+    assert Transport.handle_request is original
+    assert "Calls through future_httpx are not observed" in caplog.text
+
+
+def test_unexpected_objects_do_not_change_the_call(monkeypatch, caplog):
+    class Transport:
+        def handle_request(self, request):
+            return request.upper()
+
+    def task():
+        CURRENT.set(SimpleNamespace(run=SimpleNamespace(ended=False, observe=print)))
+        return [Transport().handle_request("no url") for _ in range(2)]
+
+    install(monkeypatch, Transport)
+    assert copy_context().run(task) == ["NO URL"] * 2
+    assert caplog.text.count("Cannot observe") == 1
