@@ -5,6 +5,8 @@ Rules:
 * A part's message is acked only after the part is counted and, if it was the last, after the chord has ended. After a
   crash its redelivery does both again (results/groups.py), so the body is sent twice only if the crash came between
   sending it and recording that.
+* Two deliveries of the last part may both hold the claim. Once one has ended the chord, the other neither sends nor
+  fails the body: the parts that it has read may be incomplete.
 * A task that will never run, because something before it failed, counts as a failed part of its own chord.
 * Celery links a chord's errbacks to the chords in its header too. An inner chord leaves those to the outer one, which
   fails with it, so that each is called once.
@@ -107,14 +109,20 @@ class Chords:
     def _end(self, last: TaskMessage, error: Exception | None = None) -> None:
         """Send or fail the body of the chord that ``last`` has claimed."""
         assert last.group is not None
+        has_ended = partial(self._groups.has_ended, last.group)
         try:
             if error is None:
-                self._send(last, self._results(last.group))
+                results = self._results(last.group)
+                if self._retry(has_ended):
+                    return
+                self._send(last, results)
         except ChordError as exc:
             error = exc
         except Exception as exc:  # another program may have written anything into the body, or the broker is away
             error = ChordError(f"Callback error: {exc!r}")
         if error is not None:
+            if self._retry(has_ended):
+                return
             logger.error("Chord %s failed, so its body is not run: %s", last.group, error)
             outer_parts = [task for task in later_tasks([last.chord]) if is_part(task)]
             later = [errback for task in outer_parts for errback in _errbacks_of(task.chord)]

@@ -47,6 +47,9 @@ class GroupStore(Protocol):
     def chord_parts(self, group_id: str) -> list[bytes]:
         """Return the documents of the counted parts, ordered by index."""
 
+    def has_ended(self, group_id: str) -> bool:
+        """Return whether ``end_chord`` was called. This is true before the parts are deleted."""
+
     def end_chord(self, group_id: str) -> None:
         """Delete a chord's parts, and remember that it has ended."""
 

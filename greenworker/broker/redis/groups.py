@@ -138,6 +138,10 @@ class RedisGroups:
     def chord_parts(self, group_id: str) -> list[bytes]:
         return list(self._checked(("ZRANGE", f"{self._prefix}{group_id}.j", 0, -1))[0])
 
+    def has_ended(self, group_id: str) -> bool:
+        (claim,) = self._checked(("GET", f"{self._prefix}{group_id}.c"))
+        return bool(claim == DONE)
+
     def end_chord(self, group_id: str) -> None:
         key, expires = self._prefix + group_id, self._options.expires
         self._checked(

@@ -102,6 +102,9 @@ class SqliteGroups:
         query = "SELECT document FROM chord_parts WHERE group_id = ? ORDER BY position, id"
         return [document for (document,) in self._database().read(query, (group_id,))]
 
+    def has_ended(self, group_id: str) -> bool:
+        return bool(self._database().read("SELECT 1 FROM groups WHERE group_id = ? AND claim = ?", (group_id, DONE)))
+
     def end_chord(self, group_id: str) -> None:
         now = time.time()
         with self._database().transaction() as tx:
