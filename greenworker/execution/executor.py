@@ -23,7 +23,7 @@ from greenworker.app.context import CURRENT
 from greenworker.app.retries import deciding_exception
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import ACK, Settlement
-from greenworker.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
+from greenworker.errors import EncodeError, Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution import coroutines
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OnOverdue, OnStuck, TimeLimits
@@ -42,11 +42,14 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, START, Request, RunningLimits
 from greenworker.execution.revocations import Revocations
-from greenworker.execution.settlement import Settler
+from greenworker.execution.settlement import Settler, log_unstorable
 from greenworker.pool.base import Run
 from greenworker.protocol.display import safe_str, shorten
 from greenworker.protocol.redelivery import SENT_AGAIN
+from greenworker.protocol.results import SUCCESS, ResultMeta
+from greenworker.protocol.serialization import encode
 from greenworker.protocol.tracebacks import traceback_text
+from greenworker.results.record import unstorable
 
 logger = logging.getLogger(__name__)
 
@@ -200,6 +203,8 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
+        if hooks.after_run:  # otherwise the settler finds out in time, without encoding the value twice
+            outcome = _failed_if_unstorable(request, outcome)
         for after_run in hooks.after_run:
             after_run(request, outcome)
         return outcome
@@ -262,6 +267,21 @@ class TaskExecutor:
         )
         limits.start()
         return limits
+
+
+def _failed_if_unstorable(request: Request, outcome: Outcome) -> Outcome:
+    """Return a failure if the task's value cannot be encoded, so that hooks and signals agree with its result."""
+    if outcome.value is None or request.ignore_result:
+        return outcome
+    results = request.task.app.settings.results
+    if results.url is None:
+        return outcome
+    try:
+        encode({"result": outcome.value}, results.serializer)
+    except EncodeError as exc:
+        log_unstorable(request, exc)
+        return Failed(unstorable(ResultMeta(request.id, SUCCESS, outcome.value), exc).result, "")
+    return outcome
 
 
 def traceback_of(exc: BaseException, named: BaseException | None = None) -> str:

@@ -254,12 +254,7 @@ class Settler:
         self, request: Request, outcome: Outcome, links: Sequence[Link], exc: EncodeError
     ) -> Steps[tuple[Outcome, Sequence[Link]]]:
         """Store a failure instead of a result that cannot be serialized. Return the outcome and links that apply."""
-        logger.error(
-            "Task %s: its result cannot be stored, so a failure is stored instead: %s. Return a value that "
-            "[results] serializer supports, or set the task's ignore_result",
-            request,
-            exc,
-        )
+        log_unstorable(request, exc)
         meta = self._meta(request, outcome)
         if links:
             meta.children = children(links)
@@ -524,6 +519,16 @@ class Settler:
         if replacement.outgoing.delay and DELAYED_HEADER in envelope.headers:
             return  # parked before: when it is due, it cannot be told apart from this delivery
         self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
+
+
+def log_unstorable(request: Request, exc: EncodeError) -> None:
+    """Log that a task's result cannot be encoded."""
+    logger.error(
+        "Task %s: its result cannot be stored, so a failure is stored instead: %s. Return a value that "
+        "[results] serializer supports, or set the task's ignore_result",
+        request,
+        exc,
+    )
 
 
 def _report_lost(request: Request, outcome: Outcome) -> Outcome:

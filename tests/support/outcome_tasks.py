@@ -74,3 +74,16 @@ def retries_with_header(self, how):
 @app.task(name="tests.errback")
 def errback(request, exc, traceback):
     note(event="errback", id=request.id)
+
+
+class Noted(app.Task):
+    def on_success(self, retval, task_id, args, kwargs):
+        note(event="on_success", id=task_id)
+
+    def on_failure(self, exc, task_id, args, kwargs, einfo):
+        note(event=f"on_failure: {type(exc).__name__}", id=task_id)
+
+
+@app.task(name="tests.unstorable", base=Noted)
+def unstorable():
+    return object()
