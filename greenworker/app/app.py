@@ -28,6 +28,7 @@ from greenworker.app.process import app_again, current_app, join_process, set_cu
 from greenworker.app.registry import Registry, task_name
 from greenworker.app.remote.commands import Function, NodeCommands
 from greenworker.app.remote.generated import NAMES
+from greenworker.app.remote.revoked_results import RevokedResults
 from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send.bulk import Call, send_all
 from greenworker.app.send.routes import Router, configured_route
@@ -130,6 +131,7 @@ class App(Client):
         self.periodic_tasks: list[PeriodicTask] = []  # in definition order
         self.steps = {"worker": StepList(), "consumer": StepList()}
         self.middleware: list[TaskMiddleware] = []
+        self._revoked_results = RevokedResults(self)
         self._task_class = _task_class(task_cls)
         self._discoveries = [Discovery(tuple(include), None)]
         if self.has_builtin_tasks:
@@ -156,10 +158,16 @@ class App(Client):
     def note_revoked(self, ids: Iterable[str]) -> None:
         """Record that these tasks were revoked, which releases the locks of unique ones.
 
-        The worker stores the REVOKED state when their messages arrive.
+        Those that wait on the broker get the REVOKED state in the background.
         """
+        ids = list(ids)
+        self._revoked_results.note(ids, revoked=True)
         if any(unique_of(task) for task in self.tasks.values()):
             self.stale_locks.note_revoked(ids)
+
+    def note_unrevoked(self, ids: Iterable[str]) -> None:
+        """Remove the REVOKED state that ``note_revoked`` has stored for tasks that can still run."""
+        self._revoked_results.note(ids, revoked=False)
 
     @overload  # the first three overloads match TaskDecorator
     def task(self, function: Callable[Arguments, Never], /) -> BaseTask[Arguments, Any]: ...

@@ -185,6 +185,7 @@ def unrevoke(
     known = [name for name in names if name in node.revocations.by_id or name in node.revocations.by_stamp]
     entries = [UNDO + name for name in names]
     node.consumer.revoke(entries, entries)
+    node.app.note_unrevoked(names)
     return {"ok": f"no longer revoked: {', '.join(known)}" if known else "none of these was revoked"}
 
 

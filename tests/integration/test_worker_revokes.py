@@ -52,3 +52,26 @@ def test_revoked_tasks_never_run(scene: Scene) -> None:
     assert scene.events(retried) == ["begin"]
     assert scene.events(running) == ["begin", "cleaned"]
     assert scene.journal.of(later.id, "to come", "of a client", "for another", "tenant x") == []
+
+
+@pytest.mark.parametrize("broker", quick_only(BROKERS, "sqlite"))
+def test_a_task_that_waits_on_the_broker_is_reported_as_revoked(open_scene: OpenScene, broker: str) -> None:
+    scene = open_scene(broker, results=True)
+    scene.start("one", "two")
+    failed = scene.call("add", 1, "a")
+    skipped = scene.call("tidy", countdown=50)
+    running = scene.call("tidy", 300)
+    retried = scene.call("again", 3600)
+    parked = scene.call("tidy", countdown=3600)
+    wait_until(lambda: scene.events(running) and failed.ready() and retried.state == "RETRY", 20.0)
+    ids = [failed.id, skipped.id, running.id, retried.id, parked.id]
+
+    def states() -> list[str]:
+        return [scene.client.AsyncResult(task_id).state for task_id in ids]
+
+    scene.client.control.revoke(ids)
+    assert reason(parked) == "revoked"
+    assert states() == ["FAILURE", "REVOKED", "PENDING", "REVOKED", "REVOKED"]
+
+    scene.client.control.unrevoke(ids)
+    wait_until(lambda: states() == ["FAILURE", "REVOKED", "PENDING", "PENDING", "PENDING"], 20.0, "unrevoked", states)
