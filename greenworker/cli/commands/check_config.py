@@ -7,8 +7,9 @@ import argparse
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.output import print_stderr, warn_about_settings
+from greenworker.cli.output import print_stderr, warn, warn_about_settings
 from greenworker.cli.project import find_app_name, import_project, project_lines, project_steps, task_count
+from greenworker.cli.section_warnings import section_warnings
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
@@ -21,8 +22,9 @@ Load the settings as a worker would with the same flags, files and environment, 
 FILE:LINE. This opens no connections and prints no secrets. The only modules it imports are those of boot steps and
 middleware ([worker] steps, [consumer] steps, [worker] middleware).
 
-With --import, it also imports the app and checks the settings in its code. For a Celery project, it lists each setting
-and what it maps to, or why it has no effect."""
+With --import, it also imports the app and checks the settings in its code. It warns of a [task PATTERN] or
+[limit PATTERN] section that matches no task, or that hides another section's keys. For a Celery project, it lists each
+setting and what it maps to, or why it has no effect."""
 
 EPILOG = """\
 exit codes: 0 valid settings; 78 invalid settings
@@ -55,6 +57,8 @@ def run(namespace: argparse.Namespace) -> int:
     print(_summary(settings))
     if app is not None:
         print("\n".join([f"  tasks    {task_count(app)}", *project_lines(app, settings)]))
+        for text in section_warnings(app):
+            warn("check-config", text)
     warn_about_settings("check-config", settings)
     return EXIT_OK
 

@@ -140,3 +140,39 @@ def test_imported_password_is_masked_only_on_a_terminal(tmp_path: Path) -> None:
         text = shown.read(65_536).decode()
         os.close(output)
     assert "#url = amqp://u:***@h:5672//" in text and "hunter2" not in text
+
+
+SECTIONS = """\
+[task shop.*]
+time_limit = 10s
+max_retries = 1
+[task shop.mail]
+max_retries = 2
+[task shop.mial]
+max_retries = 3
+[limit shop.*]
+rate_limit = 1/s
+[limit shop.mail]
+rate_limit = 2/s
+[limit shop.s*]
+max_running = 1
+[limit store.*]
+max_running = 1
+"""
+
+
+@pytest.mark.parametrize("app", ["from greenworker import App", "from celery import Celery as App"])
+def test_import_warns_of_sections_without_effect(tmp_path: Path, app: str) -> None:
+    tasks = [f"@app.task(name='shop.{name}')\ndef {name}(): ..." for name in ("mail", "ship", "sell")]
+    (tmp_path / "shop.py").write_text("\n".join([app, "app = App('shop')", *tasks]))
+    ini = shop_ini(tmp_path, f"{SECTIONS}[broker]\nurl = sqlite:///{tmp_path}/broker.db\n")
+    done = run(tmp_path, "check-config", "--import", "-A", "shop", "-C", ini)
+    expected = [
+        "shop.ini:7: [task shop.mial] matches no task, so it has no effect; did you mean shop.mail?",
+        "shop.ini:5: [task shop.mail] hides time_limit of [task shop.*] from task shop.mail,",
+        "shop.ini:15: [limit store.*] matches no task",
+        "shop.ini:13: [limit shop.s*] hides rate_limit of [limit shop.*] from task shop.sell and 1 more,",
+    ]
+    assert done.returncode == 0, done.stderr
+    for part, line in zip(expected, done.stderr.splitlines(), strict=True):
+        assert part in line

@@ -1,0 +1,58 @@
+"""Finds ``[task PATTERN]`` and ``[limit PATTERN]`` sections that are valid, but probably not what was meant."""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import fnmatch
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.app.send.routes import find_pattern
+
+
+def section_warnings(app: App) -> Iterator[str]:
+    """Yield a warning for each section that matches no task, or that hides keys of another section."""
+    for kind, sections in (("task", app.settings.tasks), ("limit", app.settings.limits)):
+        yield from _unmatched(app, kind, sections)
+        yield from _hiding(app, kind, sections)
+
+
+def _unmatched(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
+    names = list(app.tasks)
+    for pattern, section in sections.items():
+        if pattern in names or fnmatch.filter(names, pattern):
+            continue
+        similar = difflib.get_close_matches(pattern, names, n=1)
+        advice = f"did you mean {similar[0]}?" if similar else "`greenworker inspect registered` lists the names"
+        yield f"{_located(app, f'{kind} {pattern}', section)} matches no task, so it has no effect; {advice}"
+
+
+def _hiding(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
+    chosen = {name: pattern for name in sorted(app.tasks) if (pattern := find_pattern(sections, name))}
+    for pattern, section in sections.items():
+        overridden: dict[str, list[str]] = {}  # the names that this section matches, by the pattern that applies
+        for name in fnmatch.filter(chosen, pattern):
+            overridden.setdefault(chosen[name], []).append(name)
+        for winner, names in overridden.items():
+            hidden = [key for key in _keys(section) if key not in _keys(sections[winner])]
+            if not hidden:
+                continue
+            where = _located(app, f"{kind} {winner}", sections[winner])
+            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            yield (
+                f"{where} hides {', '.join(hidden)} of [{kind} {pattern}] "
+                f"from task {names[0]}{others}, because only one section applies; repeat the keys that should apply"
+            )
+
+
+def _keys(section: Any) -> list[str]:
+    """Return the keys that a section sets."""
+    return [field.name for field in dataclasses.fields(section) if getattr(section, field.name) is not None]
+
+
+def _located(app: App, name: str, section: Any) -> str:
+    """Return a section's heading, after the file and line of one of its keys."""
+    keys = _keys(section)
+    return f"{app.settings.origin(name, keys[0])}: [{name}]" if keys else f"[{name}]"
