@@ -36,7 +36,7 @@ from greenworker.app.options import (
 )
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.retries import inherited_arguments, retry_message, without_overridden
-from greenworker.app.send import outages, workflows
+from greenworker.app.send import on_commit, outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
 from greenworker.base.observations import report_swallowed
@@ -235,6 +235,26 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
                 raise TypeError(f"task {self.name}: {exc}") from None
         self.check_name()
         return self.app.send_task(self.name, args, kwargs, **options)
+
+    def delay_on_commit(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
+        """Like ``delay``, but send the task when Django's transaction commits (see ``apply_async_on_commit``)."""
+        self.apply_async_on_commit(args, kwargs)
+
+    def apply_async_on_commit(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Unpack[SendOptions],
+    ) -> None:
+        """Send the task when Django's transaction commits, at once outside one, and never after a rollback.
+
+        The arguments are checked and encoded now, and a countdown starts now. Broker errors are raised by the commit.
+        Raises AppError in a process without Django.
+        """
+        connections = on_commit.open_transactions()
+        self.check_name()
+        call = on_commit.PreparedCall(self.app, SendCall(self.name, args, kwargs, options))
+        on_commit.send_on_commit(connections, call.send, self.name)
 
     def check_name(self) -> None:
         """Raise AppError if a worker would run a different function under this task's name (see ``_is_same``)."""

@@ -6,6 +6,7 @@ import importlib
 import logging
 import os
 import sys
+import threading
 from dataclasses import replace
 from typing import Any, cast
 
@@ -13,6 +14,7 @@ from django.conf import settings as django_settings
 
 from greenworker.app.app import DJANGO_SETTINGS, App
 from greenworker.django import api
+from greenworker.django.embedded import create_embedded_files
 from greenworker.django.task import DjangoTask, body_of
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import broker_of, is_embedded, scheme_of
@@ -32,7 +34,22 @@ class DjangoApp(App):
         self._defining_file = getattr(sys.modules.get(package), "__file__", None)  # see app/project.py
         self._queues = queues
         self._warned = False
+        self._files_lock = threading.Lock()
+        self._has_files = False
         self.autodiscover_tasks()
+
+    def begin_worker(self, settings: Settings) -> Settings:
+        self._has_files = True  # the worker creates them
+        return super().begin_worker(settings)
+
+    def ensure_files(self) -> None:
+        """Call ``create_embedded_files`` unless that has been done."""
+        if self._has_files:
+            return
+        with self._files_lock:
+            if not self._has_files:
+                create_embedded_files(self)
+                self._has_files = True
 
     def _completed(self, settings: Settings) -> Settings:
         """Consume the project's queues, and keep results in a broker that can, unless the settings say otherwise."""

@@ -13,13 +13,18 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from greenworker.app.send import on_commit
+from greenworker.app.send.overrides import SendCall
 from greenworker.django import api, records
 from greenworker.django.app import DjangoApp
 from greenworker.django.task import DjangoTask, keeps_results
-from greenworker.errors import ResultsAwayError
+from greenworker.errors import GreenworkerError, ResultsAwayError
+from greenworker.protocol.results import ResultMeta
 from greenworker.results.store import is_final
 
-OPTIONS = ("broker", "results", "config")  # as the arguments of App
+APP_OPTIONS = ("broker", "results", "config")  # as the arguments of App
+ON_COMMIT = "enqueue_on_commit"  # may differ between aliases
+OPTIONS = (*APP_OPTIONS, ON_COMMIT)
 
 _app_for = functools.cache(DjangoApp)  # Django creates a backend for each thread, but they share the connections
 
@@ -45,37 +50,63 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         self.app.add(task)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Send a task, and return its TaskResult once the broker has confirmed it.
+        """Send a task, or inside a transaction have its commit send it. Return its TaskResult.
 
-        Raises the same errors as ``Task.apply_async``, and ResultsError if the result store is unavailable.
+        Raises the same errors as ``Task.apply_async``, and ResultsError if the result store is unavailable. Inside a
+        transaction, the commit raises those of the broker and the result store.
         """
         self.validate_task(task)
+        self.app.ensure_files()
         result = records.result_of(task, str(uuid.uuid4()), records.escape({"args": args, "kwargs": kwargs}))
         records.update(result, backend=self.alias, enqueued_at=timezone.now())
-        if self.supports_get_result:
-            self._store(result)
-        self.app.send_task(
-            task.module_path,
-            records.escape(result.args),
-            records.escape(result.kwargs),
-            task_id=result.id,
-            queue=task.queue_name,
-            priority=self.app.priority_of(task),
-            eta=task.run_after and task.run_after.astimezone(),
-            headers={records.HEADER: records.call_of(result)},
-        )
-        api.signals.task_enqueued.send(type(self), task_result=result)
+        options = {
+            "task_id": result.id,
+            "queue": task.queue_name,
+            "priority": self.app.priority_of(task),
+            "eta": task.run_after and task.run_after.astimezone(),
+            "headers": {records.HEADER: records.call_of(result)},
+        }
+        call = SendCall(task.module_path, records.escape(result.args), records.escape(result.kwargs), options)
+        send = functools.partial(self._send, result, on_commit.PreparedCall(self.app, call))
+        on_commit.send_on_commit(self._awaited_transactions(), send, task.module_path, result.id)
         return result
 
-    def _store(self, result: Any) -> None:
+    def _awaited_transactions(self) -> list[Any]:
+        if not self.options.get(ON_COMMIT, True):
+            return []
+        return [each for each in on_commit.open_transactions() if not on_commit.is_in_test_case(each)]
+
+    def _send(self, result: Any, call: on_commit.PreparedCall, timeout: float | None) -> None:
+        if self.supports_get_result:
+            self._send_with_record(result, call, timeout)
+        else:
+            call.send(timeout)
+        api.signals.task_enqueued.send(type(self), task_result=result)
+
+    def _send_with_record(self, result: Any, call: on_commit.PreparedCall, timeout: float | None) -> None:
+        """Store a task's record and send the task. Never leave the record READY for a task that will not run."""
+        store = self.app.result_store
+        record = records.record_of(result)
+        try:
+            self._store(record, timeout)
+            duplicates = call.send(timeout)
+        except GreenworkerError as exc:
+            if not store.full:  # it would block
+                store.store(records.unsent(record, exc))
+            raise
+        if result.id in duplicates:
+            self._store(records.amended(record, duplicate_of=duplicates[result.id]), timeout)
+
+    def _store(self, record: ResultMeta, timeout: float | None) -> None:
         """Store a new task's record and wait for that. Written later, it could overwrite the worker's."""
-        store, stored, timeout = self.app.result_store, threading.Event(), self.app.settings.broker.publish_timeout
+        store = self.app.result_store
+        stored = threading.Event()
         if not store.full:
-            store.store(records.record_of(result), stored.set)
-            if stored.wait(self.app.outage_timeout or timeout):
+            store.store(record, stored.set)
+            if stored.wait(timeout or self.app.outage_timeout or self.app.settings.broker.publish_timeout):
                 return
         raise ResultsAwayError(
-            f"task {result.task.module_path} was not enqueued, because the result store ([results] url) is "
+            f"task {record.result['task']} was not enqueued, because the result store ([results] url) is "
             f"unavailable: {store.fault or 'it does not answer'}"
         )
 
@@ -85,10 +116,15 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             raise NotImplementedError(
                 f'TASKS["{self.alias}"] keeps no results: set "results" in its OPTIONS to the URL of Redis'
             )
+        self.app.ensure_files()
+        on_commit.send_early(str(result_id))
         outcome = self.app.results.get(str(result_id))  # first, so that the record is at least as recent
         record = self.app.results.get(records.record_id(result_id))
         if record is None:
             raise api.exceptions.TaskResultDoesNotExist(result_id)
+        if original_id := record.result.get("duplicate_of"):
+            outcome = self.app.results.get(original_id)
+            record = self.app.results.get(records.record_id(original_id)) or record  # beat's tasks begin without one
         name = record.result["task"]
         if name not in self.app.tasks:
             self.app.import_tasks()
@@ -107,15 +143,21 @@ def project_app(options: Mapping[str, Any]) -> DjangoApp:
         raise ImproperlyConfigured(
             f"TASKS: expected the OPTIONS {', '.join(OPTIONS)}; got {', '.join(sorted(unknown))}"
         )
+    if not isinstance(options.get(ON_COMMIT, True), bool):
+        raise ImproperlyConfigured(f'TASKS: expected True or False for "{ON_COMMIT}"; got {options[ON_COMMIT]!r}')
     queues: set[str] = set()
     for alias, params in our_aliases().items():
-        if params.get("OPTIONS", {}) != options:
+        if _app_options(params.get("OPTIONS", {})) != _app_options(options):
             raise ImproperlyConfigured(
                 f'TASKS["{alias}"]: expected the same OPTIONS in all of greenworker\'s backends, since a worker has '
                 "one broker; use QUEUES to separate tasks"
             )
         queues.update(params.get("QUEUES") or [api.base.DEFAULT_TASK_QUEUE_NAME])
-    return _app_for(frozenset(queues), **dict(sorted(options.items())))
+    return _app_for(frozenset(queues), **_app_options(options))
+
+
+def _app_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: options[name] for name in APP_OPTIONS if name in options}
 
 
 def our_aliases() -> dict[str, Any]:

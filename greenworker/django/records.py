@@ -1,13 +1,16 @@
 """Django's TaskResult, and how it is kept in the result store.
 
 It takes two entries. The task's ordinary result says how it ended, also if the worker ended it: at a time limit, by a
-revoke, or as a poison message. A record beside it holds the call and its attempts.
+revoke, or as a poison message. A record beside it holds the call and its attempts. The record of a call that was not
+sent because of ``unique`` names the equal task in ``duplicate_of``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
+from traceback import format_exception
 from typing import Any
 
 from django.conf import settings
@@ -57,6 +60,22 @@ def record_of(result: Any) -> ResultMeta:
     return ResultMeta(record_id(result.id), RECORD_STATE, record, extra_ttl=wait)
 
 
+def amended(record: ResultMeta, **fields: Any) -> ResultMeta:
+    """Return a copy of a record with these fields."""
+    return replace(record, result={**record.result, **fields})
+
+
+def unsent(record: ResultMeta, exc: Exception) -> ResultMeta:
+    """Return the record of a task whose sending failed. If it did reach the broker, its worker overwrites this."""
+    return amended(record, unsent=True, errors=[(_class_path(exc), "".join(format_exception(exc)))])
+
+
+def _status(record: Mapping[str, Any]) -> Any:
+    if record.get("unsent"):
+        return Status.FAILED
+    return Status.RUNNING if record.get("worker_ids") and not record.get("ready") else Status.READY
+
+
 def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
     """Return an unfinished TaskResult of Django's ``task``. Only ``args`` and ``kwargs`` are required in ``record``."""
     options = {name: record.get(name) for name in ("backend", "queue_name", "priority")}
@@ -67,7 +86,7 @@ def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
     return api.base.TaskResult(
         task=task,
         id=task_id,
-        status=Status.RUNNING if record.get("worker_ids") and not record.get("ready") else Status.READY,
+        status=_status(record),
         enqueued_at=_time(record.get("enqueued_at")),
         started_at=_time(record.get("started_at")),
         last_attempted_at=_time(record.get("last_attempted_at")),
@@ -96,8 +115,12 @@ def finish(result: Any, outcome: ResultMeta, record: Mapping[str, Any] | None = 
 
 def add_error(result: Any, exc: BaseException, traceback: str | None) -> None:
     """Append ``exc`` to the errors of a TaskResult."""
-    path = f"{type(exc).__module__}.{type(exc).__qualname__}"
+    path = _class_path(exc)
     result.errors.append(api.base.TaskError(exception_class_path=path, traceback=traceback or f"{path}: {exc}\n"))
+
+
+def _class_path(exc: BaseException) -> str:
+    return f"{type(exc).__module__}.{type(exc).__qualname__}"
 
 
 def update(result: Any, **fields: Any) -> None:

@@ -3,6 +3,7 @@
 Rules:
 
 * Only the worker creates files. A producer that created a missing one would publish to a queue that no worker reads.
+  The backend for Django's tasks is the exception: see django/embedded.py.
 * SQLite gives ``-wal`` and ``-shm`` the mode of the main file. Their group comes from the directory's setgid bit.
 * The group and mode of an existing directory are changed only if we own it and it contains only our files. A database
   in ``/tmp`` or ``/var/lib`` must never change those directories.

@@ -18,7 +18,7 @@ from greenworker.errors import EXIT_OK
 from tests.conftest import new_broker_url
 from tests.support.programs import load_program
 from tests.support.tiers import quick_only
-from tests.support.worker import Worker, environment, run
+from tests.support.worker import Worker, environment, run, write_ini
 
 
 class Site:
@@ -31,7 +31,7 @@ class Site:
 
     def add_tasks(self) -> None:
         (self.folder / "shop").mkdir()
-        for path in ("mysite/settings.py", "shop/tasks.py", "client.py"):
+        for path in ("mysite/settings.py", "shop/tasks.py", "client.py", "transactions.py"):
             with (self.folder / path).open("a") as file:
                 file.write(load_program(f"django_backend/{Path(path).stem}"))
         (self.folder / "shop/__init__.py").touch()
@@ -86,6 +86,27 @@ def test_backend_fulfills_django_tasks_contract(
     with site.worker(*flags.split()) as worker:
         site.expect("Contract")
         assert worker.stop() == EXIT_OK
+
+
+def test_tasks_are_sent_when_their_transaction_commits(site: Site) -> None:
+    with (site.folder / "mysite/settings.py").open("a") as file:
+        file.write("DATABASES['second'] = {**DATABASES['default'], 'NAME': 'second.sqlite3'}\n")
+    (site.folder / "eager.ini").write_text("[task]\nalways_eager = yes\n")
+    site.environ["GREENWORKER_BROKER_PUBLISH_TIMEOUT"] = "0.5s"
+    site.environ["GREENWORKER_WORKER_MAX_BODY_BYTES"] = "1000000"
+    assert "Ran 0 tests" not in site.python("manage.py", "test", "transactions")
+
+
+@pytest.mark.parametrize("broker", quick_only(["sqlite", "redis"], "sqlite"))
+def test_duplicates_enqueued_before_the_first_worker_share_a_result(
+    site: Site, broker: str, request: pytest.FixtureRequest
+) -> None:
+    site.use(broker, request)
+    limits = {"limit shop.tasks.*": {"unique": "by args for 1h"}}
+    site.environ["GREENWORKER_CONFIG"] = str(write_ini(site.folder / "client.ini", limits))
+    site.expect("Duplicates.test_before_the_worker")
+    with site.worker(**limits):
+        site.expect("Duplicates.test_with_the_worker")
 
 
 @pytest.mark.full

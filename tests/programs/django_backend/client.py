@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
 from mysite.urls import beside_the_views
@@ -97,6 +98,14 @@ class Contract(unittest.TestCase):
         assert (attempt, name) == (1, "staff")
         assert reaches(async_to_sync(backend.aget_result)(child)).args == ["staff"]
 
+    def test_polling_inside_a_transaction(self):
+        with transaction.atomic():
+            reaches(shop.echo.enqueue())
+
+    def test_a_task_that_enqueues_in_a_transaction(self):
+        child = reaches(shop.create_and_read.enqueue("editors")).return_value
+        assert reaches(backend.get_result(child)).return_value == "editors"
+
     def test_run_after(self):
         due = timezone.now() + timedelta(seconds=0.5)
         result = reaches(shop.echo.using(run_after=due).enqueue())
@@ -113,12 +122,35 @@ class Contract(unittest.TestCase):
 
     def test_wrong_options(self):
         ours = {"BACKEND": "greenworker.django.Backend"}
-        for options, message in (({"url": ""}, "got url"), ({"results": "none"}, "the same OPTIONS")):
+        for options, message in (
+            ({"url": ""}, "got url"),
+            ({"results": "none"}, "the same OPTIONS"),
+            ({"enqueue_on_commit": "no"}, "True or False"),
+        ):
             with (
                 override_settings(TASKS={"default": {**ours, "OPTIONS": options}, "other": ours}),
                 pytest.raises(ImproperlyConfigured, match=message),
             ):
                 shop.echo.enqueue()
+
+
+class Duplicates(unittest.TestCase):
+    """For unique tasks."""
+
+    def test_before_the_worker(self):
+        results = [shop.describe.enqueue(), shop.describe.enqueue()]
+        with transaction.atomic():
+            results += [shop.describe.enqueue(), shop.fail.enqueue(), shop.fail.enqueue()]
+        assert {backend.get_result(result.id).status for result in results} == {"READY"}
+        Path("ids").write_text(" ".join(result.id for result in results))
+
+    def test_with_the_worker(self):
+        ids = Path("ids").read_text().split()
+        for task_id in ids[:3]:
+            result = reaches(backend.get_result(task_id))
+            assert (result.id, result.attempts, result.return_value[0]) == (task_id, 1, ids[0])
+        (error,) = reaches(backend.get_result(ids[-1]), "FAILED").errors
+        assert error.exception_class is shop.OutOfStockError
 
 
 class OneAtATime(unittest.TestCase):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import django
 from django.contrib.auth.models import Group
+from django.db import transaction
 
 API = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
 tasks, signals, exceptions = (importlib.import_module(API + name) for name in ("", ".signals", ".exceptions"))
@@ -67,6 +68,19 @@ def die_once(context):
         wait_for.call("die")
         os.kill(os.getpid(), signal.SIGKILL)
     return context.attempt
+
+
+@tasks.task
+def create_and_read(name):
+    with transaction.atomic():
+        child = read_group.enqueue(Group.objects.create(name=name).pk)
+        time.sleep(0.2)  # time for the child to overtake the commit
+    return child.id
+
+
+@tasks.task
+def read_group(pk):
+    return Group.objects.get(pk=pk).name
 
 
 def note(signal, sender, task_result, **kwargs):
