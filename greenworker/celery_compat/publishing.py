@@ -27,6 +27,7 @@ from kombu.exceptions import OperationalError
 from greenworker.app.context import CURRENT
 from greenworker.app.send import outages
 from greenworker.base.observations import report_swallowed
+from greenworker.celery_compat.broker_pools import share_broker_pools
 from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_task
 from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, own_request
 from greenworker.errors import BrokerError
@@ -38,7 +39,8 @@ _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  #
 
 
 def install_producers(app: CeleryClient) -> None:
-    """Replace the project's producers with ProducerProxy objects."""
+    """Replace the project's producers with ProducerProxy objects, and let concurrent tasks share its pools."""
+    share_broker_pools()
     producers = ProducerFactory(app)
     app.celery.producer_or_acquire = producers.producer_or_acquire
     app.celery.events.default_dispatcher = producers.default_dispatcher

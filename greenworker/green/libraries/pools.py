@@ -42,7 +42,7 @@ class PoolState:
         """Return whether a connection was released for the caller within ``timeout``."""
         self.waiters.append(released := threading.Event())
         try:
-            with _reported_wait():
+            with reported_wait():
                 return released.wait(timeout)
         finally:
             with suppress(ValueError):  # ``notify`` has removed it
@@ -54,7 +54,8 @@ class PoolState:
 
 
 @contextmanager
-def _reported_wait() -> Iterator[None]:
+def reported_wait() -> Iterator[None]:
+    """Tell ``pool/paced`` that the current task waits for a connection during the block."""
     run = current_run()  # a thread may have outlived the task that started it
     report = getattr(None if run is None or run.ended else run, "on_pool_wait", lambda change: None)
     report(1)
@@ -71,7 +72,7 @@ def _reporting(get: Any, is_exhausted: Callable[[Any], bool]) -> Any:
     def reporting(pool: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not is_exhausted(pool):
             return get(pool, *args, **kwargs)
-        with _reported_wait():
+        with reported_wait():
             return get(pool, *args, **kwargs)
 
     return reporting
