@@ -1,24 +1,51 @@
-"""Finds tasks that hang and keep others from starting."""
+"""Finds tasks that hang. That is a problem if they keep others from starting, and otherwise a warning."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
 
 from greenworker.base.units import MINUTE
-from greenworker.diagnosis.model import PROBLEM, UNKNOWN, Deployment, Finding, Row, span
+from greenworker.diagnosis.model import PROBLEM, UNKNOWN, WARNING, Deployment, Finding, Row, span
 
 STUCK_AFTER = MINUTE
 FIRST_RUN_LIMIT = 5 * MINUTE  # until then, a task that has never succeeded may simply be a long one
 USUAL_FACTOR = 2  # times a task's longest recent success
+HANGING_FACTOR = 10  # the same, for a single run that keeps nothing from starting
 MIN_WAIT = 5.0  # seconds; any task waits for a moment
 
 
 def check_stuck(found: Deployment) -> Iterator[Finding]:
-    """Check each node's slots, then its children, and then each name that is at a limit. Report the first."""
+    """Check each node's slots, then its children, and then each name that is at a limit. Report the first.
+
+    Then check the oldest run of each other name.
+    """
     for name, node in found.vitals.items():
         findings = (_check(found, name, *exhausted) for exhausted in _exhausted(found, node))
-        yield from islice(filter(None, findings), 1)
+        stuck = next(filter(None, findings), None)
+        if stuck is not None:
+            yield stuck
+        for task_name, task in node["tasks"].items():
+            if stuck is None or stuck.subject != f"{task_name} on {name}":
+                yield from _check_oldest(found, name, task_name, task)
+
+
+def _check_oldest(found: Deployment, node: str, name: str, task: Row) -> Iterator[Finding]:
+    run = {**task, **(task.get("oldest") or {})}  # older workers only describe the median run
+    usual = found.usual(name)
+    if level_of(run, usual) != PROBLEM or run["age"] < HANGING_FACTOR * (usual or 0.0):
+        return
+    text = f"The oldest of {run['running']:,} run(s) of {name} on {node} has lasted {_describe(run, usual)}"
+    fix = f"add a timeout there, or a time_limit; to stop it now: greenworker control terminate SIGTERM {run['id']}"
+    if usual is None:
+        fix = f"if that is too long, {fix}"
+    yield Finding(WARNING, "stuck", text, fix, "hanging", f"{name} on {node}", ("stack", run["id"], node))
+
+
+def _describe(task: Row, usual: float | None) -> str:
+    """Say how long a task has run, how long it normally takes, and where it is."""
+    normally = "none has succeeded yet" if usual is None else f"normally up to {span(usual)}"
+    location = f", at {task['line']}" if task["line"] else ""
+    return f"{span(task['age'])} ({normally}){location}"
 
 
 def _exhausted(found: Deployment, node: Row) -> Iterator[tuple[str, Mapping[str, Row], int]]:
@@ -45,10 +72,9 @@ def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], q
         if 2 * sum(overdue.values()) > sum(task["running"] for task in tasks.values()):
             name = max(overdue, key=overdue.__getitem__)
             task, usual = tasks[name], found.usual(name)
-            normally = "none has succeeded yet" if usual is None else f"normally up to {span(usual)}"
             text = (
                 f"{state} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task['running']:,} of {name} "
-                f"have run for {span(task['age'])} ({normally})" + (f", at {task['line']}" if task["line"] else "")
+                f"have run for {_describe(task, usual)}"
             )
             fix = f"add a timeout there, or a time_limit; to stop them now: greenworker control terminate_task {name}"
             kind, fix = ("stuck", fix) if level == PROBLEM else ("busy", f"if that is too long, {fix}")

@@ -99,21 +99,31 @@ STUCK = {
     ),
     "never succeeded, computing": (deployment(node({"a": hung(900.0, usual=None, waits_for="cpu")})), "busy"),
     "less than a minute": (deployment(node({"a": hung(50.0)})), None),
-    "nothing waits": (deployment(node({"a": hung(waiting=0)})), None),
-    "slots are free": (deployment(node({"a": hung(waiting=0)}, slots=1_000), depth=3), None),
-    "one slot still works": (deployment(node({"a": hung(running=3), "b": QUICK})), None),
+    "nothing waits": (deployment(node({"a": hung(waiting=0)})), "hanging"),
+    "slots are free": (deployment(node({"a": hung(waiting=0)}, slots=1_000), depth=3), "hanging"),
+    "one slot still works": (deployment(node({"a": hung(running=3), "b": QUICK})), "hanging"),
     "normally that long": (deployment(node({"a": hung(600.0, usual=500.0)})), None),
     "that long on another node": (deployment(node({"a": hung()}), node({"a": task(usual=80.0)})), None),
-    "waiting for a rate limit": (deployment(node({"a": hung(held_by="rate")}, slots=1_000)), None),
-    "held for a moment": (deployment(node({"a": hung(held_by="limit", waited=0.1)}, slots=1_000)), None),
-    "paused queue": (deployment(node({"a": hung(waiting=0)}, queues={}), depth=9_000, paused=True), "paused"),
+    "waiting for a rate limit": (deployment(node({"a": hung(held_by="rate")}, slots=1_000)), "hanging"),
+    "held for a moment": (deployment(node({"a": hung(held_by="limit", waited=0.1)}, slots=1_000)), "hanging"),
+    "paused queue": (deployment(node({"a": hung(waiting=0)}, queues={}), depth=9_000, paused=True), "hanging paused"),
+    "slots are free, five times the usual": (deployment(node({"a": hung(500.0, 0, usual=100.0)}, slots=9)), None),
+    "slots are free, a first run of two minutes": (deployment(node({"a": hung(120.0, 0, usual=None)}, slots=9)), None),
+    "slots are free, none has ever ended": (deployment(node({"a": hung(360.0, 0, usual=None)}, slots=9)), "hanging"),
 }
 
 
 @pytest.mark.parametrize("case", STUCK)
 def test_stuck(case):
     found, expected = STUCK[case]
-    assert kinds(found) == ([expected] if expected else [])
+    assert kinds(found) == (expected or "").split()
+
+
+def test_one_hanging_run_among_healthy_ones_is_a_warning():
+    oldest = {"age": 90.0, "line": "shop.py:9 (push)", "waits_for": None}
+    [found] = check_deployment(deployment(node({"push": task(oldest=oldest)}, slots=1_000)))
+    assert (found.level, found.kind, found.action) == ("warning", "hanging", ("stack", "1", "n0"))
+    assert found.text.endswith("of push on n0 has lasted 90 s (normally up to 200 ms), at shop.py:9 (push)")
 
 
 # --- backlogs
@@ -166,7 +176,8 @@ def test_backlog(case):
 )
 def test_a_backlog_names_its_tasks_and_the_bottleneck(own, fields, cause):
     vitals = node({"a": task(8, **own)}, growing, **fields)
-    [found] = check_deployment(deployment(vitals, depth=32_000, samples={"q": {"a": 45, "b": 5}}))
+    findings = check_deployment(deployment(vitals, depth=32_000, samples={"q": {"a": 45, "b": 5}}))
+    [found] = [each for each in findings if each.check == "backlog"]
     assert found.level == "warning" and "q grows by 6,000 a minute; 32,008 task(s) wait" in found.text
     assert f": 90% a, 10% b. The bottleneck is {cause}" in found.text
 
