@@ -15,6 +15,7 @@ from __future__ import annotations
 import functools
 import gc
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -48,6 +49,7 @@ from greenworker.settings.checks import MAX_QUEUE_NAME_BYTES
 
 logger = logging.getLogger(__name__)
 MAX_COMMANDS = 1_000
+RECOVERY_DELAY = 1.0  # seconds that a new connection must last, because a broker may accept it and fail each poll
 
 
 class ControlState:
@@ -167,7 +169,13 @@ class Consumer:
         self._forget_lost: Callable[[], None] | None = None
         self._source_reconnects = 0  # reconnects that the source handled internally
         self._has_consumed = False  # written by the loop; once True, the settings are known to work
+        self._recovered_at = -math.inf  # monotonic; written by the loop
         self.blueprint.apply(self)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether a connection was lost, and no later one has been consuming for RECOVERY_DELAY."""
+        return self.parts.services.clock.monotonic() < self._recovered_at
 
     @property
     def reconnects(self) -> int:
@@ -425,6 +433,7 @@ class Consumer:
 
     def _ready(self) -> None:
         self._has_consumed = True
+        self._recovered_at = min(self._recovered_at, self.parts.services.clock.monotonic() + RECOVERY_DELAY)
         self.custom_consumers.begin()
         self._expect_redeliveries()
         if not self.closing.is_set():
@@ -446,6 +455,7 @@ class Consumer:
             self._forget_later(forget)
 
     def _tear_down_connection(self) -> None:
+        self._recovered_at = math.inf
         self.parts.services.dispatcher.requeue_pending()
         self.custom_consumers.end()
         self.blueprint.stop(self)

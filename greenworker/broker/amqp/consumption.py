@@ -95,6 +95,12 @@ class Consumption:
 
     # --- queues -----------------------------------------------------------------------------------------------------
 
+    @property
+    def problem(self) -> str:
+        """See Source.poll_problem. Any thread may read this."""
+        refused = self._unavailable.refused_names
+        return f"it cannot consume queue {refused[0]}: RabbitMQ refuses it (see the log)" if refused else ""
+
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
         """Declare and consume ``queues``. Raise MissingQueueError if one is missing and may not be declared."""
         classic = [self._declare(queue) for queue in queues]
@@ -408,6 +414,10 @@ class UnavailableQueues:
 
     def __contains__(self, name: str) -> bool:
         return name in self._due
+
+    @property
+    def refused_names(self) -> list[str]:
+        return list(self._delays)
 
     def cancelled(self, name: str) -> None:
         """Record that the broker cancelled our consumer. The queue is retried immediately."""

@@ -102,7 +102,7 @@ class WorkerInspector:
             return "too many results are waiting to be stored" if results.full else "it cannot store results"
         if not any(map(consumer.queues.consumes, consumer.queues.names)):
             return "all its queues are paused"
-        return ""
+        return "it is reconnecting to the broker" if consumer.is_recovering else source.poll_problem
 
     def block(self, thread: int) -> dict[str, Any]:
         """Describe the code that is blocking ``thread``: see ipc.Inspector.block."""

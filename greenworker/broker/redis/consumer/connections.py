@@ -233,6 +233,11 @@ class RefusalBackoff:
         """Seconds until the next retry, or 0 if commands may be sent now."""
         return max(0.0, self._retry_at - time.monotonic())
 
+    @property
+    def is_refusing(self) -> bool:
+        """Whether Redis refused the last commands. Any thread may read this."""
+        return self._reason is not None
+
     def begin(self, error: ResponseError) -> None:
         """Record that Redis refused a command with ``error``."""
         reason = describe_error(error)

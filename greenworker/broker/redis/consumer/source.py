@@ -110,6 +110,14 @@ class RedisSource(Source):
         return self.closed or not self._connection.up
 
     @property
+    def poll_problem(self) -> str:
+        if self._refusal.is_refusing:
+            return "Redis refuses its commands (see the log)"
+        if self._prefetcher.has_bad_key:
+            return "the Redis key of one of its queues is not a list (see the log)"
+        return ""
+
+    @property
     def unsettled(self) -> int:
         return len(self._prefetcher) - self._prefetcher.undispatched
 
