@@ -13,6 +13,7 @@ from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
 from greenworker.diagnosis.schedule import GRACE
 from greenworker.schedules import PolledSchedule, latest, time_zone
+from greenworker.settings.urls import broker_of
 
 IMPLICIT = "celery.backend_cleanup"  # Celery schedules it even in projects that never meant to run beat
 MAX_ENTRIES = 200
@@ -26,11 +27,13 @@ def schedule_report(app: App) -> dict[str, Any]:
         tasks = [task for task in periodic_tasks(app, now)[0] if task.name != IMPLICIT][:MAX_ENTRIES]
         if not tasks:
             return {}
+        if broker_of(app.settings.broker.url[0]).driver == "kombu":
+            return {"fault": "this broker does not record whether beat is running"}
         with closing(leases(app, beat_store(app), tasks)) as stored:
             progress = stored.progress()
             has_leader = bool(progress) and stored.has_leader()
         entries = [_entry(task, progress.get(task.name), now, zone) for task in tasks]
-    except Exception as exc:  # the broker has no beat, or the project's schedule raises; all else can still be checked
+    except Exception as exc:  # the broker is down, or the project's schedule raises; all else can still be checked
         return {"fault": str(exc)}
     return {"time": now.timestamp(), "has_leader": has_leader, "entries": entries}
 

@@ -25,6 +25,7 @@ from greenworker.beat.timetable import Due, Timetable, periodic_tasks
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError, BrokerError, GreenworkerError, PublishError, StateFolderError
+from greenworker.settings.state import state_directory
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
     settings = app.settings
     publishing = replace(publisher_options(settings), connections=1)
     name = f"{app.name}#{lease + 1}" if lease else app.name  # lease 0 keeps the name that older versions use
-    options = BeatOptions(name, settings.beat.lease_timeout, create)
+    options = BeatOptions(name, settings.beat.lease_timeout, create, state_directory(settings))
     return driver_for(settings).beat_store(publishing, options)
 
 
@@ -85,7 +86,11 @@ class Scheduler:
             logger.error("%s", problem)
         for key in () if self._delegates else ("scheduler", "schedule_file", "max_interval"):
             if not self._app.settings.origin("beat", key).is_default:
-                logger.warning("[beat] %s has no effect: greenworker's scheduler keeps its state on the broker", key)
+                logger.warning(
+                    "[beat] %s has no effect: greenworker's scheduler keeps its state on the broker or, if that cannot "
+                    "hold it, in [worker] state_directory",
+                    key,
+                )
         if not self.tasks:
             logger.warning(
                 "Beat has nothing to send: %s has no periodic tasks. Define them with [beat NAME] in the INI file or "

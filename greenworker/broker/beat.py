@@ -2,19 +2,23 @@
 
 All nodes of an app share this state. Nodes with different periodic tasks use different leases (beat/leases.py).
 
-On every broker, publishing a task's messages and storing its progress is one atomic step, so no run is skipped or
+With native drivers, publishing a task's messages and storing its progress is one atomic step, so no run is skipped or
 duplicated when a node dies. The one exception: if RabbitMQ itself dies during that step, a message may be sent twice.
 Both copies then have the same id, and a header marks the second one.
+
+kombu's other transports have neither a lease nor that guarantee: see broker/kombu/beat.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Protocol
 
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError
+from greenworker.settings.state import NO_DIRECTORY
 
 
 @record
@@ -96,8 +100,10 @@ class BeatOptions:
     * ``app``: the name of the app that owns the periodic tasks.
     * ``lease_timeout``: seconds until a lease expires unless it is renewed.
     * ``create``: whether to create the embedded broker's file if it is missing.
+    * ``state_directory``: where to keep the progress if the broker cannot.
     """
 
     app: str
     lease_timeout: float = 10.0
     create: bool = False
+    state_directory: Path = NO_DIRECTORY

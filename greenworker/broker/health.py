@@ -16,7 +16,8 @@ class ServerHealth:
     """The state of a broker or result store.
 
     ``alarms`` lists the resources for lack of which it refuses messages. If it is ``blocked``, a sender would wait
-    until the alarm ends. ``clock_offset`` is the number of seconds by which its clock is ahead of ours.
+    until the alarm ends. ``clock_offset`` is the number of seconds by which its clock is ahead of ours. Unless it
+    ``has_broadcasts``, workers cannot be asked anything.
     """
 
     product: str
@@ -28,6 +29,7 @@ class ServerHealth:
     evicted_keys: int | None = None
     memory_bytes: int | None = None
     memory_limit_bytes: int | None = None  # 0: no limit
+    has_broadcasts: bool = True
 
 
 @record

@@ -96,6 +96,11 @@ class Source(Protocol):
         return self.closed
 
     @property
+    def poll_problem(self) -> str:
+        """Why a consumed queue cannot be read although the connection is open, or "". Thread-safe."""
+        return ""
+
+    @property
     def session(self) -> str:
         """The id of the lease on this source's messages, or "" if the broker has no leases."""
         return ""

@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from greenworker.app.app import App
+from greenworker.app.remote.broadcast import NO_BROADCASTS
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.survey import Survey, survey
 from greenworker.base import units
@@ -48,6 +49,8 @@ def take_survey(app: App, namespace: argparse.Namespace) -> Survey:
 def no_workers(app: App, found: Survey, timeout: float) -> str:
     """Explain why the survey has no nodes."""
     broker = mask(app.settings.broker.url)
+    if not found.broker.has_broadcasts:
+        return f"The workers cannot be asked, because {NO_BROADCASTS}"
     if found.broker.alarms:
         return f"The workers cannot be asked, because {broker} is short of {' and '.join(found.broker.alarms)}"
     return f"No worker replied on {broker} within {units.format_duration(timeout)}"

@@ -58,11 +58,14 @@ def _check_eviction(role: str, health: ServerHealth) -> Iterator[Finding]:
 
 
 def check_consumers(found: Survey) -> Iterator[Finding]:
-    """Check the empty queues. ``diagnosis`` reports those in which tasks wait."""
+    """Check the empty queues, and those whose consumers are unknown. ``diagnosis`` reports the others."""
     for queue in found.queues:
         if queue.consumers == 0 and not (queue.depth or queue.paused):
             fix = f"start a worker with -Q {queue.name}, or correct the route"
             yield Finding(WARNING, "queues", f"No worker consumes {queue.name}", fix)
+        elif queue.depth and not found.broker.has_broadcasts:
+            text = f"{queue.depth:,} task(s) wait in {queue.name}, and this broker does not tell who consumes it"
+            yield Finding(UNKNOWN, "queues", text, "if that number does not fall, ask the workers' /readyz")
     if consumed := [queue.name for queue in found.queues if queue.consumers]:
         yield Finding(OK, "queues", f"Workers consume {listing(consumed)}")
 

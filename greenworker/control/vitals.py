@@ -24,6 +24,7 @@ from greenworker.base.clock import Timer
 from greenworker.base.resources import resident_bytes
 from greenworker.control.node import Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
+from greenworker.diagnosis.stuck import STUCK_AFTER
 from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
 from greenworker.green.block_timer import cpu_wait
@@ -208,6 +209,7 @@ class Vitals:
                 "running": len(runs),
                 "age": now - runs[len(runs) // 2].started_at if runs else 0.0,
                 "id": runs[0].id if runs else None,
+                "oldest": _oldest(runs[0], now) if runs else None,
                 "time_limit": (runs[0].soft_time_limit or runs[0].time_limit) if runs else None,
                 "in_children": name in in_children,
                 "waiting": Counter(request.delivery.queue for request in others),
@@ -237,6 +239,12 @@ def _by_name(requests: Sequence[Request]) -> defaultdict[str, list[Request]]:
     for request in requests:
         by_name[request.name].append(request)
     return by_name
+
+
+def _oldest(request: Request, now: float) -> dict[str, Any]:
+    """Describe a name's oldest run. Its stack is read only if it may be hanging."""
+    age = now - request.started_at
+    return {"age": age, **_where([request] if age >= STUCK_AFTER else [])}
 
 
 def _where(requests: Sequence[Request]) -> dict[str, str | None]:

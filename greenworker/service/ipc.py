@@ -31,6 +31,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.settings.early import WORKER_IDENTITY_VARIABLE, is_supervised
 from greenworker.settings.kinds import SlotRange
 from greenworker.settings.model import Settings
+from greenworker.settings.urls import broker_of
 
 logger = logging.getLogger(__name__)
 
@@ -99,9 +100,12 @@ class WorkerIdentity:
         return max(1, total // self.count + (self.index < total % self.count))
 
     def apportion(self, settings: Settings) -> Settings:
-        """Return ``settings`` with the slots reduced to this worker's share."""
+        """Return ``settings`` with the slots reduced to this worker's share, and beat only where it may run."""
         if self.alone:
             return replace(settings, worker=replace(settings.worker, processes=None))
+        has_beat_lease = all(broker_of(url).driver != "kombu" for url in settings.broker.url)
+        if self.index > 0 and not has_beat_lease:  # or each process would send every periodic task
+            settings = replace(settings, beat=replace(settings.beat, enabled=False))
         worker = settings.worker
         span = worker.autoscale and SlotRange(*map(self.share_of, worker.autoscale))
         slots = type(worker.concurrency)(self.share_of(worker.concurrency))  # auto stays auto

@@ -199,8 +199,3 @@ def test_node_with_unconfirmed_commit_keeps_newer_progress_of_another(
 
 def cut(transactions: amqp_beat._Transactions, messages: Sequence[Outgoing]) -> None:
     raise ConnectionResetError("cut")
-
-
-def test_unsupported_broker_is_named_in_error() -> None:
-    with pytest.raises(BrokerError, match=r"beat needs RabbitMQ, Redis or the embedded broker; .* is memory://"):
-        make_driver(["memory://"], ConnectionOptions()).beat_store(PublisherOptions(), BeatOptions("shop"))

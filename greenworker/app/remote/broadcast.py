@@ -20,6 +20,7 @@ from kombu.messaging import Consumer, Producer
 from kombu.pidbox import Mailbox
 
 from greenworker.base.records import record
+from greenworker.broker.listener import NoBroadcastsError, can_broadcast
 from greenworker.errors import BrokerError
 from greenworker.protocol.pidbox import NAMESPACE
 
@@ -28,6 +29,9 @@ logger = logging.getLogger(__name__)
 SERIALIZER = "json"
 MESSAGE_TTL = 300.0  # seconds that a command is kept for a node that is not consuming
 QUEUE_EXPIRES = 10.0  # seconds until the broker deletes a dead node's mailbox
+NO_BROADCASTS = (
+    "this broker cannot broadcast, which remote control and events need. To watch a worker, set its [http] listen"
+)
 
 Reply = dict[str, Any]  # node name -> its reply
 Replies = list[Reply] | None
@@ -209,13 +213,15 @@ def _drop(reason: object) -> None:
 
 @contextlib.contextmanager
 def channel_of(connection: Any) -> Iterator[Any]:
-    """Open a channel for the block. Raise BrokerError if the connection is lost or the broker closes the channel.
+    """Open a channel for the block. Raise BrokerError if the connection or channel is lost, or cannot broadcast.
 
     If the block raises, the connection is dropped without the closing handshake: an interrupt or time limit may have
     struck in the middle of a reply, and waiting for the next one could hang forever.
     """
     try:
         channel = connection.channel()
+        if not can_broadcast(channel):
+            raise NoBroadcastsError(NO_BROADCASTS)
         yield channel
         channel.close()
     except _errors(connection) as exc:

@@ -134,6 +134,7 @@ def survey(
     driver = impatient_driver(app.settings)
     health = driver.health()
     found: Mapping[str, NodeReport] = {}
+    nodes = nodes and health.has_broadcasts
     if nodes and not health.blocked:
         try:
             with Control(app).connected() as control:

@@ -26,6 +26,7 @@ from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
 from greenworker.app.services import connect, limit_store
 from greenworker.base.records import record
 from greenworker.broker.drivers import connection_driver_class
+from greenworker.broker.listener import can_broadcast
 from greenworker.broker.publisher import Publisher
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
 from greenworker.limits.store import RUNNING, TAKEN, WAITING, ClaimResult, LimitStore, PermitClaim
@@ -186,7 +187,7 @@ class StaleLocks:
         try:
             listeners = listening.count_others(node_queue(""))
             limit = limit if listeners is None else listeners
-            if limit == 0:
+            if limit == 0 or not can_broadcast(connection.default_channel):
                 return
             query = Broadcast("query_task", {"ids": sorted(ids)})
             for reply in ask(

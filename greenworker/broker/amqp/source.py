@@ -74,6 +74,10 @@ class AmqpSource(Source):
     def unsettled(self) -> int:
         return self._consumption.unsettled
 
+    @property
+    def poll_problem(self) -> str:
+        return self._consumption.problem
+
     def set_prefetch(self, count: int) -> None:
         self._consumption.set_prefetch(count)
         self.wake()

@@ -13,25 +13,31 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
+from urllib.parse import quote
 
 from kombu.entity import Exchange
 from kombu.messaging import Producer
 
+from greenworker.broker.beat import BeatOptions, BeatStore
 from greenworker.broker.connection import KOMBU_PREFIX, ConnectionOptions, open_kombu, queue_depth
 from greenworker.broker.connection_pool import not_confirmed, not_published
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.driver import Driver
+from greenworker.broker.health import ServerHealth
+from greenworker.broker.kombu.beat import LocalBeatStore
 from greenworker.broker.kombu.source import KombuSource, kombu_queue
 from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.source import Source, SourceOptions
-from greenworker.errors import BrokerError
+from greenworker.errors import BrokerError, RefusedError
 from greenworker.green.base import LoopWaiter
+from greenworker.settings.urls import scheme_of
 
 logger = logging.getLogger(__name__)
 
 RETRY_DELAY = 0.2  # seconds between attempts to publish
 # ``expiration`` is omitted because kombu takes it in seconds. Workers honor the ``expires`` header.
 _PROPERTIES = frozenset({"correlation_id", "reply_to", "priority", "delivery_mode", "message_id", "type"})
+_PROPERTIES |= {"MessageGroupId", "message_attributes"}  # for SQS
 
 
 class KombuDriver(Driver):
@@ -39,8 +45,7 @@ class KombuDriver(Driver):
 
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:
-        plain = url.removeprefix(KOMBU_PREFIX)
-        return open_kombu(url, lambda: connecting.make_kombu(plain, connect_timeout=connecting.connect_timeout))
+        return open_kombu(url, lambda: _make_connection(url, connecting))
 
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
         connection = self.open(self.urls[0], self.connecting)
@@ -59,8 +64,27 @@ class KombuDriver(Driver):
     def publisher(self, options: PublisherOptions) -> Publisher:
         return KombuPublisher(self.connect, options)
 
+    def health(self) -> ServerHealth:
+        with self.connect() as connection:
+            has_broadcasts = bool(getattr(connection.default_channel, "supports_fanout", True))
+        return ServerHealth(scheme_of(self.urls[0]), has_broadcasts=has_broadcasts)
+
+    def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
+        path = options.state_directory / f"{quote(options.app, safe='')}.beat"
+        return LocalBeatStore(self.publisher(publishing), path)
+
 
 DRIVER = KombuDriver
+
+
+def _make_connection(url: str, connecting: ConnectionOptions) -> Any:
+    connection = connecting.make_kombu(url.removeprefix(KOMBU_PREFIX), connect_timeout=connecting.connect_timeout)
+    transport = connection.transport
+    if transport.driver_type == "sqs":
+        from greenworker.broker.kombu.sqs_channel import corrected_channel  # needs boto3
+
+        transport.Channel = corrected_channel(transport.Channel)
+    return connection
 
 
 @functools.cache  # once, not after each reconnect
@@ -102,6 +126,10 @@ class KombuPublisher:
                 raise not_published("other callers kept the producer connection busy", pending)
             try:
                 self._publish(pending, deadline)
+            except RefusedError as exc:
+                self._drop()  # the next attempt declares the queue again, and reads the credentials again
+                exc.unpublished = pending
+                raise
             except BaseException as exc:  # includes a time limit raised in this greenlet halfway through a write
                 errors = self._errors()
                 if self._connection is not None:  # the first message in ``pending`` may have been written

@@ -212,6 +212,8 @@ class KombuSource(Source):
             consumer.consume()  # type: ignore[no-untyped-call]
         except self._errors():
             raise
+        except BrokerError:
+            raise
         except Exception as exc:  # transports have their own types, for example for a missing predefined queue
             raise BrokerError(f"queue {queue.name}: {type(exc).__name__}: {exc}") from exc
         self._consumers[queue.name] = consumer

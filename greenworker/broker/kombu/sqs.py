@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from queue import Empty
 from typing import Any
 
 from botocore.exceptions import ClientError
 
-from greenworker.base.records import record
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.kombu.source import KombuSource
@@ -29,15 +30,21 @@ logger = logging.getLogger(__name__)
 BATCH = 10  # SQS's limit of messages per request
 CHECK_INTERVAL = 0.5  # seconds between looks for messages whose visibility timeout has to be extended
 RETRY_DELAY = 1.0
+REFUSAL_TIMEOUT = 1.0  # seconds after which a poll that is still open counts as accepted
+REPLY_TIMEOUT = 10.0  # seconds beyond its wait time after which a poll counts as unanswered; boto3 retries for minutes
 DEFAULT_VISIBILITY_TIMEOUT = 30  # SQS's default, in seconds; assumed if we may not read the queue's
 
 
-@record
+@dataclass
 class _Poller:
     """The thread that polls a queue, and that queue's visibility timeout in seconds."""
 
     thread: LoopThread
     visibility_timeout: int
+    # Written by the thread, read by any:
+    open_since: float = math.inf  # when the current poll began (monotonic)
+    has_polled: bool = False
+    error: str = ""  # the code or type of the last poll's error
 
 
 class SqsSource(KombuSource):
@@ -52,6 +59,20 @@ class SqsSource(KombuSource):
         self._held: dict[str, tuple[str, Any, float]] = {}
         self._settling = threading.Lock()  # so that an extension cannot hide a message that was just requeued
         self._extender = LoopThread("sqs-visibility", self._keep_invisible)
+
+    @property
+    def poll_problem(self) -> str:
+        for queue, poller in self._pollers.copy().items():
+            if poller.thread.stopping:
+                continue
+            open_for = time.monotonic() - poller.open_since
+            if poller.error:
+                return f"it cannot consume queue {queue}: {poller.error} (see the log)"
+            if open_for > self._channel.wait_time_seconds + REPLY_TIMEOUT:
+                return f"it cannot consume queue {queue}: SQS does not answer"
+            if not poller.has_polled and open_for < REFUSAL_TIMEOUT and self._channel.qos.can_consume():
+                return f"it has not polled queue {queue} yet"
+        return ""
 
     def pump(self, timeout: float) -> None:
         with self._detect_loss():
@@ -172,13 +193,47 @@ class SqsSource(KombuSource):
                 thread.wait(RETRY_DELAY)
                 continue
             try:
-                channel._get_bulk(queue)  # calls ``_on_message``; kombu has no public way to poll a single queue
-            except Empty:
-                thread.pause((self._interval or 0.0) if pauses else 0.0)
-            except self._errors() as exc:
-                self._failure = exc
-                self._waiter.notify()
-                return
+                if not self._poll_once(queue):
+                    thread.pause((self._interval or 0.0) if pauses else 0.0)
+            except Exception as exc:  # kombu and boto3 raise many types
+                if self._needs_reconnect(exc):
+                    self._failure = exc
+                    self._waiter.notify()
+                    return
+                self._record_error(queue, exc)
+                thread.pause(RETRY_DELAY)
+
+    def _poll_once(self, queue: str) -> bool:
+        """Return whether there were messages."""
+        poller = self._pollers[queue]
+        poller.open_since = time.monotonic()
+        try:
+            self._channel._get_bulk(queue)  # calls ``_on_message``; kombu has no public way to poll a single queue
+            received = True
+        except Empty:
+            received = False
+        finally:
+            poller.open_since = math.inf
+        if poller.error:
+            logger.info("Queue %s is available again, consuming it", queue)
+        poller.error = ""
+        poller.has_polled = True
+        return received
+
+    def _needs_reconnect(self, error: Exception) -> bool:
+        """Return whether a new connection may help. It interrupts all queues, and their running tasks may run again."""
+        code = _error_code(error)
+        if code.endswith(("NonExistentQueue", "QueueDoesNotExist")):
+            return not self._channel.predefined_queues  # kombu creates the others when it connects
+        return isinstance(error, self._errors()) and "AccessDenied" not in code
+
+    def _record_error(self, queue: str, error: Exception) -> None:
+        poller = self._pollers[queue]
+        code = _error_code(error)
+        if code != poller.error:
+            is_unexpected = not isinstance(error, ClientError)
+            logger.error("Cannot consume queue %s, will keep retrying: %s", queue, error, exc_info=is_unexpected)
+        poller.error = code
 
     def _on_message(self, queue: str, message: Any) -> None:
         self._hold(queue, message)
@@ -211,3 +266,9 @@ class SqsSource(KombuSource):
                 self._hold(queue, message)  # first, so that a failure is retried only after another third
             timeout = self._pollers[queue].visibility_timeout
             self._request("change_message_visibility_batch", queue, messages, VisibilityTimeout=timeout)
+
+
+def _error_code(error: Exception) -> str:
+    """Return SQS's code for an error, or else its type. Its text may name the account, and ``/readyz`` is public."""
+    details = error.response.get("Error", {}) if isinstance(error, ClientError) else {}
+    return str(details.get("Code") or type(error).__name__)

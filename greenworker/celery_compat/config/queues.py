@@ -106,8 +106,10 @@ def _broker_dead_letters(celery: Any, settings: Settings, name: str, arguments: 
     if native_driver_class(settings.broker.url[0]).has_dead_letter_exchanges:
         return "x-dead-letter-exchange" in arguments
     # On SQS a project can predefine all its queues. No other queue can then be used or created for dead letters.
-    predefined = (celery.conf.broker_transport_options or {}).get("predefined_queues") or {}
-    return bool(predefined) and f"{name}.dead".replace(".", "-") not in predefined
+    options = celery.conf.broker_transport_options or {}
+    predefined = options.get("predefined_queues") or {}
+    prefix = options.get("queue_name_prefix", "")
+    return bool(predefined) and f"{prefix}{name}.dead".replace(".", "-") not in predefined
 
 
 def _with_overrides(celery: Any, settings: Settings, queue: Any) -> Any:

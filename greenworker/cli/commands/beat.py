@@ -46,7 +46,7 @@ _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 DESCRIPTION = """\
 Send an app's periodic tasks when they are due, for workers to run. The schedule comes from the [beat NAME] sections of
 the INI file and from the app's code. Workers started with -B do the same alongside their tasks. Only one of these nodes
-sends at a time, and another takes over if it disappears."""
+sends at a time, and another takes over if it disappears. On SQS and kombu's other transports, run only one."""
 
 EPILOG = """\
 signals:

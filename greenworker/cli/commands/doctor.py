@@ -98,7 +98,7 @@ def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> 
     yield from findings.check_server("broker", mask(app.settings.broker.url), found.broker)
     if found.nodes:
         yield Finding(OK, "workers", f"{len(found.nodes)} replied: {listing(found.nodes)}")
-    elif found.broker.alarms:
+    elif found.broker.alarms or not found.broker.has_broadcasts:
         yield Finding(UNKNOWN, "workers", deployment.no_workers(app, found, timeout))
     else:
         fix = "start a worker, or raise --timeout if the workers are busy"

@@ -190,6 +190,9 @@ class TaskSearch:
         if counts == self._dead_counts:
             return {}
         self._dead_counts = counts
+        if broker_of(self._app.settings.broker.url[0]).driver == "kombu":
+            self._warn("The dead letters were not searched, because this broker's queues cannot be browsed")
+            return {}
         with contextlib.ExitStack() as cleanup:
             for each in itertools.islice(find_dead_letters(self._app, list(counts), cleanup), MAX_SCANNED):
                 if each.content.id == self._id:

@@ -1,36 +1,28 @@
-"""Guarantees on SQS, which moto imitates. Each public function tests the row of the same name.
-
-moto, the workers and the client share a network namespace with only a loopback device, so nothing can reach Amazon.
-"""
+"""Guarantees on SQS, which moto imitates. Each public function tests the row of the same name."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
 
-import pytest
-
-from tests.support.celery_versions import install
 from tests.support.journal import Journal
-from tests.support.polling import wait_until
+from tests.support.moto_server import moto_server, sqs_environment
 from tests.support.programs import load_program
 from tests.support.reliability.trial import Figures, Tally, Trial
-from tests.support.worker import Worker, environment
+from tests.support.worker import Worker
 
 VISIBILITY_TIMEOUT = 5.0  # as in the project
 POLL_DURATION = 10.0  # kombu's default
-UNSHARE = ("unshare", "--map-root-user", "--net")
 
 
 class Sqs:
-    """Starts workers and sends tasks in the namespace of the process ``pid``."""
+    """Starts workers and sends tasks in the namespace that ``launcher`` enters."""
 
-    def __init__(self, trial: Trial, pid: int, environ: dict[str, str]) -> None:
+    def __init__(self, trial: Trial, launcher: tuple[str, ...], environ: dict[str, str]) -> None:
         self._trial, self._environ = trial, environ
-        self._enter = ("nsenter", f"--target={pid}", "--user", "--net", "--preserve-credentials")
+        self._enter = launcher
 
     def worker(self, name: str, *arguments: str) -> Worker:
         arguments = ("-P", self._trial.pool, "-Q", "celery,empty,unused", *arguments)
@@ -45,26 +37,11 @@ class Sqs:
 
 @contextlib.contextmanager
 def _moto(trial: Trial) -> Iterator[Sqs]:
-    if subprocess.run([*UNSHARE, "ip", "link"], capture_output=True, check=False).returncode:
-        pytest.skip("SQS is tested in a network namespace, which unshare and ip cannot make here")
-    journal, log = Journal(trial.folder / "journal"), trial.folder / "moto.log"
+    journal = Journal(trial.folder / "journal")
     trial.tally = Tally(journal.path)
     (trial.folder / "project.py").write_text(load_program("sqs/project"))
-    environ = environment(trial.folder, journal.environ)
-    environ["PYTHONPATH"] += os.pathsep + str(install("sqs", ["moto[sqs]>=5", "flask-cors"], 300.0))
-    environ |= {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_EC2_METADATA_DISABLED": "true"}
-    environ |= {"AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull, "no_proxy": "*"}
-    command = ["sh", "-c", 'ip link set lo up && exec "$0" -m moto.server -H 127.0.0.1 -p 5000', sys.executable]
-    with log.open("wb") as output:
-        server = subprocess.Popen(
-            [*UNSHARE, "setpriv", "--pdeathsig", "KILL", *command], env=environ, stdout=output, stderr=output
-        )
-    try:
-        wait_until(lambda: "Running on" in log.read_text(), 60.0, "moto listens", log.read_text)
-        yield Sqs(trial, server.pid, environ)
-    finally:
-        server.kill()
-        server.wait(10.0)
+    with moto_server(trial.folder) as launcher:
+        yield Sqs(trial, launcher, sqs_environment(trial.folder, journal.environ))
 
 
 def empty_sqs_queues(trial: Trial) -> Figures:
