@@ -154,6 +154,10 @@ def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
     if isinstance(exc, celery_errors.Retry):
         retry = Retry(str(exc), exc.exc, exc.when)
         retry.sent = True  # Task.retry has sent it
+        # For the circuit breaker: ``exc.exc`` may be a picklable stand-in, but the original is among the arguments.
+        reasons = (each for each in exc.args if isinstance(each, BaseException) and each is not exc)
+        retry.__cause__ = next(reasons, exc.__cause__)
+        retry.__context__ = exc.__context__
         return Retried(retry, traceback)
     if isinstance(exc, celery_errors.Ignore):
         return Ignored()

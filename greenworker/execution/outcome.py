@@ -7,11 +7,14 @@ settlement.py says what happens to the message.
 from __future__ import annotations
 
 from dataclasses import field
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.records import record
 from greenworker.errors import Reject, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
+
+if TYPE_CHECKING:
+    from greenworker.limits.verdict import Verdict
 
 
 class Outcome:
@@ -59,6 +62,7 @@ class Failed(Outcome):
     error: BaseException = field()
     traceback: str = field()
     expected: bool = False
+    verdict: Verdict | None = None  # for the circuit breaker, from a child process
 
     state = result_state = FAILURE
 
@@ -83,6 +87,7 @@ class Retried(Outcome):
 
     retry: Retry
     traceback: str = field()
+    verdict: Verdict | None = None  # as in Failed
 
     state = result_state = RETRY
     runs_again = True

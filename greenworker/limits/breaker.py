@@ -1,25 +1,24 @@
 """The circuit breaker's states and their transitions, without I/O.
 
 A breaker is closed, open until a point in time, or recovering: it then admits one task, the probe, and doubles that
-limit after each round of successes. All workers share it through the limit store, so its times are Unix times.
+limit after each round of successes, or after some time without a failure. All workers share it through the limit store,
+so its times are Unix times.
 
-Rule: a run that began before the breaker last opened says nothing about the service now, and changes nothing.
+Rule: a run that began before the breaker last opened says nothing about the service now. It changes nothing, and
+does not count towards the limit.
 """
 
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from dataclasses import asdict, fields, replace
-from email.utils import parsedate_to_datetime
-from typing import Any
 
 from greenworker.base.records import record
 
 FIRST_PAUSE, MAX_PAUSE = 5.0, 45.0  # seconds; the second is the default of max_pause
 RECOVERED = 32  # the limit at which a recovering breaker closes
 MIN_TTL = 3_600.0  # seconds for which an open breaker is remembered after its pause, if no task comes
-MAX_CHAIN = 5  # exceptions that are searched for a response
+MIN_GROWTH_INTERVAL = 1.0  # seconds
 
 
 @record
@@ -39,6 +38,8 @@ class Breaker:
     ``failed_at`` has the recent failures, and ``streak`` counts those since the last success. ``pause`` is the length
     of the last pause, and ``limit`` the number of tasks that may run after it. ``budget``, ``key`` (the value, as text)
     and ``error`` are for operators.
+
+    From ``growing_since``, which is 0 until the probe starts, the limit doubles every ``growth_interval`` seconds.
     """
 
     budget: str = ""
@@ -50,6 +51,8 @@ class Breaker:
     until: float = 0.0
     pause: float = 0.0
     limit: int = 0
+    growing_since: float = 0.0
+    growth_interval: float = 0.0
 
     @classmethod
     def of(cls, text: str) -> Breaker:
@@ -73,52 +76,58 @@ class Breaker:
         """Return the seconds for which the store must keep this state."""
         return max(MIN_TTL, rule.window) + rule.max_pause if self.opened_at else rule.window
 
+    def limit_at(self, now: float) -> int:
+        """Return ``limit`` as it has grown by ``now``, up to RECOVERED."""
+        if not (self.growing_since and self.growth_interval):
+            return self.limit
+        doublings = int(max(0.0, now - self.growing_since) / self.growth_interval)
+        return min(self.limit << min(doublings, RECOVERED), RECOVERED)
+
     def allowed(self, rule: BreakerRule, now: float) -> int | None:
         """Return how many tasks may run at once, or None for any number."""
         if self.opened_at:
-            return 0 if now < self.until else self.limit
+            if now < self.until:
+                return 0
+            limit = self.limit_at(now)
+            return limit if limit < RECOVERED else None
         # Halfway there without a success, start no more tasks than it takes to open: each would spend a retry.
         recent = len(self._recent(rule, now))
         return max(1, rule.failures - recent) if 2 * min(self.streak, recent) >= rule.failures else None
 
-    def after_failure(self, rule: BreakerRule, seen: Breaker, now: float, retry_after: float | None) -> Breaker:
-        """Return the state after the failure of a run that began in the state ``seen``."""
+    def after_start(self, seen: Breaker, now: float) -> Breaker:
+        """Return the state after a run has begun in the state ``seen``. Time without any run proves nothing."""
+        is_probe = self.opened_at and self.opened_at == seen.opened_at and not self.growing_since
+        return replace(self, growing_since=now) if is_probe else self
+
+    def after_failure(
+        self, rule: BreakerRule, seen: Breaker, now: float, retry_after: float | None, runtime: float = 0.0
+    ) -> Breaker:
+        """Return the state after the failure of a run that began in the state ``seen``, ``runtime`` seconds ago."""
         if self.opened_at not in {0.0, seen.opened_at}:
             return self
         failed_at = (*self._recent(rule, now), now)
         if retry_after is None and self.limit != 1 and len(failed_at) < rule.failures:
-            return replace(self, failed_at=failed_at, streak=self.streak + 1)
+            return replace(self, failed_at=failed_at, streak=self.streak + 1, growing_since=now)
         pause = min(2 * self.pause or FIRST_PAUSE, rule.max_pause)
         until = now + (pause if retry_after is None else min(retry_after, rule.max_pause))
-        return replace(self, failed_at=(), streak=0, opened_at=now, until=until, pause=pause, limit=1)
+        growth_interval = max(MIN_GROWTH_INTERVAL, until - now)
+        if retry_after is None:  # a probe of a host that does not answer needs as long to fail
+            growth_interval = max(growth_interval, 2 * runtime)
+        return Breaker(opened_at=now, until=until, pause=pause, limit=1, growth_interval=growth_interval)
 
-    def after_success(self, seen: Breaker, max_running: int) -> Breaker:
+    def after_success(self, seen: Breaker, max_running: int, now: float) -> Breaker:
         """Return the state after the success of a run that began in the state ``seen``."""
         if not self.opened_at:
             return replace(self, streak=0)
         if (self.opened_at, self.limit) != (seen.opened_at, seen.limit):
             return self
-        return (
-            CLOSED if 2 * self.limit >= min(RECOVERED, max_running) else replace(self, limit=2 * self.limit, streak=0)
-        )
+        limit = 2 * self.limit_at(now)
+        if limit >= min(RECOVERED, max_running):
+            return CLOSED
+        return replace(self, limit=limit, streak=0, growing_since=now)
 
     def _recent(self, rule: BreakerRule, now: float) -> list[float]:
         return [at for at in self.failed_at if at > now - rule.window]
 
 
 CLOSED = Breaker()
-
-
-def retry_after(error: BaseException | None, now: float) -> float | None:
-    """Return the seconds in the Retry-After header of an HTTP response that ``error`` or its causes carry, if any."""
-    for _ in range(MAX_CHAIN):
-        if error is None:
-            break
-        with suppress(Exception):  # it has no such header, or the project's objects are not what they seem
-            carrier: Any = error
-            headers = vars(error).get("hdrs") or carrier.response.headers  # urllib; requests and httpx
-            text = str(headers["Retry-After"])
-            seconds = int(text) if text.strip().isdigit() else parsedate_to_datetime(text).timestamp() - now
-            return seconds if seconds > 0 else None
-        error = error.__cause__ or error.__context__
-    return None

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import field
 from typing import Protocol
 
@@ -31,7 +31,7 @@ from greenworker.base import units
 from greenworker.base.records import record
 
 ANY_AGE = 3_650 * units.DAY  # a ``within`` that covers all side queues, even after years of downtime
-FORGET_AFTER = 60.0  # idle seconds (or lease_timeout, if longer) after which a side queue may be deleted
+FORGET_AFTER = 60.0  # seconds; the minimum of ``forget_after``
 IN_USE_AFTER = FORGET_AFTER / 3  # seconds after which renewing a permit also renews the mark: a task still runs
 SIDE_QUEUE_PAGE_SIZE = 1_000  # side queues per reply
 HORIZON = 0.5  # the maximum seconds ahead for which starts are reserved
@@ -98,6 +98,8 @@ class PermitClaim:
     ``side`` is the entry of the side queue for these permits, if any. With ``will_defer``, that queue's mark changes if
     no permit is free, because the caller will then put a message there. ``location`` is stored with the permit. With
     ``permits=0``, a current holder keeps its permit, and anyone else only learns who the holder is.
+
+    The holders whose names start with ``group``, if that is set, get at most ``group_permits`` of the permits.
     """
 
     name: str
@@ -107,6 +109,8 @@ class PermitClaim:
     side: str = ""
     will_defer: bool = False
     location: TaskLocation | None = None
+    group: str = ""
+    group_permits: int = 0
 
 
 @record
@@ -202,10 +206,31 @@ class LimitStore(Protocol):
         """Disconnect. Idempotent; a later call reconnects."""
 
 
-def all_side_queues(store: LimitStore) -> list[SideQueue]:
-    """Return every listed side queue, however old its mark. Raises the same errors as ``side_queues``."""
+class SideQueueIndex(Protocol):
+    """A second list of the side queues, on a broker that is not the limit store. Calls block, and raise BrokerError."""
+
+    def add(self, sides: Collection[SideQueue]) -> None:
+        """Add side queues. Idempotent."""
+
+    def read(self) -> list[SideQueue]:
+        """Return the side queues, some of which may have been deleted."""
+
+    def sync(self, listed: Collection[SideQueue]) -> list[SideQueue]:
+        """Add those ``listed`` in the limit store, drop deleted ones, and return those that the store lacks."""
+
+
+def forget_after(lease_timeout: float) -> float:
+    """Return for how many seconds a side queue must be idle, and a worker running, before that deletes it.
+
+    By then, the messages that a killed worker had fetched from it are back.
+    """
+    return max(FORGET_AFTER, 1.5 * lease_timeout + IN_USE_AFTER)
+
+
+def all_side_queues(store: LimitStore, within: float = ANY_AGE) -> list[SideQueue]:
+    """Like ``LimitStore.side_queues``, but return all pages."""
     found: list[SideQueue] = []
-    while more := store.side_queues(ANY_AGE, len(found)):
+    while more := store.side_queues(within, len(found)):
         found += more
     return found
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from greenworker.app.limits import limits_of
 from greenworker.app.remote.breakers import count_held, open_breakers
 from greenworker.app.services import limit_store
 from greenworker.base.clock import Timer
@@ -17,22 +18,25 @@ from greenworker.base.units import format_duration
 from greenworker.errors import GreenworkerError
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.limits.breaker import Breaker, BreakerRule, retry_after
+from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.gates import Gate
 from greenworker.limits.store import LimitStore
-from greenworker.protocol.display import bounded_repr, safe_str
+from greenworker.limits.verdict import MAX_TEXT, Verdict, describe, judge
+from greenworker.protocol.display import bounded_repr
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
 MAX_SWAPS = 10  # attempts to store a change while other workers store theirs
-MAX_TEXT = 200  # characters of a key or an error
 FIRST_SUMMARY, SUMMARY_INTERVAL = 3.0, 60.0  # seconds
 
 
 @record
 class RunReport:
-    """How a run ended that began when the breaker ``name`` was in the state ``seen``. A success has no ``error``."""
+    """How a run ended that began when the breaker ``name`` was in the state ``seen``. A success has no ``error``.
+
+    With ``is_start``, the run has only just begun.
+    """
 
     name: str
     gate: Gate
@@ -40,6 +44,8 @@ class RunReport:
     key: str = ""
     error: str = ""
     retry_after: float | None = None
+    runtime: float = 0.0
+    is_start: bool = False
 
 
 def report_of(name: str, gate: Gate, seen: Breaker, request: Request, outcome: Outcome) -> RunReport | None:
@@ -49,22 +55,34 @@ def report_of(name: str, gate: Gate, seen: Breaker, request: Request, outcome: O
     if not isinstance(outcome, Failed | Retried | TimedOut):
         return None
     assert gate.breaker is not None
-    error, message = outcome.error, request.message
-    wait = retry_after(error, time.time())
-    if wait is None and not _counts(gate.breaker, outcome):
+    verdict = _verdict_of(gate.breaker, outcome)
+    if not verdict.error:
         return RunReport(name, gate, seen)
+    message = request.message
     value = gate.key.value(message.args, message.kwargs, message.headers)
     key = "" if gate.key.kind == "task" else value if isinstance(value, str) else bounded_repr(value)
-    return RunReport(name, gate, seen, key[:MAX_TEXT], f"{type(error).__name__}: {safe_str(error)}"[:MAX_TEXT], wait)
+    runtime = time.monotonic() - request.started_at if request.started_at else 0.0
+    return RunReport(name, gate, seen, key[:MAX_TEXT], verdict.error, verdict.retry_after, runtime)
 
 
-def _counts(rule: BreakerRule, outcome: Outcome) -> bool:
-    if not rule.exceptions:
-        return not (isinstance(outcome, Failed) and outcome.expected)
-    if isinstance(outcome.error, rule.exceptions):
-        return True
-    # Celery has a class of its own for this error.
-    return isinstance(outcome, TimedOut) and any(each.__name__ == "TimeLimitExceeded" for each in rule.exceptions)
+def with_verdict(request: Request, outcome: Outcome) -> Outcome:
+    """Return the outcome with its verdict, if the task has a breaker. A child process sends that to its worker."""
+    if isinstance(outcome, Failed | Retried):
+        for gate in limits_of(request.task).gates:
+            if gate.breaker is not None:
+                return replace(outcome, verdict=_verdict_of(gate.breaker, outcome))
+    return outcome
+
+
+def _verdict_of(rule: BreakerRule, outcome: Failed | Retried | TimedOut) -> Verdict:
+    now = time.time()
+    if isinstance(outcome, Failed):
+        return outcome.verdict or judge(rule, outcome.error, now, expected=outcome.expected)
+    if isinstance(outcome, Retried):
+        return outcome.verdict or judge(rule, outcome.retry, now)
+    if any(each.__name__ == "TimeLimitExceeded" for each in rule.exceptions):  # Celery has a class of its own
+        return Verdict(describe(outcome.error))
+    return judge(rule, outcome.error, now)
 
 
 class Breakers:
@@ -102,9 +120,12 @@ class Breakers:
 
     @staticmethod
     def _after(old: Breaker, rule: BreakerRule, report: RunReport) -> Breaker:
+        now = time.time()
+        if report.is_start:
+            return old.after_start(report.seen, now)
         if not report.error:
-            return old.after_success(report.seen, report.gate.count)
-        new = old.after_failure(rule, report.seen, time.time(), report.retry_after)
+            return old.after_success(report.seen, report.gate.count, now)
+        new = old.after_failure(rule, report.seen, now, report.retry_after, report.runtime)
         return old if new is old else replace(new, budget=report.gate.budget, key=report.key, error=report.error)
 
     def close(self, pattern: str, key: str | None) -> list[str]:

@@ -29,7 +29,7 @@ from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.limits.breaker import CLOSED, Breaker
 from greenworker.limits.gates import Gate
-from greenworker.limits.store import HORIZON, NO_MARK, SideQueue, StartsClaim
+from greenworker.limits.store import HORIZON, NO_MARK, PermitClaim, SideQueue, StartsClaim
 from greenworker.middleware.breakers import Breakers, RunReport, report_of
 from greenworker.middleware.max_running import CHECK_DELAY, MaxRunningLimiter, Permit
 
@@ -60,6 +60,13 @@ class Question:
     wait: float | None = None
     permits: list[Permit] = field(default_factory=list)
 
+    def admits(self, held: Permit) -> bool:
+        """Return whether the breaker still allows what it did when ``held`` was granted."""
+        if self.allowed is None or self.allowed >= held.claim.permits:
+            return True
+        is_same_recovery = held.breaker.opened_at == self.breaker.opened_at
+        return is_same_recovery and 0 < held.claim.group_permits <= self.allowed
+
 
 class TimedLimiter(MaxRunningLimiter):
     """Manages the permits of timed gates. It changes its collections by single operations, and needs no lock."""
@@ -76,6 +83,7 @@ class TimedLimiter(MaxRunningLimiter):
         self._wanted: dict[str, SideQueue] = {}  # by name, the longest wanted first
         self._timers: dict[str, tuple[TimerEntry, SideQueue]] = {}  # by name, for those that wait for a point in time
         self._fetched: dict[str, str] = {}  # holder -> side queue, of the permits whose tasks have not started
+        self._recovering: set[SideQueue] = set()  # those whose breakers may allow more by the next sweep
         self._is_job_due = False
         breakers.on_closed.append(self._wake_all)
 
@@ -120,7 +128,13 @@ class TimedLimiter(MaxRunningLimiter):
 
     def before_run(self, request: Request) -> None:
         permit = self._permits.get(request)
-        if permit is not None and self._fetched.pop(permit.claim.holder, ""):
+        if permit is None:
+            return
+        if permit.breaker.opened_at and not permit.breaker.growing_since:
+            gate = self._by_name[permit.side.task]
+            self._reports.append(RunReport(permit.side.key, gate, permit.breaker, is_start=True))
+            self._work_soon()
+        if self._fetched.pop(permit.claim.holder, ""):
             self._want(permit.side)
 
     def on_skipped(self, request: Request, outcome: Outcome) -> None:
@@ -178,6 +192,11 @@ class TimedLimiter(MaxRunningLimiter):
         self._unmarked[side.name] = side
         if is_first:
             self._timer.call_later(CHECK_DELAY, self._work_soon)
+
+    def sweep(self) -> None:
+        while self._recovering:
+            self._want(self._recovering.pop())
+        super().sweep()
 
     def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
         for side in sides:
@@ -273,7 +292,7 @@ class TimedLimiter(MaxRunningLimiter):
                 each.wanted = min(each.wanted, each.allowed)
             if each.allowed == 0:
                 each.wait = each.breaker.until - now
-            elif each.held is not None and (each.allowed is None or each.allowed >= each.held.claim.permits):
+            elif each.held is not None and each.admits(each.held):
                 each.permits = [replace(each.held, breaker=each.breaker)]
 
     def _ask_rates(self, questions: Sequence[Question]) -> None:
@@ -287,7 +306,7 @@ class TimedLimiter(MaxRunningLimiter):
 
     def _ask_permits(self, questions: Sequence[Question]) -> None:
         now, asking = self._clock.monotonic(), [each for each in questions for _ in range(each.wanted)]
-        claims = [self._claim(each.side, at_most=each.allowed) for each in asking]
+        claims = [self._claim_for(each) for each in asking]
         answers = self._client.store.acquire(claims) if claims else []
         for each, claim, answer in zip(asking, claims, answers, strict=True):
             if answer.holder == claim.holder:
@@ -298,6 +317,14 @@ class TimedLimiter(MaxRunningLimiter):
         for each in short:
             each.wait = None  # it waits for a task to finish
 
+    def _claim_for(self, question: Question) -> PermitClaim:
+        """Return a claim under which runs from before the breaker opened count only towards ``max_running``."""
+        if not question.breaker.opened_at or question.allowed is None:
+            return self._claim(question.side, at_most=question.allowed)
+        claim = self._claim(question.side)
+        group = f"{question.breaker.opened_at}:"
+        return replace(claim, holder=group + claim.holder, group=group, group_permits=question.allowed)
+
     def _conclude(self, question: Question) -> None:
         side, permits = question.side, question.permits
         if question.answer is not None:
@@ -307,6 +334,8 @@ class TimedLimiter(MaxRunningLimiter):
             self._want_in(side, question.wait)
         elif not permits:
             self._mark_full(side)
+            if question.breaker.opened_at:
+                self._recovering.add(side)
         for permit in permits:
             self._fetched[permit.claim.holder] = side.name
         if permits:

@@ -54,6 +54,18 @@ def test_permits_per_name_are_limited(store: LimitStore) -> None:
     assert holders(store, PermitClaim("other", "a", LONG)) == ["a"]
 
 
+def test_a_group_has_its_own_limit_within_the_total(store: LimitStore) -> None:
+    def is_granted(holder: str, group_permits: int) -> bool:
+        claim = PermitClaim("name", holder, LONG, permits=3, group="new:", group_permits=group_permits)
+        return holders(store, claim) == [holder]
+
+    store.acquire([PermitClaim("name", "old", LONG)])
+    assert is_granted("new:a", 1)
+    assert not is_granted("new:b", 1)
+    assert is_granted("new:b", 8)
+    assert not is_granted("new:c", 8)
+
+
 def test_only_one_concurrent_claim_gets_permit(store: LimitStore) -> None:
     claims = [PermitClaim("name", str(number), LONG) for number in range(200)]
     with ThreadPoolExecutor(8) as threads:

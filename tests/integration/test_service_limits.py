@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -35,6 +36,16 @@ from tests.support.tiers import quick_only
 from tests.support.worker import REPOSITORY, run, write_ini
 
 MODULE = "tests.support.service_tasks"
+HTTP_ERRORS = {
+    "requests": "requests.HTTPError",
+    "httpx": "httpx.HTTPStatusError",
+    "urllib": "urllib.error.HTTPError",
+    "aiohttp": "aiohttp.ClientResponseError",
+    "botocore": "botocore.exceptions.ClientError",
+    "openai": "openai.RateLimitError",
+    "stripe": "stripe.StripeError",
+}
+LIBRARIES = quick_only(HTTP_ERRORS, "requests", "httpx", "urllib")
 SECTIONS: dict[str, dict[str, object]] = {
     "task tests.retry.*": {"autoretry_for": "KeyError, OSError", "max_retries": 2, "default_retry_delay": "0s"},
     "task tests.time.*": {"time_limit": "300ms"},
@@ -45,6 +56,10 @@ SECTIONS: dict[str, dict[str, object]] = {
     "limit tests.pause.*": {"pause_after": "4 failures in 1m per argument account", "max_pause": "1s"},
     "limit tests.wait.*": {"pause_after": "9 failures in 1m per argument account", "pause_on": "KeyError"},
     "task tests.wait.other": {"autoretry_for": "Exception", "default_retry_delay": "0s"},
+    "limit tests.handling": {
+        "pause_after": "1 failures in 1m per argument account",
+        "pause_on": ", ".join(error for library, error in HTTP_ERRORS.items() if find_spec(library)),
+    },
     "limit tests.all.*": {
         "rate_limit": "20/s per argument account",
         "max_running": "2 per argument account",
@@ -216,7 +231,8 @@ def test_pause_on_narrows_the_failures(scene: Services) -> None:
 class Busy(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(429)
-        self.send_header("Retry-After", "40")
+        if not self.path.startswith("/silent"):
+            self.send_header("Retry-After", "1" if self.path == "/briefly" else "40")
         self.end_headers()
 
     def log_message(self, *args: Any) -> None:
@@ -232,11 +248,48 @@ def busy_url() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("task", ["plain", "other"])  # the second one retries
-@pytest.mark.parametrize("library", ["requests", "httpx", "urllib"])
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_retry_after_opens_the_breaker(scene: Services, busy_url: str, library: str, task: str) -> None:
     pytest.importorskip(library)
     scene.send(f"wait.{task}", library, 0, busy_url, library)
     scene.workers[0].wait_for_line(f"breaker of tests.wait.{task} for {library} is open for 40s", 15)
+
+
+@pytest.mark.parametrize("how", ["autoretry", "given", "bare", "wrapped"])
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_pause_on_sees_the_error_behind_a_retry_or_another_error(
+    scene: Services, busy_url: str, library: str, how: str
+) -> None:
+    pytest.importorskip(library)
+    scene.send("handling", f"{library} {how}", f"{busy_url}silent", library, how)
+    scene.workers[0].wait_for_line(rf"for {library} {how} is open for 5s, after (?!Lookup)\w+Error", 15)
+
+
+def test_run_from_before_the_breaker_opened_does_not_block_the_probe(scene: Services, busy_url: str) -> None:
+    (hanging,) = scene.send("wait.plain", "hanging", 100)
+    wait_until(lambda: scene.starts("hanging"))
+    scene.send("wait.plain", "hanging", 0, f"{busy_url}briefly", "urllib")
+    scene.workers[0].wait_for_line("for hanging is open")
+    scene.send("wait.plain", "hanging", count=3)
+    scene.ended("hanging", 3, timeout=15, error=None)
+    scene.client.control.revoke(hanging, terminate=True)
+
+
+@pytest.mark.full
+@pytest.mark.timing
+@pytest.mark.parametrize("broker", BROKERS)
+def test_long_calls_resume_soon_after_a_short_pause(
+    broker: str, tmp_path: Path, request: pytest.FixtureRequest, busy_url: str
+) -> None:
+    with open_services(tmp_path, request, broker, **{"limit tests.wait.*": SECTIONS["limit tests.wait.*"]}) as scene:
+        scene.start("one", "two", arguments=["-c", "100"])
+        scene.send("wait.plain", "slow", 0, f"{busy_url}briefly", "urllib")
+        wait_until(lambda: "for slow is open" in scene.log())
+        scene.send("wait.plain", "slow", 20, count=60)
+        wait_until(lambda: len(scene.starts("slow")) == 61, 15.0, state=lambda: scene.starts("slow"))
+        starts = scene.starts("slow")
+        print(f"all started after {starts[-1] - starts[0]:.1f} s")
+        assert starts[-1] - starts[0] > 5
 
 
 def test_doctor_shows_a_breaker_and_an_operator_closes_it(scene: Services, busy_url: str) -> None:

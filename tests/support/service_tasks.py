@@ -39,8 +39,49 @@ def _request(url: str, library: str) -> None:
         import urllib.request
 
         urllib.request.urlopen(url, timeout=20).close()
+    elif library == "aiohttp":
+        import asyncio
+
+        asyncio.run(_request_with_aiohttp(url))
+    elif library == "openai":
+        import openai
+
+        openai.OpenAI(api_key="none", base_url=url, max_retries=0).models.list()
+    elif library == "stripe":
+        import stripe
+
+        stripe.StripeClient("none", base_addresses={"api": url}, max_network_retries=0).v1.customers.list()
+    elif library == "botocore":
+        from botocore.config import Config
+        from botocore.session import Session
+
+        login = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
+        config = Config(retries={"max_attempts": 0})
+        Session().create_client("lambda", "eu-west-1", endpoint_url=url, config=config, **login).list_functions()
     else:
         __import__(library).get(url, timeout=20).raise_for_status()
+
+
+async def _request_with_aiohttp(url: str) -> None:
+    import aiohttp
+
+    async with aiohttp.ClientSession(raise_for_status=True) as session:
+        await session.get(url)
+
+
+def _handling(self: Any, account: str, url: str, library: str, how: str) -> None:
+    """Handle the error of a request in one of the ways that projects do."""
+    try:
+        _request(url, library)
+    except Exception as exc:
+        if how == "bare":
+            self.retry(countdown=20)
+        if how == "wrapped":
+            raise LookupError(account) from exc
+        if how == "autoretry":
+            raise
+        error = exc
+    self.retry(exc=error, countdown=20)
 
 
 def _bound(self: Any, account: str, seconds: float = 0.0, url: str = "", library: str = "") -> str:
@@ -48,7 +89,7 @@ def _bound(self: Any, account: str, seconds: float = 0.0, url: str = "", library
 
 
 def define(app: Any) -> Any:
-    """Register two tasks for each kind of section, and three with options of their own."""
+    """Register two tasks for each kind of section, and some with options of their own."""
     for kind in ("retry", "time", "running", "shared", "rate", "burst", "pause", "wait", "mixed", "all", "free"):
         app.task(name=f"tests.{kind}.plain")(call)
         app.task(name=f"tests.{kind}.other", bind=True)(_bound)
@@ -56,6 +97,8 @@ def define(app: Any) -> Any:
     app.task(name="tests.retry.coded", **retries)(call)
     app.task(name="tests.time.coded", time_limit=600)(call)
     app.task(name="tests.free.limited", max_running="2")(call)
+    automatic = {"autoretry_for": (Exception,), "dont_autoretry_for": (LookupError,), "default_retry_delay": 20}
+    app.task(name="tests.handling", bind=True, **automatic)(_handling)
     return app
 
 

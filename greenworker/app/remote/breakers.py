@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
@@ -36,7 +37,7 @@ def reports(breakers: Mapping[str, Breaker], sides: Iterable[SideQueue], counts:
     for side in sides:
         waiting[side.key] += counts.queues[side.name].depth or 0
     found = [
-        BreakerReport(each.budget, each.key, each.error, each.until, each.limit, waiting[name])
+        BreakerReport(each.budget, each.key, each.error, each.until, each.limit_at(time.time()), waiting[name])
         for name, each in breakers.items()
     ]
     return sorted(found, key=lambda each: (-each.waiting, each.name, each.key))

@@ -78,7 +78,7 @@ end
 
 # KEYS: permits, side queues, location, purged, revoked.
 # ARGV: holder, number of permits, lease (ms), side queue or '', whether to change its mark if no permit is free; the
-# location's state or '', its queue, and the delay until it applies (ms).
+# location's state or '', its queue, and the delay until it applies (ms); the group or '', and its permits.
 # Returns a holder of a permit, and the mark. If that is another holder, also its task's state, queue and age (ms),
 # whether the queue was purged since, and whether the task was revoked.
 ACQUIRE = Script(
@@ -88,7 +88,16 @@ ACQUIRE = Script(
     + """
 redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)
 local holder = ARGV[1]
-if not redis.call('ZSCORE', KEYS[1], holder) and redis.call('ZCARD', KEYS[1]) >= tonumber(ARGV[2]) then
+local function is_full()
+  if redis.call('ZCARD', KEYS[1]) >= tonumber(ARGV[2]) then return true end
+  if ARGV[9] == '' then return false end
+  local count = 0
+  for _, each in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do
+    if string.sub(each, 1, #ARGV[9]) == ARGV[9] then count = count + 1 end
+  end
+  return count >= tonumber(ARGV[10])
+end
+if not redis.call('ZSCORE', KEYS[1], holder) and is_full() then
   local found = ARGV[4] ~= '' and (ARGV[5] == '1' and mark(KEYS[2], ARGV[4]) or redis.call('ZSCORE', KEYS[2], ARGV[4]))
   local other = redis.call('ZRANGE', KEYS[1], 0, 0)[1] or ''
   local revoked = redis.call('ZSCORE', KEYS[5], other) and 1 or 0
@@ -252,6 +261,8 @@ class RedisLimits:
                     int(claim.will_defer),
                     *_location_arguments(claim),
                     0 if claim.location is None else int(-1000 * claim.location.age),
+                    claim.group,
+                    claim.group_permits,
                 )
                 for claim in claims
             ]

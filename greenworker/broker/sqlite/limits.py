@@ -99,7 +99,8 @@ class SqliteLimits:
 
     def _acquire(self, tx: sqlite3.Connection, claim: PermitClaim) -> ClaimResult:
         holders = [holder for (holder,) in tx.execute("SELECT holder FROM leases WHERE name = ?", (claim.name,))]
-        if claim.holder not in holders and len(holders) >= claim.permits:
+        is_group_full = claim.group and sum(each.startswith(claim.group) for each in holders) >= claim.group_permits
+        if claim.holder not in holders and (len(holders) >= claim.permits or is_group_full):
             if claim.will_defer:
                 _mark(tx, claim.side)
             return _denied(tx, claim, holders[0] if holders else "")
