@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
-    from greenworker.limits.store import LimitStore, LimitStoreOptions
+    from greenworker.limits.store import LimitStore, LimitStoreOptions, SideQueueIndex
     from greenworker.results.store import ResultsOptions, ResultStore
 
 
@@ -117,6 +117,9 @@ class Driver:
 
         return KombuPurger(self.connect())
 
+    def keep_paused(self, queues: Sequence[QueueSpec], options: PublisherOptions) -> None:
+        """Use the side queues of paused tasks and the stored commands, if the broker may delete unused queues."""
+
     def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
         """Yield the parked messages of ``queues`` with their queue, earliest first, if the broker can list them."""
         yield from ()
@@ -177,6 +180,10 @@ class Driver:
 
     def limit_store(self, options: LimitStoreOptions) -> LimitStore | None:
         """Return the store for limits shared between processes, or None if this broker cannot store them."""
+        return None
+
+    def side_queue_index(self) -> SideQueueIndex | None:
+        """Return the broker's own list of side queues, or None if it is the limit store or cannot hold a list."""
         return None
 
     def result_store(self, options: ResultsOptions) -> ResultStore:

@@ -13,6 +13,10 @@ from greenworker.errors import BrokerError, UsageError
 Matches = Callable[[Envelope], bool]  # selects messages to delete. If it raises, the others are unharmed
 
 
+class QueueUnavailableError(BrokerError):
+    """A queue exists, but the node that holds it is down. The connection still works."""
+
+
 class Purger(Protocol):
     """Purges any number of queues over one connection. Not thread-safe. Raises BrokerError or StateFolderError."""
 

@@ -141,8 +141,8 @@ class Source(Protocol):
         queue. Their routing key is ``queue``, which is also where they are requeued.
         """
 
-    def discard(self, queue: QueueSpec) -> None:
-        """Delete a queue that is not consumed, if it is empty."""
+    def discard(self, queue: QueueSpec) -> bool:
+        """Delete a queue that is not consumed and was just found empty, if it still is. Return whether it is gone."""
 
     def set_prefetch(self, count: int) -> None:
         """Change the prefetch in the next loop iteration. Lowering it does not requeue delivered messages."""

@@ -358,10 +358,9 @@ class Consumer:
             return None
         return self.source.fetch(queue, count, origin)
 
-    def discard(self, queue: QueueSpec) -> None:
-        """Delete a side queue if it is empty."""
-        if self.source is not None:
-            self.source.discard(queue)
+    def discard(self, queue: QueueSpec) -> bool:
+        """Delete a side queue if it is empty, and return whether it is gone."""
+        return self.source is not None and self.source.discard(queue)
 
     def forget_deliveries(self) -> None:
         """Discard unstarted requests after the broker has reclaimed all unacked messages for redelivery."""

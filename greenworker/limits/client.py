@@ -67,7 +67,7 @@ class LimitClient:
         """Release a permit. The future resolves to the result of LimitStore.release."""
         return self._submit(claim, mark)
 
-    def call(self, job: Callable[[], None]) -> None:
+    def call(self, job: Callable[[], object]) -> None:
         """Run ``job``, which may call the store, in the thread."""
         self._thread.put(job)
 
@@ -103,7 +103,7 @@ class LimitClient:
             self._run(self._renew)
         return self._renew_interval
 
-    def _process(self, batch: Sequence[_PermitRequest | Callable[[], None]]) -> Sequence[Any]:
+    def _process(self, batch: Sequence[_PermitRequest | Callable[[], object]]) -> Sequence[Any]:
         self._send([each for each in batch if isinstance(each, _PermitRequest)])
         if not isinstance(batch[-1], _PermitRequest):
             self._run(batch[-1])
@@ -138,7 +138,7 @@ class LimitClient:
         for request, result in zip(requests, results, strict=True):
             request.future.set_result(result)
 
-    def _run(self, job: Callable[[], None]) -> None:
+    def _run(self, job: Callable[[], object]) -> None:
         try:
             job()
             self._log_availability(None)

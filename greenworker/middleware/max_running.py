@@ -9,7 +9,8 @@ Rules:
   only once, and tasks start in the order in which they were set aside.
 * No message is forgotten in a side queue. A worker that sets one aside then checks for a free permit. The store refuses
   to release a permit if messages were set aside since the side queue was last seen empty (limits/store.py). And all
-  workers periodically sweep the list of side queues for messages left by a killed worker.
+  workers periodically sweep the list of side queues for messages left by a killed worker. For the side queues of
+  limits that no worker has any longer, see middleware/side_queues.py.
 * While a key is known to have no free permit, its messages are set aside without asking the store each time. If that
   cached knowledge is stale, the message only takes a detour, thanks to the previous rule.
 """
@@ -18,25 +19,19 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import itertools
 import logging
-import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import closing
 from dataclasses import dataclass
 from typing import Protocol
 from uuid import uuid4
 
-from greenworker.app.app import App
-from greenworker.app.limits import limits_of
-from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base.clock import Clock, Timer
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.publisher import Outgoing
-from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, StateFolderError
+from greenworker.errors import EncodeError, LimitStoreError
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Move, Request
@@ -46,14 +41,12 @@ from greenworker.limits.client import LimitClient
 from greenworker.limits.gates import Gate
 from greenworker.limits.store import (
     ANY_AGE,
-    FORGET_AFTER,
     NO_MARK,
     SIDE_QUEUE_PAGE_SIZE,
     ClaimResult,
-    LimitStore,
     PermitClaim,
     SideQueue,
-    all_side_queues,
+    forget_after,
 )
 
 logger = logging.getLogger(__name__)
@@ -69,9 +62,6 @@ FULL_TTL = 1.0  # seconds for which a key is assumed to stay full
 NAME_CACHE_SIZE = 10_000  # header values whose side queue name is cached
 SWEEP_BATCH = 20  # side queues whose permits are claimed in one call
 BACKGROUND_BUDGET = 0.05  # seconds per loop iteration for low-priority work
-FIRST_SCAN_MARGIN = 5.0  # seconds added to the time after which a side queue counts as abandoned
-SCAN_INTERVAL = 600.0  # seconds between scans of RemovedLimits
-CHUNK = 100  # messages moved per batch
 
 
 class SideConsumer(Protocol):
@@ -81,7 +71,7 @@ class SideConsumer(Protocol):
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None: ...
 
-    def discard(self, queue: QueueSpec) -> None: ...
+    def discard(self, queue: QueueSpec) -> bool: ...
 
 
 @record
@@ -181,10 +171,12 @@ class MaxRunningLimiter(Middleware):
         call_soon: Callable[[Callable[[], None]], None],
         resume: Callable[[Request], None],
         family: str,
+        on_full: Callable[[SideQueue], None] = lambda side: None,
     ) -> None:
         """``family`` names who shares permits of scope "worker": this worker, or all workers of one supervisor.
 
         ``consumer`` returns the consumer, which is created later. ``resume`` resubmits a request to the pool.
+        ``on_full`` is called before messages are moved to a side queue.
         """
         self._client = calls
         self._settler = settler
@@ -195,6 +187,8 @@ class MaxRunningLimiter(Middleware):
         self._call_soon = call_soon
         self._resume = resume
         self._family = family
+        self._on_full = on_full
+        self._started_at = clock.monotonic()
         self._gates: dict[str, Gate] = {}  # by task name
         self._by_name: dict[str, Gate] = {}  # by the name that their side queues have as ``task``
         self._permits: dict[Request, Permit] = {}
@@ -205,7 +199,7 @@ class MaxRunningLimiter(Middleware):
         self._full = FullKeys()
         self._sweep_all_at = 0.0  # monotonic; the next sweep of all side queues
         self._sweep_offset = 0  # offset of that sweep in the list of side queues
-        self._forget_after = max(FORGET_AFTER, calls.lease_timeout)  # seconds
+        self._forget_after = forget_after(calls.lease_timeout)  # seconds
         self._is_sweeping = False
         self._refresh: Callable[[], None] = lambda: None
 
@@ -226,6 +220,11 @@ class MaxRunningLimiter(Middleware):
     def unlimit(self, task: str) -> None:
         """Let the named task run without a permit. The caller must empty its side queues."""
         self._gates.pop(task, None)
+
+    @property
+    def gate_names(self) -> set[str]:
+        """The names of the gates that apply now."""
+        return {gate.name for gate in list(self._gates.values())}
 
     def name_of(self, task: str) -> str | None:
         """Return the name of the task's gate, or None if it has none here."""
@@ -291,6 +290,7 @@ class MaxRunningLimiter(Middleware):
         """Record that the key has no free permit, and return that record."""
         full = FullKey(side, self._spec(side), self._clock.monotonic())
         self._full.add(full)
+        self._on_full(side)
         return full
 
     def _move(self, request: Request, full: FullKey) -> None:
@@ -344,7 +344,8 @@ class MaxRunningLimiter(Middleware):
         """
         if self._consumer().consumes(permits[0].side.origin):
             if swept:
-                idle = permits[0].side.idle > self._forget_after
+                uptime = self._clock.monotonic() - self._started_at
+                idle = min(permits[0].side.idle, uptime) >= self._forget_after
                 self._call_in_background(functools.partial(self._fetch_for, permits, idle))
             else:
                 self._call_soon(functools.partial(self._fetch_for, permits))
@@ -366,7 +367,7 @@ class MaxRunningLimiter(Middleware):
         finally:
             unused, self._reserved = self._reserved, deque()
             for permit in unused:
-                self._release(permit, forget=idle and found == 0)
+                self._release(permit, forget=idle and found == 0 and permit is unused[0])
         if unused:
             self._full.discard(side)
         else:
@@ -389,8 +390,13 @@ class MaxRunningLimiter(Middleware):
         mark = answer.result()
         if mark is not None:
             self._refused(permit, mark)
-        elif forget and self._client.store.forget(permit.side, permit.mark):
-            self._call_in_background(functools.partial(self._consumer().discard, self._spec(permit.side)))
+        elif forget:
+            self._call_in_background(functools.partial(self._delete, permit))
+
+    def _delete(self, permit: Permit) -> None:
+        """Delete an idle side queue, and only then unlist it: one on a node that is down also seems empty."""
+        if self._consumer().discard(self._spec(permit.side)):
+            self._client.call(functools.partial(self._client.store.forget, permit.side, permit.mark))
 
     def _refused(self, permit: Permit, mark: str) -> None:
         """Keep a permit that the store has not taken back, because messages were set aside since the last fetch."""
@@ -482,85 +488,3 @@ class MaxRunningLimiter(Middleware):
         unacked = [each for each in entries if each[0].settled is None and not each[0].channel.closed]
         self._unacked.extend(unacked)
         return {side for _, side in unacked}
-
-
-class RemovedLimits:
-    """Returns messages from side queues to their original queue when their task no longer has that limit.
-
-    While a task has that limit, its workers drain its side queues. Once the limit or the task is removed, nothing
-    would. So every worker that can reach a limit store periodically scans it, in a separate thread, for side queues of
-    two kinds of task: those without a limit, and unregistered ones from the queues that it consumes. The latter are
-    then dead-lettered like any unregistered task. Recently used side queues are skipped, because other workers may
-    still have the limit.
-    """
-
-    def __init__(
-        self,
-        app: App,
-        timer: Timer,
-        discard: Callable[[QueueSpec], None],
-        has_override: Callable[[str], bool] = lambda task: False,
-    ) -> None:
-        """``discard`` schedules a queue for deletion if it is empty.
-
-        ``has_override`` returns whether remote control has given a task a limit.
-        """
-        self._has_override = has_override
-        self._app = app
-        self._timer = timer
-        self._discard = discard
-        self._limited = dict.fromkeys(app.tasks, False)
-        self._limited |= {gate.name: True for task in app.tasks.values() for gate in limits_of(task).gates}
-        self._abandoned_after = max(FORGET_AFTER, app.settings.broker.lease_timeout)  # seconds without a change
-
-    def start(self) -> None:
-        """Scan periodically until the timer stops."""
-        if limit_store(self._app.settings) is not None:
-            self._schedule_scan(self._abandoned_after + FIRST_SCAN_MARGIN)
-
-    def _schedule_scan(self, delay: float) -> None:
-        thread = threading.Thread(target=self._scan, name="removed limits", daemon=True)
-        self._timer.call_later(delay, thread.start)
-
-    def _scan(self) -> None:
-        store = limit_store(self._app.settings)
-        assert store is not None
-        try:
-            self.drain_abandoned(store)
-        except StateFolderError:
-            pass  # there is no file, so there are no side queues
-        except GreenworkerError as exc:
-            logger.warning("Cannot scan for messages waiting on removed limits; retrying later: %s", exc)
-        finally:
-            store.close()
-            self._schedule_scan(SCAN_INTERVAL)
-
-    def drain_abandoned(self, store: LimitStore) -> None:
-        """Drain the side queues of tasks without a limit. Raise GreenworkerError on failure."""
-        for side in all_side_queues(store):
-            limited = self._limited.get(side.task, side.origin not in self._app.settings.worker.consumed_queues)
-            if not limited and not self._has_override(side.task) and side.idle > self._abandoned_after:
-                self._drain(store, side)
-
-    def _drain(self, store: LimitStore, side: SideQueue) -> None:
-        # The only way to read a side queue's mark is to claim a permit, so claim one under an otherwise unused name.
-        [answer] = store.acquire([PermitClaim(f"{side.name}@lifted", uuid4().hex, 1.0, side=side.entry)])
-        if count := return_to_origin(self._app, side):
-            logger.warning(
-                "Task %s no longer has that limit here: %d waiting message(s) moved back to queue %s",
-                side.task,
-                count,
-                side.origin,
-            )
-        if store.forget(side, answer.mark):
-            self._discard(self._app.queue_spec(side.origin).auxiliary_queue(side.name))
-
-
-def return_to_origin(app: App, side: SideQueue) -> int:
-    """Move the messages of a side queue back to their own queue, and return their number. Raise GreenworkerError."""
-    settings, origin, count = app.settings, app.queue_spec(side.origin), 0
-    with closing(driver_for(settings).dead_queue(side.name, publisher_options(settings))) as queue:
-        waiting = queue.browse()
-        while batch := list(itertools.islice(waiting, CHUNK)):
-            count += queue.move(batch, [Outgoing(each.envelope, origin.name, queue=origin) for each in batch])
-    return count

@@ -6,6 +6,7 @@ Rules:
   so a pause needs no limit store.
 * After a resume, or once a limit is removed, the side queues are emptied into their own queues. Every node does that,
   and again whenever it starts, so no message stays behind if one of them is killed.
+* During a pause, every node uses the side queues regularly: a policy of RabbitMQ may delete those that are unused.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from greenworker.base.clock import backoff
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.purger import Purger, QueueUnavailableError
 from greenworker.errors import GreenworkerError, UsageError
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.middleware import Middleware
@@ -38,6 +40,7 @@ logger = logging.getLogger(__name__)
 
 RETURN_DELAY, RETURN_DELAY_MAX = 0.25, 10.0  # seconds between checks of the side queues
 RETURN_PERIOD = 60.0  # seconds after a resume during which messages may still be on their way to a side queue
+KEEP_INTERVAL = 5.0  # the minimum seconds between two uses of a paused task's side queue
 STOP_TIMEOUT = 5.0
 
 
@@ -78,8 +81,9 @@ class TaskControls(Middleware):
         self._changes = changes
         self._changed_at = changed_at
         self._side_queue = functools.lru_cache(1_000)(self._declare_side_queue)
-        self._thread = LoopThread("resumed tasks", self._return_messages)
+        self._thread = LoopThread("paused tasks", self._run)
         self._return_until = 0.0  # monotonic
+        self._delays = backoff(RETURN_DELAY, RETURN_DELAY_MAX)
 
     @property
     def enabled(self) -> bool:
@@ -99,7 +103,7 @@ class TaskControls(Middleware):
                 logger.warning("Task %s: max_running = %d, set by remote control; this overrides its code", task, count)
             except GreenworkerError as exc:
                 logger.error("Task %s: max_running = %d, set by remote control, does not apply: %s", task, count, exc)
-        if not all(self._changes.entries.values()):
+        if self._changes.entries:
             self._thread.start()
 
     def stop(self) -> None:
@@ -133,8 +137,9 @@ class TaskControls(Middleware):
         self._changes.put({subject: value})
         if not value:
             self._return_until = time.monotonic() + RETURN_PERIOD
-            self._thread.start()
-            self._thread.notify()
+            self._delays = backoff(RETURN_DELAY, RETURN_DELAY_MAX)
+        self._thread.start()
+        self._thread.notify()
 
     def _subjects(self, kind: str, *, active: bool) -> dict[str, int]:
         return {
@@ -182,30 +187,62 @@ class TaskControls(Middleware):
 
     # --- in the thread ------------------------------------------------------------------------------------------
 
-    def _return_messages(self) -> None:
-        delays = backoff(RETURN_DELAY, RETURN_DELAY_MAX)
+    def _run(self) -> None:
+        emptied: list[SideQueue] = []  # there are more to empty if a queue is added at run time
+        keep_at = time.monotonic() + KEEP_INTERVAL
         while not self._thread.stopping:
-            try:
-                if not self._empty_side_queues() and time.monotonic() > self._return_until:
-                    return
-            except GreenworkerError as exc:
-                logger.warning("Cannot return the messages of resumed tasks to their queues; retrying: %s", exc)
-            self._thread.wait(next(delays))
+            sides = self._unused_side_queues()
+            if sides and (sides != emptied or time.monotonic() < self._return_until):
+                emptied = []
+                try:
+                    if not self._empty_side_queues(sides):
+                        emptied = sides
+                except GreenworkerError as exc:
+                    logger.warning("Cannot return the messages of resumed tasks to their queues; retrying: %s", exc)
+            if time.monotonic() >= keep_at:
+                keep_at = time.monotonic() + KEEP_INTERVAL
+                self._keep_side_queues()
+            self._thread.wait(next(self._delays))
 
-    def _empty_side_queues(self) -> bool:
-        """Return whether any of them had messages. Raise BrokerError or StateFolderError."""
-        settings, sides = self._app.settings, self._unused_side_queues()
+    def _keep_side_queues(self) -> None:
+        """Cover all queues of the app: the others may be scaled to zero, since paused tasks are no demand."""
+        patterns = self._subjects(PAUSE, active=True)
+        if not patterns:
+            return
+        settings = self._app.settings
+        try:
+            origins = dict(self._queues)
+            for name in set(self._app.known_queues()).difference(origins):
+                origins[name] = self._app.queue_spec(name)
+            sides = [paused_queue(name, pattern) for name in origins for pattern in patterns]
+            queues = [origins[side.origin].auxiliary_queue(side.name) for side in sides]
+            driver_for(settings).keep_paused(queues, publisher_options(settings))
+        except GreenworkerError as exc:
+            logger.warning("Cannot keep the queues of paused tasks in use; retrying: %s", exc)
+
+    def _empty_side_queues(self, sides: list[SideQueue]) -> bool:
+        """Return whether any of them had messages, or may have. Raise BrokerError or StateFolderError."""
+        settings = self._app.settings
+        found = False
         with closing(driver_for(settings).purger(publisher_options(settings))) as purger:
-            counts = purger.count([side.name for side in sides])
-            for side in (side for side, count in zip(sides, counts, strict=True) if count):
-                total = 0
-                for moved in purger.move(side.name, self._queues[side.origin]):
-                    total += moved
-                    if self._thread.stopping or side not in self._unused_side_queues():
-                        break
-                if total:
-                    logger.info("Tasks %s: %d waiting message(s) moved back to queue %s", side.task, total, side.origin)
-        return any(counts)
+            for side in sides:
+                try:
+                    if any(purger.count([side.name])):
+                        found = True
+                        self._return_messages(purger, side)
+                except QueueUnavailableError as exc:
+                    found = True
+                    logger.warning("Tasks %s cannot return to queue %s yet: %s", side.task, side.origin, exc)
+        return found
+
+    def _return_messages(self, purger: Purger, side: SideQueue) -> None:
+        total = 0
+        for moved in purger.move(side.name, self._queues[side.origin]):
+            total += moved
+            if self._thread.stopping or side not in self._unused_side_queues():
+                break
+        if total:
+            logger.info("Tasks %s: %d waiting message(s) moved back to queue %s", side.task, total, side.origin)
 
     def _unused_side_queues(self) -> list[SideQueue]:
         queues, lifted = list(self._queues), self._subjects(RUNNING, active=False)

@@ -189,6 +189,10 @@ class ChildWorker:
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
             cpu += self._cpu_wait - before
         usage = Usage(seconds, blocked, cpu)
+        if type(outcome) is not Succeeded and self._app.settings.limits:
+            from greenworker.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
+
+            outcome = with_verdict(request, outcome)
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
         result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))

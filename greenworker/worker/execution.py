@@ -51,7 +51,6 @@ from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.failures import MarkFailures
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
-from greenworker.middleware.max_running import RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
 from greenworker.middleware.project import ProjectMiddleware, project_middleware
 from greenworker.middleware.release import Releases, uses_django, worker_releases
@@ -172,12 +171,6 @@ class Execution:
         self.task_limits = TaskLimits(app.tasks, rates, dispatcher.rate_changed, state.changed_limits, state.changed_at)
         if self._limits.breakers is not None:
             self.task_limits.close_breakers = self._limits.breakers.close
-        self._removed_limits = RemovedLimits(
-            app,
-            worker.timer,
-            lambda queue: worker.call_soon(lambda: worker.consumer.discard(queue)),
-            lambda task: task in self.task_controls.max_running,
-        )
         self.tasks = TaskServices(
             ledger=worker.ledger,
             dispatcher=dispatcher,
@@ -209,7 +202,8 @@ class Execution:
             self._children.start()
         if self._service_file is not None:
             self._service_file.start()
-        self._removed_limits.start()
+        if self._limits.keeper is not None:
+            self._limits.keeper.start()
         self.task_limits.apply()
         self.task_controls.start()
         self.results.start()

@@ -18,6 +18,7 @@ from greenworker.limits.notation import WHOLE_TASK
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.limits.store import SideQueue
 from greenworker.middleware.max_running import MaxRunningLimiter
+from greenworker.middleware.side_queues import SideQueueKeeper
 
 if TYPE_CHECKING:
     from greenworker.middleware.breakers import Breakers
@@ -46,6 +47,7 @@ class WorkerLimits:
         store = None if self.calls else limit_store(worker.settings, create=True)
         self._client = self.calls if store is None else LimitClient(store, worker.settings.broker.lease_timeout)
         self._is_started = self.calls is not None  # otherwise the client starts with the first limit
+        self.keeper = self._make_keeper()
         self.limiters = self._make_limiters()
         self.rates = self._make_rates()
 
@@ -59,6 +61,8 @@ class WorkerLimits:
 
     def stop(self) -> None:
         """Flush the calls to the store, and close it."""
+        if self.keeper is not None:
+            self.keeper.stop()
         if self._client is not None and self._is_started:
             self._client.stop()
 
@@ -111,6 +115,20 @@ class WorkerLimits:
         self._worker.app.use_limits(store)
         return LimitClient(store, settings.broker.lease_timeout)
 
+    def _make_keeper(self) -> SideQueueKeeper | None:
+        worker = self._worker
+        store = limit_store(worker.settings)
+        if store is None:
+            return None
+        return SideQueueKeeper(
+            worker.settings,
+            store,
+            queues=worker.queues,
+            gate_names=lambda: {name for each in self.limiters for name in each.gate_names},
+            call_soon=worker.call_soon,
+            consumer=lambda: worker.consumer,
+        )
+
     def _make_limiters(self) -> list[MaxRunningLimiter]:
         """Return the timed limiters first, so that no task holds another permit while it waits for those."""
         found: dict[tuple[bool, int], MaxRunningLimiter] = {}
@@ -126,6 +144,7 @@ class WorkerLimits:
     def _make_limiter(self, *, timed: bool) -> MaxRunningLimiter:
         worker, dispatcher = self._worker, self._dispatcher
         assert self._client is not None
+        assert self.keeper is not None
         services: dict[str, Any] = {
             "calls": self._client,
             "settler": self._settler,
@@ -136,6 +155,7 @@ class WorkerLimits:
             "call_soon": worker.call_soon,
             "resume": lambda request: dispatcher().resume(request),
             "family": worker.family,
+            "on_full": self.keeper.note,
         }
         if not timed:
             return MaxRunningLimiter(**services)

@@ -174,15 +174,18 @@ class Purge:
         store = limit_store(self._settings)
         if store is None:
             return []
+        index = driver_for(self._settings).side_queue_index()
+        sides = []
         try:
-            return [side.name for side in all_side_queues(store) if side.origin in self._queues]
+            sides += all_side_queues(store)
+            sides += [] if index is None else index.read()
         except StateFolderError:
-            return []  # no worker has created the file yet, so there are no side queues
-        except LimitStoreError as exc:
-            self.notes.append(f"cannot list the side queues of limits, so they were not purged: {exc}")
-            return []
+            pass  # no worker has created the file yet, so there are no side queues
+        except (LimitStoreError, BrokerError) as exc:
+            self.notes.append(f"cannot list the side queues of limits, so they may not have been purged: {exc}")
         finally:
             store.close()
+        return [side.name for side in dict.fromkeys(sides) if side.origin in self._queues]
 
 
 class _Nodes:

@@ -148,16 +148,22 @@ def survey(
         known.update(node.queues, node.known_queues, node.delayed)
     names = sorted(known or app.settings.worker.consumed_queues)
     listed, breakers = _read_limits(app.settings)
-    sides = [side for side in listed if side.origin in names]
+    if commands is None and not health.blocked:  # a worker need not: it restores the store's list from the index
+        listed += _read_index(driver)
+    sides = [side for side in dict.fromkeys(listed) if side.origin in names]
     sides = sorted(sides, key=lambda side: (side.key not in breakers, side.idle))[:max_side_queues]
     if commands is None:
         commands = [] if health.blocked else _read_commands(app.settings)
     patterns = pause_patterns(commands)
-    pauses = [paused_queue(name, pattern) for pattern, since in patterns.items() if since for name in names]
+    pauses = [paused_queue(name, pattern) for pattern in patterns for name in names]
     counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in (*sides, *pauses))}))
     reported = {**(assumed or {}), **found}
-    demand = _demand(counts, reported, sides, breakers, commands)
-    held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
+    resumed: Counter[str] = Counter()  # they wait for a worker of their queue to move them back
+    for side in pauses:
+        if not patterns[side.task]:
+            resumed[side.origin] += counts.queues[side.name].depth or 0
+    demand = _demand(counts, reported, sides, breakers, commands, resumed=resumed)
+    held = sum((Counter(node.delayed) for node in found.values()), resumed.copy())
     limited: dict[str, Counter[str]] = {}
     for side in sides:
         held[side.origin] += counts.queues[side.name].depth or 0
@@ -188,13 +194,15 @@ def _demand(
     sides: Sequence[SideQueue],
     breakers: Mapping[str, Breaker],
     commands: Sequence[PersistedCommand],
+    *,
+    resumed: Counter[str],
 ) -> Counter[str]:
     """Return each queue's demand. Without a worker, tasks that wait for a limit count as one, or none would start."""
     consumed = {name for node in nodes.values() for name in node.queues if name not in node.paused}
     paused = {each.arguments["queue"] for each in commands if each.command == "pause"}
     paused = paused.union(*(node.paused for node in nodes.values())) - consumed
     per_worker = {name for node in nodes.values() for name in node.worker_limits}
-    waiting = Counter({name: (each.depth or 0) + each.due for name, each in counts.queues.items()})
+    waiting = Counter({name: (each.depth or 0) + each.due + resumed[name] for name, each in counts.queues.items()})
     for side in sides:
         depth = counts.queues[side.name].depth or 0
         if side.origin not in consumed:
@@ -222,13 +230,22 @@ def _read_commands(settings: Settings) -> list[PersistedCommand]:
         return []
 
 
+def _read_index(driver: Driver) -> list[SideQueue]:
+    index = driver.side_queue_index()
+    try:
+        return [] if index is None else index.read()
+    except BrokerError as exc:
+        logger.warning("Cannot read the broker's index of side queues: %s", exc)
+        return []
+
+
 def _read_limits(settings: Settings) -> tuple[list[SideQueue], dict[str, Breaker]]:
     """Return the queues in which tasks wait for a limit, and the open circuit breakers."""
     store = limit_store(settings)
     if store is None:
         return [], {}
     try:
-        return list(dict.fromkeys(all_side_queues(store))), open_breakers(store)
+        return all_side_queues(store), open_breakers(store)
     except (LimitStoreError, StateFolderError):
         return [], {}  # no task has limits, so the file is missing; or the result store is down, which its users report
     finally:

@@ -27,6 +27,7 @@ from greenworker.base.records import record
 from greenworker.broker.amqp.channel import AmqpRawMessage
 from greenworker.broker.amqp.codec import make_decoder
 from greenworker.broker.amqp.connection import AmqpConnection
+from greenworker.broker.amqp.declare import is_missing
 from greenworker.broker.amqp.delays import relay_of, relay_suffix, routing_suffix
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.publisher import AmqpPublisher
@@ -35,7 +36,7 @@ from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing, PublisherOptions
-from greenworker.broker.purger import Matches
+from greenworker.broker.purger import Matches, QueueUnavailableError
 from greenworker.errors import BrokerError, PublishError
 from greenworker.protocol.message import BROKER_HEADERS, as_sent
 from greenworker.protocol.redelivery import RESUMED, RETURNED, mark_returned
@@ -108,11 +109,17 @@ class Browser:
         self._received: deque[BrowsedMessage] = deque()
 
     def count(self, queue: str) -> int | None:
-        """Return the number of ready messages in the queue, or None if it does not exist."""
+        """Return the number of ready messages in the queue, or None if it does not exist.
+
+        Raise QueueUnavailableError if its node is down.
+        """
         try:
             return int(self._query_channel.queue_declare(queue, passive=True).message_count)
-        except NotFound:  # py-amqp has reopened the channel
-            return None
+        except NotFound as exc:  # py-amqp has reopened the channel
+            if is_missing(exc):
+                return None
+            problem = f"queue {queue} is unavailable until its RabbitMQ node is back: {exc.reply_text}"
+            raise QueueUnavailableError(problem) from exc
 
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue, and return how many there were."""
@@ -295,7 +302,7 @@ class AmqpPurger:
         self._browser = Browser(urls, connecting)
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
-        with _translate_errors(PURGE_FAILED):
+        with _translate_errors("cannot count the messages on RabbitMQ"):
             return [self._browser.count(queue) for queue in queues]
 
     def purge(self, queues: Sequence[str]) -> list[int]:
@@ -332,9 +339,21 @@ class AmqpPurger:
             if self._browser.lock(side):
                 yield from (published for _, published in self._republish(side, successor))
 
-    def _republish(self, queue: str, successor: Callable[[Envelope], Outgoing | None]) -> Iterator[tuple[int, int]]:
+    def keep(self, queue: QueueSpec) -> None:
+        """Use a queue, so that a policy with ``expires`` does not delete it.
+
+        Counting is enough for a classic queue, but a quorum queue must deliver a message. That one is published again,
+        because requeueing would count towards a policy's ``delivery-limit``.
+        """
+        with _translate_errors(f"queue {queue.name}"), contextlib.suppress(QueueUnavailableError):  # it cannot expire
+            if self._browser.count(queue.name) and queue.type == "quorum":
+                list(self._republish(queue.name, lambda envelope: Outgoing(envelope, queue.name), limit=1))
+
+    def _republish(
+        self, queue: str, successor: Callable[[Envelope], Outgoing | None], limit: int | None = None
+    ) -> Iterator[tuple[int, int]]:
         """Replace or delete each message that is in the queue now. Yield the numbers taken and published per batch."""
-        left = self._browser.count(queue) or 0
+        left = limit or self._browser.count(queue) or 0
         while left > 0 and (batch := self._browser.take(queue, min(left, REPUBLISH_BATCH))):
             left -= len(batch)
             successors = [(each, successor(each.envelope())) for each in batch]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import logging
 from dataclasses import replace
@@ -164,17 +163,28 @@ def check_consumable(connection: Any, queue: str) -> None:
         channel.basic_consume(queue, callback=lambda message: None)
 
 
-def delete_if_empty(connection: Any, queue: QueueSpec) -> None:
-    """Delete a queue on an open py-amqp connection, unless it has messages.
+def is_missing(exc: NotFound) -> bool:
+    """Return whether the queue does not exist. RabbitMQ answers NOT_FOUND also while the queue's node is down."""
+    return "no queue" in str(exc.reply_text).partition("'")[0].lower()
+
+
+def delete_if_empty(connection: Any, queue: QueueSpec) -> bool:
+    """Delete a queue on an open py-amqp connection, unless it has messages. Return whether it is gone.
 
     Quorum queues do not support ``if_empty`` (RabbitMQ closes the connection that uses it), so their messages are
     counted first. A message that arrives between the count and the deletion is lost, so call this only for queues that
     have not been published to for a long time.
     """
-    if_empty = is_classic(connection, queue)
-    # An error means that it has messages, or is already deleted.
-    with connection.channel() as channel, contextlib.suppress(PreconditionFailed, NotFound):
-        if if_empty:
-            channel.queue_delete(queue.name, if_empty=True)
-        elif not channel.queue_declare(queue.name, passive=True).message_count:
-            channel.queue_delete(queue.name)
+    try:
+        with connection.channel() as channel:
+            if channel.queue_declare(queue.name, passive=True).message_count:
+                return False
+            if_empty = is_classic(connection, queue)
+            if not if_empty and channel.basic_get(queue.name) is not None:  # without a leader, it may have counted 0
+                return False
+            channel.queue_delete(queue.name, if_empty=if_empty)
+    except PreconditionFailed:  # a message has just arrived
+        return False
+    except NotFound as exc:
+        return is_missing(exc)
+    return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from greenworker.broker.connection import ConnectionOptions, kombu_url
@@ -11,7 +12,7 @@ from greenworker.broker.driver import Driver, KombuAddress
 if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
-    from greenworker.broker.delivery import Delivery
+    from greenworker.broker.delivery import Delivery, QueueSpec
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore
     from greenworker.green.base import LoopWaiter
+    from greenworker.limits.store import SideQueueIndex
 
 
 class AmqpDriver(Driver):
@@ -74,6 +76,22 @@ class AmqpDriver(Driver):
         from greenworker.broker.amqp.admin import AmqpPurger
 
         return AmqpPurger(self.urls, self.connecting, options)
+
+    def keep_paused(self, queues: Sequence[QueueSpec], options: PublisherOptions) -> None:
+        from greenworker.broker.amqp.admin import AmqpPurger
+        from greenworker.broker.amqp.task_stores import topic_queue
+        from greenworker.broker.task_stores import CONTROL_STATE
+
+        if any(queue.type == "quorum" for queue in queues) and self.health().blocked:
+            queues = [queue for queue in queues if queue.type != "quorum"]  # each attempt to publish would leave a copy
+        with closing(AmqpPurger(self.urls, self.connecting, options)) as purger:
+            for queue in (*queues, topic_queue(CONTROL_STATE)):
+                purger.keep(queue)
+
+    def side_queue_index(self) -> SideQueueIndex:
+        from greenworker.broker.amqp.side_queues import AmqpSideQueueIndex
+
+        return AmqpSideQueueIndex(self.urls, self.connecting)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         from greenworker.broker.amqp.admin import AmqpDeadQueue

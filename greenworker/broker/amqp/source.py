@@ -100,9 +100,9 @@ class AmqpSource(Source):
         with self._detect_loss():
             return self._consumption.fetch(queue.name, count, origin)
 
-    def discard(self, queue: QueueSpec) -> None:
+    def discard(self, queue: QueueSpec) -> bool:
         with self._detect_loss():
-            delete_if_empty(self.connection, queue)
+            return delete_if_empty(self.connection, queue)
 
     def decode(self, *raw: Any) -> Envelope:
         return AmqpRawMessage(self._consumption.receiver.decode, *raw).read()

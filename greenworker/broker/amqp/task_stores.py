@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -37,13 +37,18 @@ LOCK_RETRY_DELAY = 0.02  # seconds between attempts to acquire the lock
 HEARTBEAT = 10.0  # seconds; a stalled reader loses the lock after two heartbeats
 
 
+def topic_queue(topic: str) -> QueueSpec:
+    """Return the queue that holds the entries of ``topic``."""
+    return replace(QUEUE, name=f"greenworker.{topic}")
+
+
 class AmqpRevokes:
     """The RevokeStore (broker/task_stores.py) for a failover list of AMQP URLs."""
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, topic: str = REVOKED) -> None:
         self._urls = urls
         self._connecting = connecting
-        self._queue = replace(QUEUE, name=f"greenworker.{topic}")
+        self._queue = topic_queue(topic)
 
     def add(self, revokes: RevokedTasks, timeout: float) -> None:
         deadline = time.monotonic() + timeout
@@ -56,7 +61,8 @@ class AmqpRevokes:
         finally:
             connection.drop()
 
-    def read(self, timeout: float) -> RevokedTasks:
+    def read(self, timeout: float, remove: Collection[str] = ()) -> RevokedTasks:
+        """See RevokeStore. Also delete the ids in ``remove``, if RabbitMQ accepts messages."""
         deadline = time.monotonic() + timeout
         connecting = replace(self._connecting, heartbeat=HEARTBEAT)
         connection: AmqpConnection = open_first(self._urls, connecting, deadline, open_amqp).connection
@@ -64,7 +70,7 @@ class AmqpRevokes:
         try:
             connection.channel().queue_declare(self._queue.name, passive=True)
             lock_queue(connection, self._queue.name, deadline)
-            return _read(connection, self._queue.name, deadline)
+            return _read(connection, self._queue.name, deadline, remove)
         except NotFound:
             return RevokedTasks()  # nothing has ever been revoked
         except (AMQPError, OSError) as exc:
@@ -86,7 +92,7 @@ def lock_queue(connection: AmqpConnection, queue: str, deadline: float) -> None:
             time.sleep(LOCK_RETRY_DELAY)
 
 
-def _read(connection: AmqpConnection, queue: str, deadline: float) -> RevokedTasks:
+def _read(connection: AmqpConnection, queue: str, deadline: float, remove: Collection[str]) -> RevokedTasks:
     channel = connection.channel()
     count = channel.queue_declare(queue, passive=True).message_count
     messages: list[Any] = []
@@ -97,8 +103,9 @@ def _read(connection: AmqpConnection, queue: str, deadline: float) -> RevokedTas
         connection.drain_events(timeout=max(0.1, deadline - time.monotonic()))
     last = messages[-1].delivery_tag if messages else None  # later messages are left alone
     contents = [_decode(message, queue) for message in messages]
-    revokes = RevokedTasks(_newest(contents, "ids"), _newest(contents, "stamps"))
-    if len(contents) > 1:
+    ids = tuple(each for each in _newest(contents, "ids") if each not in remove)
+    revokes = RevokedTasks(ids, _newest(contents, "stamps"))
+    if len(contents) > 1 or (contents and remove):
         try:
             _compact(channel, queue, revokes, last)
         except (AMQPError, OSError) as exc:  # RabbitMQ is not accepting messages: leave the queue as it is

@@ -116,9 +116,10 @@ class KombuSource(Source):
                 self._on_message(origin, message)
             return count
 
-    def discard(self, queue: QueueSpec) -> None:
+    def discard(self, queue: QueueSpec) -> bool:
         with self._detect_loss():
             self._channel.queue_delete(queue.name, if_empty=True)
+        return True  # kombu does not tell, but a message that has arrived since changes the side queue's mark
 
     def decode(self, *raw: Any) -> Envelope:
         raise NotImplementedError("kombu delivers messages in decoded form only")

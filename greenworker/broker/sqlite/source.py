@@ -199,9 +199,9 @@ class SqliteSource(Source):
         self._move_foreign()
         return len(claimed)
 
-    def discard(self, queue: QueueSpec) -> None:
+    def discard(self, queue: QueueSpec) -> bool:
         with _as_connection_loss(), self._store.transaction() as tx:
-            self._store.drop_if_empty(tx, queue.name)
+            return self._store.drop_if_empty(tx, queue.name)
 
     def set_prefetch(self, count: int) -> None:
         self._prefetch = max(1, count)

@@ -308,8 +308,8 @@ class QueueStore(Database):
         with self.transaction() as tx:
             return deleted + self._drop(tx, queue)
 
-    def drop_if_empty(self, tx: Transaction, queue: str) -> None:
-        """Delete the queue unless it has messages, whether ready, parked or owned."""
+    def drop_if_empty(self, tx: Transaction, queue: str) -> bool:
+        """Delete the queue unless it has messages, whether ready, parked or owned. Return whether it is gone."""
         # Each state has its own index. With a single condition, SQLite would scan the messages of all queues.
         [has_messages] = tx.execute(
             "SELECT EXISTS (SELECT 1 FROM messages WHERE queue = ?1 AND owner IS NULL AND visible_at IS NULL)"
@@ -319,6 +319,7 @@ class QueueStore(Database):
         ).fetchone()
         if not has_messages:
             self._drop(tx, queue)
+        return not has_messages
 
     def _drop(self, tx: Transaction, queue: str) -> int:
         """Delete a queue that was just purged, so that only owned messages and new arrivals are left."""

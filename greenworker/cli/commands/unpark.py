@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import argparse
-from contextlib import closing
+from contextlib import closing, suppress
 
 from greenworker.app.app import App
 from greenworker.app.remote.control import REPLY_TIMEOUT
 from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options, stored_commands
 from greenworker.cli.project import SHOWN, client_app
 from greenworker.errors import EXIT_OK, StateFolderError
-from greenworker.limits.store import all_side_queues, paused_queue
+from greenworker.limits.store import SideQueue, all_side_queues, paused_queue
 from greenworker.protocol.control_state import pause_patterns
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.model import Settings
@@ -40,7 +40,7 @@ def run(namespace: argparse.Namespace) -> int:
     app = client_app("unpark", namespace)
     settings = app.settings
     is_redis = broker_of(settings.broker.url[0]).driver == "redis"
-    count = (_unpark_redis(settings) if is_redis else 0) + _empty_side_queues(app) + _return_paused(app)
+    count = (_unpark_redis(settings) if is_redis else 0) + _empty_side_queues(app)
     if count or is_redis:
         print(f"{count} delayed task(s) returned to their queues")
     else:
@@ -56,26 +56,25 @@ def _unpark_redis(settings: Settings) -> int:
         return purger.unpark()
 
 
-def _return_paused(app: App) -> int:
-    settings = app.settings
-    queues = [app.queue_spec(name) for name in {*app.known_queues(), *settings.worker.consumed_queues}]
-    patterns = pause_patterns(stored_commands(settings, REPLY_TIMEOUT))
-    with closing(driver_for(settings).purger(publisher_options(settings))) as purger:
-        return sum(
-            sum(purger.move(paused_queue(queue.name, each).name, queue)) for each in patterns for queue in queues
-        )
-
-
 def _empty_side_queues(app: App) -> int:
-    from greenworker.middleware.max_running import return_to_origin  # imported lazily: it imports the worker
+    settings = app.settings
+    sides = _side_queues_of_limits(settings)
+    origins = {*app.known_queues(), *settings.worker.consumed_queues}
+    for pattern in pause_patterns(stored_commands(settings, REPLY_TIMEOUT)):
+        sides += [paused_queue(origin, pattern) for origin in origins]
+    moved = 0
+    with closing(driver_for(settings).purger(publisher_options(settings))) as purger:
+        for side in dict.fromkeys(sides):
+            if any(purger.count([side.name])):
+                moved += sum(purger.move(side.name, app.queue_spec(side.origin)))
+    return moved
 
-    store = limit_store(app.settings)
-    if store is None:
-        return 0
-    with closing(store):
-        try:
-            sides = all_side_queues(store)
-        except StateFolderError:
-            return 0  # there is no file, so there are no side queues
-    depths = driver_for(app.settings).count_queues([side.name for side in sides]).queues if sides else {}
-    return sum(return_to_origin(app, side) for side in sides if depths[side.name].depth)
+
+def _side_queues_of_limits(settings: Settings) -> list[SideQueue]:
+    index = driver_for(settings).side_queue_index()
+    sides = [] if index is None else index.read()
+    store = limit_store(settings)
+    if store is not None:
+        with closing(store), suppress(StateFolderError):  # there is no file, so there are no side queues
+            sides += all_side_queues(store)
+    return sides

@@ -47,6 +47,7 @@ class Consumer:
 
     def __init__(self, found: int | None) -> None:
         self.found = found
+        self.can_delete = True
         self.fetched: list[str] = []
         self.discarded: list[str] = []
         self.on_fetch: Callable[[], object] = lambda: None
@@ -59,8 +60,9 @@ class Consumer:
         self.on_fetch()
         return self.found
 
-    def discard(self, queue: QueueSpec) -> None:
+    def discard(self, queue: QueueSpec) -> bool:
         self.discarded.append(queue.name)
+        return self.can_delete
 
 
 def gate_of(task: str, given: str | int, function: Callable[..., Any]) -> Gate:
@@ -100,9 +102,19 @@ def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
     places._forget_after = 0.0
     for _ in range(times):
         places.sweep()
-    given = threading.Event()
-    calls.call(given.set)
-    assert given.wait(10.0)
+    for _ in range(2):  # the permit is released, and then its side queue is unlisted
+        given = threading.Event()
+        calls.call(given.set)
+        assert given.wait(10.0)
+
+
+def test_a_side_queue_stays_listed_if_it_cannot_be_deleted(calls: LimitClient) -> None:
+    consumer = Consumer(0)
+    consumer.can_delete = False
+    calls.store.mark_side_queue(SIDE)
+    sweep(calls, consumer)
+    assert consumer.discarded == [SIDE.name]
+    assert calls.store.side_queues(ANY_AGE) == [SIDE]
 
 
 @pytest.mark.parametrize(("found", "listed", "discarded"), [(0, [], [SIDE.name]), (None, [SIDE], [])])

@@ -168,8 +168,9 @@ class RedisSource(Source):
         self._prefetcher.dispatch(self.on_delivery, self)
         return None if taken is None else len(taken)
 
-    def discard(self, queue: QueueSpec) -> None:
+    def discard(self, queue: QueueSpec) -> bool:
         """Nothing to do: on Redis an empty queue does not exist."""
+        return True
 
     def release(self, session: str) -> None:
         with self._handling_errors():
