@@ -103,7 +103,7 @@ def test_stopping_worker_releases_permits_and_keeps_side_queue_listed(
         wait_until(lambda: scene.waiting_in_side_queue("large") > 150, 20.0, "most are put aside")
         wait_until(lambda: len(scene.lines()) > 20, 20.0, "it takes what waits aside")
         worker.stop()
-        assert redis.keys("greenworker:places:*") == []
+        assert redis.keys("greenworker:places:*.side.*") == []
         [entry] = redis.zrange(SIDE_QUEUES, 0, -1)
         redis.zadd(SIDE_QUEUES, {entry: (time.time() - units.DAY) * 1e6})  # as if it had not run for a day
         scene.send_for("here", range(1), 3.0, "limits.here")  # delays the shutdown

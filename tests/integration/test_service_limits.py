@@ -43,7 +43,7 @@ HTTP_ERRORS = {
     "aiohttp": "aiohttp.ClientResponseError",
     "botocore": "botocore.exceptions.ClientError",
     "openai": "openai.RateLimitError",
-    "stripe": "stripe.StripeError",
+    "stripe": "stripe.RateLimitError",
 }
 LIBRARIES = quick_only(HTTP_ERRORS, "requests", "httpx", "urllib")
 SECTIONS: dict[str, dict[str, object]] = {
@@ -234,6 +234,7 @@ class Busy(BaseHTTPRequestHandler):
         if not self.path.startswith("/silent"):
             self.send_header("Retry-After", "1" if self.path == "/briefly" else "40")
         self.end_headers()
+        self.wfile.write(b'{"error": {"message": "Too many requests"}}')
 
     def log_message(self, *args: Any) -> None:
         pass
