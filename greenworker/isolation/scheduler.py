@@ -34,7 +34,8 @@ from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildPool, ChildProcess
 from greenworker.isolation.profiles import Profile, ProfileFile
 from greenworker.isolation.spreading import Spreader
-from greenworker.isolation.waiting import QueueOrder, WaitingRequests
+from greenworker.isolation.waiting import WaitingRequests
+from greenworker.pool.held import QueueOrder
 from greenworker.settings.named import AUTO, PROCESS
 
 logger = logging.getLogger(__name__)

@@ -1,27 +1,13 @@
-"""The requests that wait for a child process, in the order in which the broker would deliver them now.
-
-An urgent task arrives long after the backlog that it should pass, so the order of arrival will not do.
-"""
+"""The requests that wait for a child process, in the order in which the broker would deliver them now."""
 
 from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
-from greenworker.base.records import record
 from greenworker.execution.request import Request
-
-Lane = tuple[str, int]  # a queue, and a priority of which the lowest comes first
-
-
-@record
-class QueueOrder:
-    """How the broker chooses the next message. Queues take turns, unless ``strict`` lists them in order."""
-
-    strict: Collection[str] = ()
-    lowest_first: bool = False  # 0 is the highest priority, as on Redis
-    across_queues: bool = False  # a higher priority in any queue comes first
+from greenworker.pool.held import Lane, QueueOrder
 
 
 class WaitingRequests:
@@ -47,8 +33,7 @@ class WaitingRequests:
         return filter(None, itertools.chain.from_iterable(rounds))
 
     def add(self, request: Request, woken: threading.Event | None) -> None:
-        priority = request.message.priority or 0
-        lane = request.delivery.queue, priority if self._order.lowest_first else -priority
+        lane = self._order.lane_of(request)
         self._lanes.setdefault(self._lane_of.setdefault(request, lane), {})[request] = woken
 
     def remove(self, request: Request) -> threading.Event | None:
@@ -70,6 +55,4 @@ class WaitingRequests:
         self._last_turn[request.delivery.queue] = next(self._turns)
 
     def _rank(self, lane: Lane) -> tuple[int, ...]:
-        (queue, priority), order = lane, self._order
-        position = list(order.strict).index(queue) if queue in order.strict else len(order.strict)
-        return priority if order.across_queues else 0, position, self._last_turn.get(queue, 0), priority
+        return self._order.rank(lane, self._last_turn)

@@ -6,8 +6,8 @@ Rules:
   in batches that are expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks
   and results. Tasks that mostly wait get longer batches, which hardly add to their run time (``TaskName.slack``).
 * A task is *held* while its name is at one of its limits (``adaptive/``), or uses the database and no connection is
-  free, or has a task waiting for one of the project's own pools. Tasks of other names pass it. Within a name, the order
-  stays.
+  free, or has a task waiting for one of the project's own pools. Tasks of other names pass it. Within a name, the
+  most urgent is next (``pool/held``).
 * While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy.
 * No start is put off for long, because running tasks may be waiting for those that have not started: see ``_check``.
 """
@@ -30,6 +30,7 @@ from greenworker.base.observations import Observation
 from greenworker.green.base import SlotHandle, SlotRunner
 from greenworker.green.block_timer import cpu_wait
 from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run
+from greenworker.pool.held import HeldRuns, QueueOrder
 from greenworker.pool.memory_watch import MemoryWatch
 from greenworker.pool.slots import WAITING, JobRun, SlotPool
 
@@ -65,10 +66,10 @@ class TaskName:
         *("outside", "peak", "pool_waiters", "started_at", "starting", "task", "uses_database"),
     )
 
-    def __init__(self, task: TaskState) -> None:
+    def __init__(self, task: TaskState, order: QueueOrder) -> None:
         self.task = task
         self.database = DatabaseLimit()
-        self.held: deque[PacedRun] = deque()
+        self.held: HeldRuns[PacedRun] = HeldRuns(order)
         self.in_database = self.pool_waiters = 0
         self.starting = 0  # in the batch that is being put together
         self.peak = 0  # the most that have run at once
@@ -118,7 +119,7 @@ class PacedRun(JobRun):
 
     name: TaskName
     request: Any  # the subject, until the run has been counted
-    queue: deque[PacedRun] | None
+    queue: RunQueue | None
     running_at_start: int  # of its name
     verdict: Verdict
     observed: Observed | None
@@ -133,6 +134,9 @@ class PacedRun(JobRun):
     def observe(self, seen: Observation) -> None:
         """Take in what a hook has seen its task do, in any thread."""
         cast(PacedPool, self._owner).on_observed(self, seen)
+
+
+RunQueue = deque[PacedRun] | HeldRuns[PacedRun]
 
 
 class PacedPool(SlotPool):
@@ -151,6 +155,7 @@ class PacedPool(SlotPool):
         reuse: bool,
         timer: Timer,
         clock: Clock,
+        order: QueueOrder,
         policy: ConcurrencyPolicy,
         measure_memory: Callable[[], int],
     ) -> None:
@@ -161,6 +166,7 @@ class PacedPool(SlotPool):
         self._timer = timer
         self._now = clock.monotonic
         self.policy = policy
+        self._order = order
         self._memory = MemoryWatch(policy, measure_memory)
         self._observations: deque[tuple[PacedRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
         self._thread = threading.get_native_id()
@@ -222,10 +228,11 @@ class PacedPool(SlotPool):
         run.database_time = run.database_uses = 0
         if subject.run is None:
             run.queue = self._incoming
-        else:  # middleware has deferred it, and may have reserved a permit or a child process for it since
+            self._incoming.append(run)
+        else:  # middleware has deferred it
             run.queue = name.held
+            name.held.append(run, is_resumed=True)
             self._holding[name] = None
-        run.queue.append(run)
         self._unstarted += 1
         if self._unstarted == 1 and len(self._slots) == len(self._parked):
             self._start_batch()  # no task is running, so this one need not wait for the loop
@@ -312,8 +319,9 @@ class PacedPool(SlotPool):
     # --- starting -------------------------------------------------------------------------------------------------
 
     def _add_name(self, key: str) -> TaskName:
-        name = self._names[key] = TaskName(self.policy.add_task(key, math.ceil(self._size * NAME_SHARE)))
-        if name.task.limit is not None:
+        task = self.policy.add_task(key, math.ceil(self._size * NAME_SHARE))
+        name = self._names[key] = TaskName(task, self._order)
+        if task.limit is not None:
             self._memory.check(self._now())  # before its tasks take any
         return name
 
@@ -339,7 +347,7 @@ class PacedPool(SlotPool):
         room = 0 if self._draining else self._size - self.busy
         room, budget = (room, self._batch_time) if count is None else (min(room, count), math.inf)
         connections, batch, expected = self.free_connections(), self._batch, 0.0
-        sources = [*(name.held for name in self._holding), self._incoming]
+        sources: list[RunQueue] = [*(name.held for name in self._holding), self._incoming]
         for queue in sources:
             while queue and room > 0:
                 run = queue[0]
@@ -347,7 +355,7 @@ class PacedPool(SlotPool):
                 if expected and expected + name.cost > budget and expected + name.cost > name.slack:
                     break
                 if (
-                    (name.held and queue is not name.held)
+                    (name in self._holding and name.held and queue is not name.held)
                     or (count is not None and name.fills_loop(now))
                     or (
                         (name.uses_database or name.task.limit or name.pool_waiters)
@@ -385,7 +393,8 @@ class PacedPool(SlotPool):
         task.running += 1
         run.queue = None
         run.running_at_start = task.running
-        self.policy.on_started(task, now)
+        if task.limit is not None:
+            self.policy.on_started(task, now)
         self._unstarted -= 1
         self._hand_over(run)
 
@@ -438,9 +447,10 @@ class PacedPool(SlotPool):
         else:
             if name.task.limit is not None:
                 self._memory.check(now, name.task)
-            self.policy.on_ended(
-                name.task, run.observed, run.verdict, request.started_at, now, running_at_start=run.running_at_start
-            )
+            if name.task.limit is not None or run.observed is not None:
+                self.policy.on_ended(
+                    name.task, run.observed, run.verdict, request.started_at, now, running_at_start=run.running_at_start
+                )
             if name.uses_database:
                 name.uses_database -= 1
                 name.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - name.database_uses)
@@ -448,7 +458,8 @@ class PacedPool(SlotPool):
         name.task.running -= 1
 
     def _cancel_queued(self) -> None:
-        for queue in (self._incoming, *(name.held for name in self._holding)):
+        queues: list[RunQueue] = [self._incoming, *(name.held for name in self._holding)]
+        for queue in queues:
             for run in list(queue):
                 run.cancel()
         super()._cancel_queued()

@@ -16,9 +16,9 @@ from greenworker.isolation.children import ChildPool, ChildServices
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
 from greenworker.isolation.scheduler import ChildLimits, ChildScheduler
-from greenworker.isolation.waiting import QueueOrder
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
+from greenworker.pool.held import QueueOrder
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -73,7 +73,7 @@ class Isolation:
         self._scheduler = ChildScheduler(
             pool=ChildPool(services, first_index=int(self.in_worker)),
             limits=self._limits(pool, prefetch_bytes),
-            order=self._queue_order(queues),
+            order=self.queue_order(queues),
             profiles=file.load(self.modes, process_uses(self._app, self.modes)),
             file=file,
             backend=get_backend(self.settings.worker.pool),
@@ -83,7 +83,8 @@ class Isolation:
         )
         return self._scheduler
 
-    def _queue_order(self, queues: Collection[str]) -> QueueOrder:
+    def queue_order(self, queues: Collection[str]) -> QueueOrder:
+        """Return the order in which the broker delivers the messages of these queues."""
         order, scheme = self.settings.worker.queue_order, scheme_of(self.settings.broker.url[0])
         is_redis = any(word in scheme for word in ("redis", "valkey", "sentinel"))
         return QueueOrder(

@@ -112,6 +112,7 @@ def make_paced_pool(parent: WorkController) -> Pool:
         reuse=worker.reuse_greenlets,
         timer=parent.timer,
         clock=parent.clock,
+        order=parent.isolation.queue_order(worker.consumed_queues),
         policy=policy,
         measure_memory=TreeMemory(os.getppid() if worker.processes else os.getpid()).measure,
     )

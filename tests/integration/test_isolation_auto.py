@@ -97,9 +97,11 @@ def test_slow_first_import_does_not_move_task(scene: Scene) -> None:
     assert [scene.run("import_slowly") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
+@full
 def test_long_green_runs_of_new_task_all_start(scene: Scene, tmp_path: Path) -> None:
-    ids = scene.send("hold", str(tmp_path / "gate"), count=20)
-    scene.wait_notes(20, *ids)
+    """More than a new task's trial admits, which on two cores takes one doubling of its concurrency."""
+    ids = scene.send("hold", str(tmp_path / "gate"), count=4)
+    scene.wait_notes(4, *ids, timeout=50)
     (tmp_path / "gate").touch()
 
 

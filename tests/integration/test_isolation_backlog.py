@@ -44,7 +44,7 @@ def test_urgent_task_overtakes_backlog(scene: Scene, tmp_path: Path, name: str, 
     children = isolation_of(scene)["max_children"]
     wait_until(lambda: set(backlog) <= set(ids_of(scene, "received")), 30)
     (task,) = scene.send(name, 0.02, gate, **urgent)
-    wait_until(lambda: (found := isolation_of(scene))["busy"] + found["waiting"] == 61, 30)
+    wait_until(lambda: task in ids_of(scene, "received"), 30)
     Path(gate).touch()
     for each in (task, *backlog):
         scene.outcome(each)

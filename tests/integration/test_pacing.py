@@ -67,7 +67,7 @@ def test_cpu_bound_subprocesses_run_about_one_per_core_and_waiting_ones_do_not(s
     cores = cpu_count()
     ids = scene.fill("run_program", "(for ((i = 0; i < 60000; i++)); do :; done); true", count=20 * cores)
     assert median(scene.outcome(each) for each in ids) <= 3 * cores
-    ids = scene.fill("run_program", "sleep 1.5", count=20 * cores)
+    ids = scene.fill("wait_for_program", count=20 * cores)
     assert max(scene.outcome(each) for each in ids) > 6 * cores
 
 

@@ -122,9 +122,11 @@ def test_caching_and_sequential_writes_are_not_reported_as_overwrites(project: P
     project.wait_for("a-connecting", "b-connecting")
     (project.folder / "connected").touch()
     project.wait_for("a-working", "b-working")
+    (project.folder / "b-worked").touch()
     late = project.client.send_task("caches", ["c"])
     project.wait_for("c-working")
-    (project.folder / "worked").touch()
+    for name in "ac":
+        (project.folder / f"{name}-worked").touch()
     for result in (*racing, late):
         result.get(TIMEOUT)
     for turn in range(3):
@@ -137,7 +139,10 @@ def test_overwriting_is_reported_once(project: Project) -> None:
     for name in ("x", "y", "z"):
         results.append(project.client.send_task("overwrites", [name]))
         project.wait_for(f"{name}/started")
-    (project.folder / "overwritten").touch()
+        if name != "x":  # which the others overwrite in turn
+            (project.folder / name / "overwritten").touch()
+            results[-1].get(TIMEOUT)
+    (project.folder / "x/overwritten").touch()
     for result in results:
         result.get(TIMEOUT)
     assert project.overwritten() == ["self.customer", "os.environ['CUSTOMER']", "the working directory (os.chdir)"]

@@ -8,6 +8,7 @@ from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.green.backends import get_backend
 from greenworker.pool import paced
 from greenworker.pool.base import CAPABILITIES
+from greenworker.pool.held import QueueOrder
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
@@ -27,19 +28,26 @@ class Bench:
             reuse=True,
             timer=self.timer,
             clock=self.clock,
+            order=QueueOrder(),
             policy=policy,
             measure_memory=lambda: 1 << 20,
         )
         self.pool.start()
 
-    def submit(self, name, count=1, body=None):
+    def submit(self, name, count=1, body=None, priority=0, queue="celery"):
         def job(run):
             self.started.append(run.subject.label)
             (body or self.gate)(run)
 
         now = self.clock.monotonic()
         subjects = [
-            SimpleNamespace(message=SimpleNamespace(task=name), run=None, started_at=now, label=f"{name}{number}")
+            SimpleNamespace(
+                message=SimpleNamespace(task=name, priority=priority),
+                delivery=SimpleNamespace(queue=queue),
+                run=None,
+                started_at=now,
+                label=f"{name}{number}",
+            )
             for number in range(count)
         ]
         return [self.pool.submit(job, subject) for subject in subjects]
@@ -154,6 +162,17 @@ def other_names_pass_one_at_its_limit():
     wait_until(lambda: "c0" in bench.started)
     bench.finish()
     assert [label for label in bench.started if label[0] == "a"] == [f"a{number}" for number in range(200)]
+
+
+def urgent_jobs_pass_those_that_wait_for_a_limit():
+    bench = Bench(floor=1)
+    bench.submit("a", 100)
+    assert bench.settle() == 1
+    bench.submit("a", priority=9)[0].subject.label = "priority"
+    bench.submit("a", queue="urgent")[0].subject.label = "queue"
+    assert bench.settle() == 1
+    bench.finish()
+    assert bench.started[:4] == ["a0", "priority", "queue", "a1"]
 
 
 def the_database_holds_only_names_that_use_it_and_not_for_long():

@@ -71,6 +71,11 @@ def run_program(script):
     return count
 
 
+@shared_task(name="tests.wait_for_program")
+def wait_for_program():
+    return run_program("sleep 1.5")
+
+
 @shared_task(name="tests.take_number")
 def take_number():
     number = (Order.objects.aggregate(last=Max("number"))["last"] or 0) + 1

@@ -132,7 +132,7 @@ def overwrites(self, name):
     Path(HOME, name).mkdir()
     os.chdir(Path(HOME, name))
     Path(HOME, name, "started").touch()
-    wait_for(Path(HOME, "overwritten"))
+    wait_for(Path(HOME, name, "overwritten"))
     os.chdir(HOME)
 
 
@@ -166,7 +166,7 @@ def caches(self, name):
         self.client = object()
     self.mode = os.environ["MODE"] = "-".join(["always", "the", "same"])
     Path(f"{name}-working").touch()
-    wait_for("worked")
+    wait_for(f"{name}-worked")
 
 
 @app.task(name="takes_turns", bind=True)

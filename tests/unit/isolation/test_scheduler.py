@@ -11,7 +11,7 @@ from greenworker.green.backends import get_backend
 from greenworker.isolation import scheduler
 from greenworker.isolation.profiles import Profile, ProfileFile
 from greenworker.isolation.scheduler import CHECK_INTERVAL, MAX_WAIT, ChildLimits, ChildScheduler
-from greenworker.isolation.waiting import QueueOrder
+from greenworker.pool.held import QueueOrder
 from tests.support.clocks import FakeClock, FakeTimer
 
 
