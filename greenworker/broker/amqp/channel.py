@@ -159,6 +159,7 @@ class ReceiverState:
     * ``receive`` is called with each new delivery.
     * ``on_settled``, if set, is called with the queue of each settled delivery, from any greenlet or thread.
     * ``requeuing``: incoming messages are requeued immediately. This is permanent once ``stopped`` is set.
+    * ``max_bytes``, if set: so are those that take a channel's unsettled messages beyond this size.
     * ``channels``: the open channels.
     """
 
@@ -166,6 +167,7 @@ class ReceiverState:
         "channels",
         "connection",
         "decode",
+        "max_bytes",
         "on_cancelled",
         "on_settled",
         "receive",
@@ -193,6 +195,7 @@ class ReceiverState:
         self.decode = make_decoder().decode
         self.channels: list[_BaseChannel] = []
         self.requeuing = self.stopped = False
+        self.max_bytes = 0
 
     def stop(self) -> None:
         """Stop accepting messages."""
@@ -223,7 +226,8 @@ class _QueueSink:
     def __call__(self, tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
         channel, receiver = self._channel, self._receiver
         channel.settlements.delivered(tag, len(body))
-        if receiver.requeuing or self.requeuing:
+        is_excess = receiver.max_bytes and channel.settlements.bytes > max(receiver.max_bytes, len(body))
+        if receiver.requeuing or self.requeuing or is_excess:
             channel.settlements.put(tag, Settlement.REQUEUE)
             return
         if receiver.on_settled is not None:

@@ -333,7 +333,12 @@ class Consumption:
         prefetch = self._effective_prefetch()
         if prefetch != self._prefetch or time.monotonic() >= self._shrink_at:
             self._prefetch = prefetch
-            self._apply()
+            # Waiting for RabbitMQ's reply reads all messages ahead of it, before ``adapt_to_sizes`` can see any.
+            self.receiver.max_bytes = 2 * self.prefetch_bytes
+            try:
+                self._apply()
+            finally:
+                self.receiver.max_bytes = 0
         if not self.receiver.stopped:
             self._try_queues(self._unavailable.due())
         self.due_at = math.inf if self.receiver.stopped else min(self._unavailable.next_at, self._shrink_at)
