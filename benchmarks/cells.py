@@ -263,7 +263,9 @@ CELLS = {
         2_000,
         time_limit=30,
     ),
-    "notify-workers": hazard_cell("The same, with three workers", FEW_REFUSED, Service(capacity=20), 2_000, workers=3),
+    "notify-workers": hazard_cell(
+        "The same, with three workers", FEW_REFUSED, Service(capacity=20), 2_000, workers=3, time_limit=30
+    ),
     "notify-names": hazard_cell(
         "The same, with five task names",
         FEW_REFUSED,
@@ -285,6 +287,7 @@ CELLS = {
         2_000,
         time_limit=25,
     ),
+    "outage-later": hazard_cell("The same, after 5 s at full speed", (), Service(hangs=(5, 25)), 4_000, time_limit=26),
     "quota": hazard_cell(
         "300 calls a minute; three retries on 429",
         (loses(0),),

@@ -1,4 +1,4 @@
-"""A backlog of the tasks in apps/office/errands, which too much concurrency makes lose work or memory."""
+"""A backlog of the tasks in apps/errands, which too much concurrency makes lose work or memory."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def backlog(
         stand.environ["BENCH_DATABASE_PORT"] = ""  # these tasks use none
         if stand.contender.environment == "greenworker":  # an older commit has no such setting
             stand.environ["GREENWORKER_WORKER_MEMORY_BUDGET"] = f"{BUDGET_MB}MB"
-        sessions = [stack.enter_context(stand.worker("-n", f"worker{number}@%h")) for number in range(workers)]
+        sessions = [
+            stack.enter_context(stand.worker("-I", "benchmarks.apps.errands", "-n", f"worker{number}@%h"))
+            for number in range(workers)
+        ]
         tally = stand.tally
         sessions[0].expect("a task to begin", lambda: tally.begun > 0)
         began = time.monotonic()

@@ -21,6 +21,7 @@ CONFIRMED = 3  # an index into those
 SETTLED_ROUNDS = 20  # of calls without a refusal at a confirmed ceiling, which end an incident
 PROBE_DIVISOR = 10  # a probe adds one task in each round of calls, or that part of them
 OUTGROWN = 1.3  # times the tasks at the last refusal, at which a probe has disproved the ceiling
+OUTGROWN_CONFIRMED = 2.0  # the room may only have been left by other workers
 STALL_TIMEOUT = 30.0  # seconds without a start or an answer, after which one more task starts
 MIN_REFUSALS = 3  # after a cut, to conclude that it has not helped
 MAX_EXCESS = 4  # refusals beyond the usual share, for a cut
@@ -176,9 +177,11 @@ class ServiceLimit:
     def _undo_if_occasional(self, incident: Incident, call: Call) -> bool:
         share = incident.refusals / max(1, self._last_refused - incident.first_number)
         has_fewer = call.tasks <= max(self._floor, HEADROOM * incident.peak_tasks)
-        is_occasional = incident.refusals >= MIN_REFUSALS and share <= MAX_USUAL and self._in_a_row < MIN_REFUSALS
+        has_evidence = incident.refusals >= MIN_REFUSALS + min(self.confirmations, CONFIRMED)
+        is_occasional = has_evidence and share <= MAX_USUAL and self._in_a_row < MIN_REFUSALS
         if not (has_fewer and is_occasional) or self._is_probing or self.quota.is_spent:
             return False
+        self.limit = incident.peak_tasks
         self._usual = share
         self._excess = 0.0
         self._incident = None
@@ -186,7 +189,7 @@ class ServiceLimit:
         return True
 
     def _cut(self, incident: Incident, call: Call, now: float, refusal: str) -> None:
-        is_news = self._is_probing or self.limit == math.inf
+        is_news = self.ceiling == math.inf and self._at_floor < OUTAGE_REFUSALS
         self._is_probing = False
         self._cut_at = now
         self._answers = 0
@@ -207,14 +210,15 @@ class ServiceLimit:
     def _probe(self) -> None:
         self._is_probing = True
         self._answers = 0
-        if self.ceiling > OUTGROWN * self._refused_with:
+        factor = OUTGROWN_CONFIRMED if self.confirmations > 1 else OUTGROWN
+        if self.ceiling > factor * self._refused_with:
             self._lift(f"it has taken {self.ceiling} at once without a refusal")
         else:
             self.limit = self.ceiling = self.ceiling + max(1, self.ceiling // PROBE_DIVISOR)
             self.reason = "trying whether it takes more at once now"
 
     def _lift(self, reason: str) -> None:
-        self.limit = self.ceiling = math.inf
+        self.ceiling = math.inf
         self.confirmations = 0
         self._is_probing = False
         self.reason = reason

@@ -118,7 +118,7 @@ class Service:
             return self._floor, "a mail server gets one task per core, unless max_running is set"
         if not self.users:
             return None, ""
-        # After an outage, the limit grows with every answer.
+        # Without a ceiling, the limit grows with every answer until it no longer matters.
         is_limited = limit.ceiling < math.inf or limit.limit <= 2 * max(self.tasks, self._floor)
         count = int(limit.limit) if is_limited else None
         if spacing := quota.spacing(now):

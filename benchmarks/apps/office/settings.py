@@ -23,4 +23,3 @@ SERVER_URL = os.environ["BENCH_SERVER"]
 CELERY_BROKER_URL = BROKER
 CELERY_RESULT_BACKEND = RESULTS
 CELERY_DB_REUSE_MAX = 100_000  # or prefork would connect for each task, and be easier to beat
-CELERY_IMPORTS = ["benchmarks.apps.office.errands"]
