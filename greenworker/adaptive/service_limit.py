@@ -23,11 +23,13 @@ PROBE_DIVISOR = 10  # a probe adds one task in each round of calls, or that part
 OUTGROWN = 1.3  # times the tasks at the last refusal, at which a probe has disproved the ceiling
 OUTGROWN_CONFIRMED = 2.0  # the room may only have been left by other workers
 STALL_TIMEOUT = 30.0  # seconds without a start or an answer, after which one more task starts
+LONE_GAP = 10  # calls since the last refusal
 MIN_REFUSALS = 3  # after a cut, to conclude that it has not helped
 MAX_EXCESS = 4  # refusals beyond the usual share, for a cut
 MAX_USUAL = 0.25  # the largest share of refusals that is still occasional
 TOLERANCE = 3.0  # times the usual share
-FORGET_USUAL = 20  # refusals that were expected and have not come
+DOUBT_USUAL = 5  # refusals that were expected and have not come, like the next
+FORGET_USUAL = 40
 MAX_HOLD = 1.0  # seconds; at the floor, a refusal delays the next start by the time of an answer
 MAX_HOLDS = 60  # in a row; then it is down, and its tasks fail as fast as in prefork
 FIRST_HOLD = 0.2  # seconds, before any answer
@@ -153,7 +155,7 @@ class ServiceLimit:
             self._held_until = call.began_at + min(self._answer_seconds * (1 + self._at_floor), MAX_HOLD)
         if call.began_at < self._cut_at or call.tasks > self.ceiling:  # it says nothing about the last cut
             self.limit = max(self._floor, self.limit - 1)  # start no other task in its place
-        elif not self._undo_if_occasional(incident, call):
+        elif not self._undo_if_occasional(incident, call, gap):
             self._cut(incident, call, now, refusal)
         return True
 
@@ -172,13 +174,16 @@ class ServiceLimit:
         self._excess = min(MAX_EXCESS, max(0.0, self._excess - TOLERANCE * expected) + 1)
         if expected > FORGET_USUAL or self.quota.is_spent:
             self._usual = 0.0
+        elif expected > DOUBT_USUAL:  # it was estimated from very few
+            self._usual *= HEADROOM
         return self.refuses_at_random and self._excess < MAX_EXCESS
 
-    def _undo_if_occasional(self, incident: Incident, call: Call) -> bool:
+    def _undo_if_occasional(self, incident: Incident, call: Call, gap: int) -> bool:
         share = incident.refusals / max(1, self._last_refused - incident.first_number)
         has_fewer = call.tasks <= max(self._floor, HEADROOM * incident.peak_tasks)
-        has_evidence = incident.refusals >= MIN_REFUSALS + min(self.confirmations, CONFIRMED)
-        is_occasional = has_evidence and share <= MAX_USUAL and self._in_a_row < MIN_REFUSALS
+        # When another worker takes the room, one call after the other is refused, also with fewer at once.
+        needed = MIN_REFUSALS if gap >= LONE_GAP else MIN_REFUSALS + min(self.confirmations, CONFIRMED)
+        is_occasional = incident.refusals >= needed and share <= MAX_USUAL and self._in_a_row < MIN_REFUSALS
         if not (has_fewer and is_occasional) or self._is_probing or self.quota.is_spent:
             return False
         self.limit = incident.peak_tasks
