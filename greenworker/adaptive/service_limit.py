@@ -19,7 +19,7 @@ HEADROOM = 0.8  # of the tasks at once at a refusal
 PROBE_DELAYS = (0, 0.5, 4, 30, 60, 120, 300, 600, 1_800, 3_600)
 CONFIRMED = 3  # an index into those
 SETTLED_ROUNDS = 20  # of calls without a refusal at a confirmed ceiling, which end an incident
-PROBE_DIVISOR = 10  # a probe adds one task in each round of calls, or that part of them
+PROBE_DIVISOR = 10  # a probe adds one task in each round of calls, or that part of them; half as many if confirmed
 OUTGROWN = 1.3  # times the tasks at the last refusal, at which a probe has disproved the ceiling
 OUTGROWN_CONFIRMED = 2.0  # the room may only have been left by other workers
 STALL_TIMEOUT = 30.0  # seconds without a start or an answer, after which one more task starts
@@ -195,6 +195,8 @@ class ServiceLimit:
 
     def _cut(self, incident: Incident, call: Call, now: float, refusal: str) -> None:
         is_news = self.ceiling == math.inf and self._at_floor < OUTAGE_REFUSALS
+        if not self._is_probing:  # the long delays were earned by a higher ceiling
+            self.confirmations = min(self.confirmations, CONFIRMED)
         self._is_probing = False
         self._cut_at = now
         self._answers = 0
@@ -219,7 +221,8 @@ class ServiceLimit:
         if self.ceiling > factor * self._refused_with:
             self._lift(f"it has taken {self.ceiling} at once without a refusal")
         else:
-            self.limit = self.ceiling = self.ceiling + max(1, self.ceiling // PROBE_DIVISOR)
+            divisor = 2 * PROBE_DIVISOR if self.confirmations else PROBE_DIVISOR
+            self.limit = self.ceiling = self.ceiling + max(1, self.ceiling // divisor)
             self.reason = "trying whether it takes more at once now"
 
     def _lift(self, reason: str) -> None:

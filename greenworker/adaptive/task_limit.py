@@ -18,7 +18,7 @@ SPARE = 1.25  # times the concurrency in use. If a service hangs, tasks start up
 MIN_PERIOD = 2.0  # seconds; a limit that goes unused halves once in a period
 SLOW_INTERVAL = 30.0  # seconds between steps for runs that do not end
 OVERDUE = 2.0  # times the longest recent success
-LONGEST_DECAY = 0.9  # for each period with a success
+RUN_TIME_DECAY = 0.9  # of the longest recent success, in each period that has another
 
 
 @dataclass(slots=True)
@@ -160,7 +160,7 @@ class TaskLimit:
             return
         peaks = self._peaks
         if peaks.seconds:
-            self._longest = max(peaks.seconds, LONGEST_DECAY * self._longest)
+            self._longest = max(peaks.seconds, RUN_TIME_DECAY * self._longest)
         period = max(MIN_PERIOD, self._longest)
         idle_periods = (now - max(self._period_end, self._ended_at)) // period
         in_use = running if idle_periods else max(running, peaks.running)

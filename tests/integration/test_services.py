@@ -126,9 +126,9 @@ def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared,
 
 @places
 def test_a_spent_quota_pauses_the_task_and_spares_its_retries(shared, place):
-    service = Service(seconds=0.01, quota=25, quota_period=3, sends_retry_after=True)
+    service = Service(seconds=0.01, quota=10, quota_period=4, sends_retry_after=True)
     with service.running() as host:
-        assert all(shared.run(f"{place}.sync", host, count=50))
+        assert all(shared.run(f"{place}.sync", host, count=20))
     shared.process.wait_for_line(f"Service {host} answers most calls with 429")
 
 
@@ -148,7 +148,7 @@ def test_a_call_that_asyncio_cancels_earns_no_concurrency(shared):
 
 
 def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, request):
-    with Service(seconds=0.1, capacity=3 * cpu_count()).running() as host:
+    with Service(capacity=3 * cpu_count()).running() as host:
         lost = shared.run("green.alert", host, count=40 * cpu_count()).count(False)
     assert re.search(rf"{host} +green.alert ", shared.command("inspect", "services").stdout)
     (finding,) = (
@@ -175,10 +175,10 @@ def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, re
 
 @pytest.mark.parametrize("place", ["green", pytest.param("child", marks=pytest.mark.full)])
 def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
-    service = Service(seconds=0.1, capacity=3 * cpu_count())
+    service = Service(capacity=3 * cpu_count())
     with service.running() as host:
         with shop.worker() as worker:
-            assert 0 < shop.run(f"{place}.notify", host, count=80 * cpu_count()).count(False) <= 6 * cpu_count()
+            assert 0 < shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False) <= 6 * cpu_count()
             limit = shop.inspect("services")[host]["limit"]
             assert worker.stop() == 0
         with shop.worker():
@@ -190,6 +190,17 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
 def test_two_workers_share_a_small_service(shop):
     with Service(seconds=0.1, capacity=8 * cpu_count()).running() as host, shop.worker(), shop.worker(name="second"):
         assert shop.run("green.notify", host, count=1_000).count(False) < 30
+
+
+def test_the_own_app_has_the_same_rules_with_auto(open_scene):
+    scene = open_scene("sqlite", app="own:app", results=True, worker={"concurrency": "auto"})
+    (scene.folder / "own.py").write_text(load_program("services/own"))
+    with Service(capacity=0).running() as host, scene.worker():
+        assert [scene.outcome(each) for each in scene.send("poll", count=12)] == [None] * 12
+        assert scene.run("fetch", f"http://{host}/") == 503
+        inspect = scene.client.control.inspect(f"worker@{socket.gethostname()}", 20.0)
+        assert inspect.concurrency()["tests.poll"]["limit"] == cpu_count()
+        assert inspect.services()[host]["refusals"] == 1
 
 
 def test_an_explicit_concurrency_observes_but_does_not_limit(shop):

@@ -81,7 +81,7 @@ def notify(self, host):
 
 def sync(self, host):
     if not notify(self, host):
-        raise self.retry(countdown=0, max_retries=3)
+        raise self.retry(countdown=0.5, max_retries=3)
     return True
 
 

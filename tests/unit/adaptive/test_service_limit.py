@@ -183,3 +183,14 @@ def test_a_crawlers_hosts_are_bounded():
     backlog = Backlog(task=lambda run: Server(f"{run.dice.random()}:443").call(run)).run(10)
     assert len(backlog.policy.services(backlog.now)) == MAX_LISTED
     assert len(backlog.policy._services) == MAX_SERVICES
+
+
+def test_a_brief_overload_does_not_inherit_the_long_probe_delay_of_a_ceiling():
+    server = Server(capacity=20)
+    backlog = Backlog(task=server.call)
+    backlog.policy.restore({server.host: {"ceiling": 16, "confirmations": 9, "mail_senders": [], "saved_at": 0}})
+    backlog.run(5)
+    server.capacity = 4
+    backlog.run(2)
+    server.capacity = 20
+    assert backlog.run(50).rate(since=50) > 70
