@@ -104,6 +104,7 @@ HAZARDS = """
 The tasks of that project below catch their errors, so a refused call is lost work that looks like a success. A call
 takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
 learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
+Rows that leave the CPUs mostly idle were measured up to four at a time.
 
 {table}
 """
