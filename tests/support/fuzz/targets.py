@@ -169,6 +169,7 @@ def amqp_frames(data: bytes) -> None:
     source: Any = SimpleNamespace(
         stopped=False,
         requeuing=False,
+        max_bytes=0,
         on_settled=None,
         decode=PropertyDecoder().decode,
         receive=lambda delivery: take_message(delivery.envelope),
