@@ -18,21 +18,18 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
-from greenworker.app.context import CURRENT
 from greenworker.base.clock import Timer
-from greenworker.base.records import record
 from greenworker.execution.dispatch import Dispatcher
-from greenworker.execution.middleware import Hook, Middleware
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome
-from greenworker.execution.request import Request, current_request
+from greenworker.execution.request import Request
 from greenworker.green.base import Backend
-from greenworker.green.block_timer import block_timer
-from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildPool, ChildProcess
-from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.isolation.placement import Place, Placement
+from greenworker.isolation.profiles import Profile
 from greenworker.isolation.spreading import Spreader
 from greenworker.isolation.waiting import WaitingRequests
 from greenworker.pool.held import QueueOrder
@@ -40,32 +37,12 @@ from greenworker.settings.named import AUTO, PROCESS
 
 logger = logging.getLogger(__name__)
 
-# A task that fetches before it computes looks light at first. So only TRIAL_RUNS tasks of a new name start until one
-# has finished or blocked, or TRIAL_TIMEOUT has passed. Otherwise a whole backlog would have started in the worker.
-TRIAL_RUNS = 3
 SAMPLE_WEIGHT = 0.3  # in a running task's load; one short wait must not give its CPU away
 # All in seconds
-TRIAL_TIMEOUT = 1.0
 CHECK_INTERVAL = 0.1  # between checks of the queue, while tasks are waiting
 MAX_WAIT = 20.0  # a task that would wait longer for a child is parked, once the backlog has lasted that long
 MAX_PARK_DELAY = 300.0
 START_RETRY_DELAY = 10.0  # after a child could not be started
-SAVE_DELAY = 0.5
-
-
-@record
-class ChildLimits:
-    """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
-
-    ``shared`` means that the worker has green tasks too. Only then are waiting tasks parked, beyond ``waiting_bytes``
-    at the latest. ``may_spread`` means that it has more than one CPU.
-    """
-
-    children: Callable[[], int]
-    cpus: int | None
-    shared: bool
-    waiting_bytes: int
-    may_spread: bool
 
 
 class ChildScheduler(Middleware):
@@ -77,10 +54,10 @@ class ChildScheduler(Middleware):
         self,
         *,
         pool: ChildPool,
-        limits: ChildLimits,
+        placement: Placement,
         order: QueueOrder,
-        profiles: dict[str, Profile],
-        file: ProfileFile,
+        shared: bool,
+        waiting_bytes: int,
         backend: Backend,
         timer: Timer,
         restart: Callable[[], None],
@@ -91,41 +68,34 @@ class ChildScheduler(Middleware):
         ``on_cpu_sample`` is the pool's method.
         """
         self._pool = pool
-        self._limits = limits
-        self._profiles = profiles
-        self._file = file
+        self.placement = placement
+        self._limits = limits = placement.limits
+        self._profiles = profiles = placement.profiles
+        self._shared = shared
+        self._waiting_bytes = waiting_bytes
         self._timer = timer
         self._restart = restart
-        self._block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, waits=True))
         self._spreader: Spreader | None = None
         if limits.may_spread and backend.green:
             self._spreader = Spreader(profiles, time.monotonic())
         self._on_cpu_sample = on_cpu_sample
-        self._block_timer.on_sample = self._on_sample
+        placement.block_timer.on_sample = self._on_sample
         self._lock = threading.Lock()  # guards everything below
         self._waiting = WaitingRequests(order)
         self._spread_waiting: set[Request] = set()  # those of them whose names are only spread
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
-        self._trials: dict[str, int] = {}  # new name -> runs started
-        self._after_trial: dict[str, list[Request]] = {}
-        self._unsaved: dict[str, Profile] = {}
+        self._undecided: list[Request] = []
         self._checking = False
         self._retry_at = self._parked_until = self._backlog_since = 0.0  # monotonic
 
     def start(self) -> None:
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
-        if any(profile.mode == AUTO for profile in self._profiles.values()):
-            self._block_timer.start()
-            watch_forks(self._on_fork)
-        for profile in self._profiles.values():
-            self._announce(profile, "" if profile.uses else " (remembered from an earlier run)")
+        self.placement.start()
 
     def stop(self) -> None:
         """Stop the children, and save the profiles."""
-        self._block_timer.stop()
         self._pool.stop()
-        self._unsaved |= {name: each for name, each in self._profiles.items() if each.moved and each.mode == AUTO}
-        self._save()
+        self.placement.stop()
 
     def info(self) -> dict[str, Any]:
         """Return the children, the names that use them, and the average CPU time of those, as JSON-compatible data."""
@@ -145,7 +115,7 @@ class ChildScheduler(Middleware):
 
     def extra_prefetch(self) -> int:
         """Return the number of waiting tasks for which the prefetch must grow."""
-        return len(self._waiting) - len(self._spread_waiting) if self._limits.shared else 0
+        return len(self._waiting) - len(self._spread_waiting) if self._shared else 0
 
     def spread_waiting(self) -> int:
         """Return the number of the other waiting tasks, which are like those that wait for a slot."""
@@ -153,16 +123,18 @@ class ChildScheduler(Middleware):
 
     # --- hooks --------------------------------------------------------------------------------------------------
 
-    def uses_hook(self, hook: Hook) -> bool:
-        return super().uses_hook(hook) and (hook is not Middleware.before_run or self._block_timer.needs_reset)
-
     def may_start(self, request: Request) -> bool:
         profile = self._profiles.get(request.message.task)
-        if profile is None or (profile.known and not (profile.moved or profile.spread)) or request.stopping is not None:
+        if profile is None or request.stopping is not None:
             return True
-        if not profile.known and not profile.moved:
-            return self._start_trial(request, profile)
-        self._review(profile)
+        place = self.placement.place(profile)
+        if place is Place.UNDECIDED and request not in self._loads:
+            self._undecided.append(request)
+            return False
+        if place is Place.WORKER and not profile.spread and request not in self._loads:
+            self.placement.on_placed(profile, in_child=False)
+            return True
+        self.placement.review(profile)
         with self._lock:
             if request not in self._loads:
                 needs_child = self._needs_child(profile)
@@ -170,8 +142,11 @@ class ChildScheduler(Middleware):
                 if self._waiting or not self._has_room(profile, 1 if needs_child else 2):
                     if needs_child:
                         self._enqueue(request)
+                    else:
+                        self.placement.on_placed(profile, in_child=False)
                     return not needs_child
                 self._loads[request] = profile.load
+                self.placement.on_placed(profile, in_child=True)
         return self._take_child(request, profile)
 
     def after_early_ack(self, request: Request) -> None:
@@ -188,11 +163,11 @@ class ChildScheduler(Middleware):
         if request.stopping is None and request in self._loads:
             self._take_child(request, profile)
 
-    def before_run(self, request: Request) -> None:
-        self._block_timer.reset()
+    def on_placement_changed(self) -> None:
+        while self._undecided:
+            self.dispatcher.resume(self._undecided.pop(0))
 
     def after_run(self, request: Request, outcome: Outcome) -> None:
-        self._block_timer.lap()  # now, while the request is still the current one
         profile = self._profiles.get(request.message.task)
         if profile is None:
             return
@@ -205,17 +180,6 @@ class ChildScheduler(Middleware):
                 spreader.add_child_run(profile.name, child.usage.total, child.usage.cpu)
             if profile.spread or now >= spreader.review_at:
                 spreader.review(now, has_backlog=bool(self._spread_waiting))
-        if profile.known and not profile.moved and (child is not None or not profile.blocked):
-            return
-        if not isinstance(child, ChildProcess):
-            seconds = time.monotonic() - request.started_at
-            profile.add_green_run(seconds, seconds - self._block_timer.blocked_since(request.started_at))
-        elif (usage := child.usage) is not None:
-            profile.load = (profile.load + min(1.0, usage.cpu / usage.total)) / 2
-            if request.name in child.names or not profile.seconds:  # a child's first run also imports and connects
-                profile.add_child_run(usage.total, usage.cpu, usage.blocked)
-            child.names.add(request.name)
-        self._review(profile)
 
     def on_release(self, request: Request) -> None:
         if request not in self._loads and not (self._checking and request in self._waiting):
@@ -229,15 +193,6 @@ class ChildScheduler(Middleware):
             self._loads.pop(request, None)
             self._grant()
 
-    # --- learning -----------------------------------------------------------------------------------------------
-
-    def _on_block(self, request: object, seconds: float, *, waits: bool = False) -> None:
-        """Called in the middle of a greenlet switch, so it must not log, lock or wait."""
-        if isinstance(request, Request) and request.child is None:
-            profile = self._profiles.get(request.message.task)
-            if profile is not None:
-                profile.add_block(seconds, self.dispatcher.started.get(profile.name, 0), waits=waits)
-
     def _on_sample(self, request: object, seconds: float) -> None:
         """Called in the middle of a greenlet switch, too."""
         if isinstance(request, Request) and request.child is None:
@@ -245,61 +200,13 @@ class ChildScheduler(Middleware):
             if self._spreader is not None and request.name in self._profiles:
                 self._spreader.add_sample(request.name, seconds, running)
 
-    def _on_fork(self, cause: str) -> None:
-        if (request := current_request()) is not None:
-            self.pin(request, cause)
-
-    def pin(self, request: Request, cause: str) -> None:
-        """Move the request's name to children, if it is ``auto``. This may run inside a fork, so it takes no lock."""
-        profile = self._profiles.get(request.name)
-        if profile is not None and profile.mode == AUTO:
-            profile.pin(cause)
-
-    def _start_trial(self, request: Request, profile: Profile) -> bool:
-        with self._lock:
-            runs = self._trials[profile.name] = self._trials.get(profile.name, 0) + 1
-            if runs <= TRIAL_RUNS or profile.known:
-                return True
-            self._after_trial.setdefault(profile.name, []).append(request)
-        if runs == TRIAL_RUNS + 1:
-            self._timer.call_later(TRIAL_TIMEOUT, partial(self._review, profile))
-        return False
-
-    def _review(self, profile: Profile) -> None:
-        """End the name's trial, and act on a change of where it runs."""
-        if profile.known and profile.is_announced:
-            return
-        self._announce(profile)
-        with self._lock:
-            profile.known = True
-            for request in self._after_trial.pop(profile.name, ()):
-                self.dispatcher.resume(request)
-            if not self._unsaved:
-                self._timer.call_later(SAVE_DELAY, self._save)
-            self._unsaved[profile.name] = profile
-
-    def _announce(self, profile: Profile, note: str = "") -> None:
-        if profile.is_announced:
-            return
-        profile.announced = profile.moved, profile.pinned
-        if profile.moved:
-            logger.info("Task %s moves to child processes: %s%s", profile.name, profile.reason(), note)
-        else:
-            logger.info("Task %s moves back from child processes: it no longer blocks other tasks", profile.name)
-
-    def _save(self) -> None:
-        with self._lock:
-            unsaved, self._unsaved = self._unsaved, {}
-        if unsaved:
-            self._file.save(unsaved)
-
     # --- the queue for children ---------------------------------------------------------------------------------
 
     def _needs_child(self, profile: Profile) -> bool:
         can_do_without = profile.mode == AUTO and time.monotonic() < self._retry_at
         if profile.spread and not profile.moved:  # it must not wait behind tasks that may take minutes
             return not can_do_without and not any(self._profiles[each.name].moved for each in self._loads)
-        return profile.needs_child(self._limits.children()) and not can_do_without
+        return self.placement.place(profile) is Place.CHILD and not can_do_without
 
     def _has_room(self, profile: Profile, divisor: int = 1) -> bool:
         if len(self._loads) >= self._limits.children() // divisor or time.monotonic() < self._retry_at:
@@ -341,7 +248,7 @@ class ChildScheduler(Middleware):
         self._waiting.add(request, woken)
         if not self._profiles[request.name].moved:
             self._spread_waiting.add(request)
-        elif self._limits.shared:
+        elif self._shared:
             self.dispatcher.refresh_prefetch()
         if not self._checking:
             self._checking = True
@@ -363,6 +270,7 @@ class ChildScheduler(Middleware):
             if not self._has_room(profile):
                 return
             self._loads[request] = profile.load
+            self.placement.on_placed(profile, in_child=True)
             self._waiting.end_turn(request)
             self._dequeue(request)
 
@@ -376,7 +284,7 @@ class ChildScheduler(Middleware):
                 if isinstance(child, ChildProcess) and child.has_job and self._limits.cpus is not None:
                     self._loads[request] = load + SAMPLE_WEIGHT * (child.is_computing() - load)
             self._grant()
-            if self._limits.shared:
+            if self._shared:
                 self._shorten_queue()
             self._checking = bool(self._waiting)
             if self._checking:
@@ -387,7 +295,7 @@ class ChildScheduler(Middleware):
         now, parallel = time.monotonic(), max(1, len(self._loads))
         # Until a name has finished a run, the oldest running task gives an estimate.
         elapsed = max((now - each.started_at for each in self._loads if each.started_at), default=CHECK_INTERVAL)
-        room, free_bytes = self.dispatcher.deferral_room(), self._limits.waiting_bytes
+        room, free_bytes = self.dispatcher.deferral_room(), self._waiting_bytes
         # An estimate from the first runs of a backlog can be wrong by any factor.
         max_wait = MAX_WAIT if now - self._backlog_since >= MAX_WAIT else math.inf
         wait, kept = 0.0, 0

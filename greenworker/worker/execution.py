@@ -266,6 +266,7 @@ class Execution:
         yield from self._limits.limiters
         if self._children is not None:
             yield self._children  # after the limits, or one tenant's backlog would fill the queue for children
+            yield self._children.placement
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
         if worker.capabilities.green:
@@ -337,7 +338,7 @@ class Execution:
 
     def _on_shared_state(self, request: Request) -> None:
         if self._children is not None:
-            self._children.pin(request, SHARED_STATE)
+            self._children.placement.pin(request, SHARED_STATE)
 
     def _refresh_prefetch(self) -> None:
         self.tasks.dispatcher.refresh_prefetch()

@@ -14,8 +14,9 @@ from greenworker.base.resources import cpu_count, cpu_limit
 from greenworker.green.backends import get_backend
 from greenworker.isolation.children import ChildPool, ChildServices
 from greenworker.isolation.fork_server import ForkServer
+from greenworker.isolation.placement import ChildLimits, Placement
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
-from greenworker.isolation.scheduler import ChildLimits, ChildScheduler
+from greenworker.isolation.scheduler import ChildScheduler
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
 from greenworker.pool.held import QueueOrder
@@ -68,20 +69,20 @@ class Isolation:
         if self.server is None:
             return None
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
-        self._scheduler = ChildScheduler(
+        scheduler: ChildScheduler = ChildScheduler(
             pool=ChildPool(services, first_index=int(self.in_worker)),
-            limits=self._limits(pool, prefetch_bytes),
+            placement=self._make_placement(pool, timer, key, lambda: scheduler.on_placement_changed()),
             order=self.queue_order(queues),
-            profiles=file.load(self.modes, process_uses(self._app, self.modes)),
-            file=file,
+            shared=self.in_worker,
+            waiting_bytes=prefetch_bytes // 4,
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
             restart=restart,
             on_cpu_sample=pool.on_cpu_sample,
         )
-        return self._scheduler
+        self._scheduler = scheduler
+        return scheduler
 
     def queue_order(self, queues: Collection[str]) -> QueueOrder:
         """Return the order in which the broker delivers the messages of these queues."""
@@ -93,10 +94,21 @@ class Isolation:
             across_queues=is_redis and (order == "shared" or self._app.engine is not None),
         )
 
-    def _limits(self, pool: Pool, prefetch_bytes: int) -> ChildLimits:
+    def _make_placement(self, pool: Pool, timer: Timer, key: str, on_change: Callable[[], None]) -> Placement:
+        file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
+        return Placement(
+            limits=self._limits(pool),
+            profiles=file.load(self.modes, process_uses(self._app, self.modes)),
+            file=file,
+            backend=get_backend(self.settings.worker.pool),
+            timer=timer,
+            on_change=on_change,
+        )
+
+    def _limits(self, pool: Pool) -> ChildLimits:
         settings = self.settings
         may_spread = cpu_limit() / (settings.worker.processes or 1) >= MIN_SPREAD_CPUS and AUTO in self.modes.values()
-        limits = partial(ChildLimits, shared=self.in_worker, waiting_bytes=prefetch_bytes // 4, may_spread=may_spread)
+        limits = partial(ChildLimits, may_spread=may_spread)
         children = _max_children(settings)
         if settings.worker.children is not None:
             return limits(lambda: children, None)
