@@ -42,7 +42,13 @@ class Swallowed(NamedTuple):
     is_retry: bool
 
 
-Observation = CallStarted | CallEnded | MailTime | Swallowed
+class Caught(NamedTuple):
+    """The run has logged a warning or worse while it handled an exception of the class named ``kind``."""
+
+    kind: str
+
+
+Observation = CallStarted | CallEnded | MailTime | Swallowed | Caught
 Report = Callable[[Observation], None]
 
 

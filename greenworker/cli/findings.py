@@ -12,7 +12,7 @@ from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.green.fork_watch import FORK, TERMINAL
-from greenworker.isolation.profiles import PINS, SHARED_STATE
+from greenworker.isolation.profiles import FAILURES, LEAK, LONG_BLOCK, PINS, SHARED_STATE, blocks_heavily
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``
@@ -21,7 +21,8 @@ MAX_SKEW = 2.0  # seconds
 CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own
 MAX_CONNECTIONS = 100  # PostgreSQL's default; MySQL's is 151
 FILES_PER_SLOT = 2
-LONG_BLOCK, SHORT_RUN = 0.1, 0.01  # seconds
+NOTABLE_BLOCK = 0.1  # seconds
+SHORT_RUN = 0.01  # seconds
 
 # Part of an error message -> the fix
 _EXHAUSTED = {
@@ -198,8 +199,9 @@ def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
 
 
 def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
-    if task.get("reason") == PINS[SHARED_STATE]:
-        return {"behavior": "shares state", "suits": PROCESS}
+    for cause, behavior in (SHARED_STATE, "shares state"), (FAILURES, "fails when green"), (LEAK, "keeps memory"):
+        if (task.get("reason") or "").startswith(PINS[cause]):
+            return {"behavior": behavior, "suits": PROCESS}
     starts_processes = task.get("uses") or task.get("reason") in (PINS[FORK], PINS[TERMINAL])
     return {"behavior": "starts processes", "suits": PROCESS} if starts_processes else {}
 
@@ -211,11 +213,26 @@ def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
         return {"behavior": "not measured", "suits": task["isolation"]}
     if task["in_children"]:
         return {"behavior": "blocks", "suits": PROCESS}
-    if task["longest_block"] >= LONG_BLOCK:  # perhaps only once, which auto finds out
-        return {"behavior": "blocks", "suits": AUTO}
+    return _behavior_in_worker(task)
+
+
+def _behavior_in_worker(task: Mapping[str, Any]) -> dict[str, str]:
+    if _auto_would_move(task):
+        return {"behavior": "blocks", "suits": PROCESS if task.get("is_async") else AUTO}
+    if task["longest_block"] >= NOTABLE_BLOCK:
+        return {"behavior": "rarely blocks", "suits": GREEN}
     if task["runtime"] is None:
         return {"behavior": "has not blocked", "suits": GREEN}
     return {"behavior": "short" if task["runtime"] < SHORT_RUN else "mostly waits", "suits": GREEN}
+
+
+def _auto_would_move(task: Mapping[str, Any]) -> bool:
+    """Apply the rule of ``auto`` to a task that it does not measure itself."""
+    if task["isolation"] == AUTO and not task.get("is_async"):
+        return False
+    longest: float = task["longest_block"]
+    others = task.get("blocked", longest) - longest  # older workers report only the longest
+    return longest >= LONG_BLOCK or blocks_heavily(others, task["runs"])
 
 
 def _behavior_in_child(cpu_seconds: float, runtime: float) -> dict[str, str]:

@@ -66,6 +66,8 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "runs": runs.get(task.name, 0),
             "runtime": runtimes.get(task.name),
             "longest_block": None if hub["lag"] is None else blocks.get(task.name, {}).get("seconds", 0.0),
+            "blocked": node.loop_watch.blocks.totals.get(task.name, 0.0),
+            "is_async": task.is_coroutine,
             "blocks_at": blocks.get(task.name, {}).get("place"),
         }
         for task in sorted(own, key=lambda task: -runs.get(task.name, 0))[:MAX_TASKS]

@@ -24,6 +24,7 @@ from greenworker.base.observations import (
     CONNECTION_REFUSED,
     CallEnded,
     CallStarted,
+    Caught,
     MailTime,
     Report,
     Swallowed,
@@ -295,8 +296,13 @@ def _smtp_getreply(original: Method, smtp: Any, /) -> Any:
 
 def _filter_record(original: Method, log: logging.Logger, /, record: logging.LogRecord) -> Any:
     """A handler would miss the loggers that do not propagate, and would turn ``logging.basicConfig`` off."""
-    if (record.levelno or 0) >= logging.ERROR and not log.name.startswith("greenworker."):
-        report_swallowed(is_retry=False)
+    level = record.levelno or 0
+    if level >= logging.WARNING and not log.name.startswith("greenworker."):
+        error = sys.exception()
+        if error is not None and (report := current_report()) is not None:
+            report(Caught(type(error).__name__))
+        if level >= logging.ERROR:
+            report_swallowed(is_retry=False)
     return original(log, record)
 
 

@@ -46,6 +46,8 @@ class BlockTimer:
     needs_reset = True  # whether ``reset`` must be called at the start of each task
     # If set, a green timer calls it about every MIN_BLOCK for the code that is running, with the CPU time since then.
     on_sample: OnBlock | None = None
+    # If set, it is called at every switch and lap, with the owner of the code that has run since the last one.
+    on_lap: Callable[[object], None] | None = None
 
     def __init__(self, backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> None:
         self._backend = backend
@@ -68,6 +70,8 @@ class BlockTimer:
         self._local.last = seconds = thread_time() - getattr(self._local, "since", thread_time())
         if seconds > MIN_BLOCK:
             self._on_block(self._owner.get(None), seconds)
+        if self.on_lap is not None:
+            self.on_lap(self._owner.get(None))
 
     def blocked_since(self, since: float) -> float:
         """Return for how long the caller's task, which started at ``since``, could not have waited concurrently."""
@@ -115,6 +119,8 @@ class HubBlockTimer(BlockTimer):
         if now > self._check_at:
             self._check(getcurrent(), now)
         self._since = now
+        if self.on_lap is not None:
+            self.on_lap(self._owner.get(None))
 
     def blocked_since(self, since: float) -> float:
         return sum(min(seconds, end - since) for end, seconds in self._recent if end > since)
@@ -136,6 +142,9 @@ class HubBlockTimer(BlockTimer):
         if now > self._check_at:
             self._check(greenlets[0], now)
         self._since = now
+        if self.on_lap is not None:
+            context = greenlets[0].gr_context
+            self.on_lap(None if context is None else context.get(self._owner))
         if self._other is not None:
             self._other(event, greenlets)
 

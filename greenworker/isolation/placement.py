@@ -7,28 +7,34 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
+from greenworker.adaptive.policy import Observed
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Timer
 from greenworker.base.records import record
 from greenworker.execution.middleware import Hook, Middleware
-from greenworker.execution.outcome import Outcome
+from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request, current_request
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildProcess
-from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.isolation.leaks import LeakGuard
+from greenworker.isolation.profiles import FAILURES, Profile, ProfileFile
+from greenworker.isolation.trial import HANG, REFUSAL, ChildTrial, Symptom
+from greenworker.limits.verdict import describe
 from greenworker.settings.named import AUTO
 
 logger = logging.getLogger(__name__)
 
-# A task that fetches before it computes looks light at first. So only TRIAL_RUNS tasks of a new name start until one
-# has finished or blocked, or TRIAL_TIMEOUT has passed. Otherwise a whole backlog would have started in the worker.
-TRIAL_RUNS = 3
-TRIAL_TIMEOUT = 1.0  # seconds
+# A task that fetches before it computes looks light at first. So only FIRST_RUNS tasks of a new name start until it is
+# clear whether they block, or FIRST_RUNS_TIMEOUT has passed. Otherwise a whole backlog would start in the worker.
+FIRST_RUNS = 3
+FIRST_RUNS_TIMEOUT = 1.0  # seconds
+CHECK_INTERVAL = 0.5  # seconds, while tasks are running
+SCAN_INTERVAL = 5.0  # seconds between looks at all running tasks
 SAVE_DELAY = 0.5  # seconds
 
 
@@ -48,12 +54,13 @@ WORKER = Place.WORKER
 class ChildLimits:
     """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
 
-    ``may_spread`` means that the worker has more than one CPU.
+    ``may_spread`` means that the worker has more than one CPU. ``update`` refreshes the answer of ``children``.
     """
 
     children: Callable[[], int]
     cpus: int | None
     may_spread: bool
+    update: Callable[[], None] | None = None
 
 
 class Placement(Middleware):
@@ -68,6 +75,8 @@ class Placement(Middleware):
         backend: Backend,
         timer: Timer,
         on_change: Callable[[], None],
+        running: Callable[[], Sequence[Request]] = tuple,
+        leaks: LeakGuard | None = None,
     ) -> None:
         """``on_change`` is called when ``place`` may have a new answer for tasks that wait."""
         self.limits = limits
@@ -76,7 +85,12 @@ class Placement(Middleware):
         self._file = file
         self._timer = timer
         self._on_change = on_change
-        self._started: Counter[str] = Counter()
+        self._running = running
+        self._leaks = leaks
+        self._hanging: set[Request] = set()  # they have been counted as failures
+        self._given_child: set[str] = set()  # names, since the last scan
+        self._is_checking = False
+        self._scan_at = 0.0
         self._lock = threading.Lock()  # guards ``_unsaved``
         self._unsaved: dict[str, Profile] = {}
 
@@ -85,12 +99,16 @@ class Placement(Middleware):
         if any(profile.mode == AUTO for profile in self.profiles.values()):
             self.block_timer.start()
             watch_forks(self._on_fork)
+        if self._leaks is not None:
+            self.block_timer.on_lap = self._leaks.on_lap
         for profile in self.profiles.values():
             self._announce(profile, "" if profile.uses else " (remembered from an earlier run)")
 
     def stop(self) -> None:
         """Stop measuring, and save the profiles."""
         self.block_timer.stop()
+        if self._leaks is not None:
+            self._leaks.close()
         self._unsaved |= {name: each for name, each in self.profiles.items() if each.moved and each.mode == AUTO}
         self._save()
 
@@ -100,17 +118,32 @@ class Placement(Middleware):
         This is asked many times for a task that waits, also in the hub. So it is cheap, changes nothing, and does not
         log, lock or wait.
         """
+        if self._leaks is not None and self._leaks.suspect is profile:
+            return Place.CHILD
+        trial = profile.trial
+        if trial is not None:
+            if trial.green_to_start > 0:
+                return WORKER
+            return Place.CHILD_IF_FREE if trial.lacks_children else Place.CHILD
         if profile.moved:
             return Place.CHILD if profile.needs_child(self.limits.children()) else Place.CHILD_IF_FREE
-        if profile.known or self._started[profile.name] < TRIAL_RUNS:
+        if profile.known or profile.started < FIRST_RUNS:
             return WORKER
         return Place.UNDECIDED
 
     def on_placed(self, profile: Profile, *, in_child: bool) -> None:
         """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
-        self._started[profile.name] += 1
-        if not profile.known and self._started[profile.name] == TRIAL_RUNS:
-            self._timer.call_later(TRIAL_TIMEOUT, partial(self.review, profile))
+        profile.started += 1
+        if in_child:
+            self._given_child.add(profile.name)
+        else:
+            profile.green_running += 1
+            if (trial := profile.trial) is not None:
+                trial.green_to_start -= 1
+        if not profile.known and profile.started == FIRST_RUNS:
+            self._timer.call_later(FIRST_RUNS_TIMEOUT, partial(self.review, profile))
+        if not self._is_checking:
+            self._start_checking()
 
     # --- hooks --------------------------------------------------------------------------------------------------
 
@@ -122,21 +155,123 @@ class Placement(Middleware):
 
     def after_run(self, request: Request, outcome: Outcome) -> None:
         self.block_timer.lap()  # now, while the request is still the current one
+        child = request.child
+        if self._leaks is not None and child is None:
+            self._leaks.after_green_run(request.message.task)
+            self._start_checking()
         profile = self.profiles.get(request.message.task)
         if profile is None:
             return
-        child = request.child
+        seconds = time.monotonic() - request.started_at
+        if seconds > profile.failures.longest_success and type(outcome) is Succeeded:
+            profile.failures.longest_success = seconds
+        if request not in self._hanging:
+            self._count_run(profile, _symptom_of(request, outcome), child is not None)
         if profile.known and not profile.moved and (child is not None or not profile.blocked):
             return
         if not isinstance(child, ChildProcess):
-            seconds = time.monotonic() - request.started_at
             profile.add_green_run(seconds, seconds - self.block_timer.blocked_since(request.started_at))
         elif (usage := child.usage) is not None:
             profile.load = (profile.load + min(1.0, usage.cpu / usage.total)) / 2
             if request.name in child.names or not profile.seconds:  # a child's first run also imports and connects
                 profile.add_child_run(usage.total, usage.cpu, usage.blocked)
             child.names.add(request.name)
-        self.review(profile)
+        needs_more_evidence = profile.blocked and not profile.moved and profile.ended < FIRST_RUNS
+        if not needs_more_evidence:
+            self.review(profile)
+
+    # --- trials in children -------------------------------------------------------------------------------------
+
+    def _count_run(self, profile: Profile, symptom: Symptom | None, in_child: bool) -> None:
+        profile.ended += 1
+        if not in_child and profile.green_running:
+            profile.green_running -= 1
+        trial = profile.trial
+        if trial is None:
+            if symptom is not None and not in_child and not profile.needs_own_process:
+                profile.trial = profile.failures.add_failure(symptom, profile.ended, time.monotonic())
+                if profile.trial is not None:
+                    logger.info("Task %s keeps failing (%s); trying it in child processes", profile.name, symptom.kind)
+        elif profile.needs_own_process:  # another rule has decided meanwhile
+            profile.trial = None
+        elif in_child:
+            must_move = trial.add_child_run(symptom, profile.green_running)
+            if must_move is not None:
+                self._end_trial(profile, trial, must_move=must_move)
+            if must_move is not None or trial.green_to_start > 0:
+                self._on_change()
+        else:
+            trial.add_green_run(symptom)
+
+    def _end_trial(self, profile: Profile, trial: ChildTrial, *, must_move: bool) -> None:
+        profile.trial = None
+        if must_move:
+            profile.pin(FAILURES, trial.describe())
+            self.review(profile)
+            return
+        profile.failures.postpone(trial, time.monotonic())
+        self._save_soon(profile)
+        shared = ", ".join(sorted(trial.shared_kinds()))
+        finding = f"it fails there too ({shared})" if shared else trial.describe()
+        logger.info("Task %s does no better in child processes: %s", profile.name, finding)
+
+    # --- in the timer, while tasks run --------------------------------------------------------------------------
+
+    def _start_checking(self) -> None:
+        if not self._is_checking:
+            self._is_checking = True
+            self._timer.call_later(CHECK_INTERVAL, self._check)
+
+    def _check(self) -> None:
+        self._is_checking = False
+        now = time.monotonic()
+        is_idle = False
+        if now >= self._scan_at:
+            self._scan_at = now + SCAN_INTERVAL
+            running = self._running()
+            is_idle = not running
+            self._scan(running, now)
+        if self._leaks is not None:
+            if (judged := self._leaks.judge()) is not None:
+                self.review(judged)
+            self._leaks.restart_if_too_large(is_idle=is_idle)
+        if self.limits.update is not None:
+            self.limits.update()
+        if not is_idle:
+            self._start_checking()
+        self._on_change()
+
+    def _scan(self, running: Sequence[Request], now: float) -> None:
+        """Count the runs that hang, correct ``green_running`` for tasks that never ran, and let pins expire."""
+        self._hanging.intersection_update(running)
+        green = Counter(each.name for each in running if each.child is None and each not in self._hanging)
+        with_child = self._given_child | {each.name for each in running if each.child is not None}
+        self._given_child = set()
+        for name, profile in self.profiles.items():
+            profile.green_running = green[name]
+            if (trial := profile.trial) is not None:
+                trial.lacks_children = bool(with_child) and name not in with_child
+        for request in running:
+            owner = self.profiles.get(request.name)
+            hangs = owner is not None and now - request.started_at > owner.failures.hang_timeout
+            if hangs and request not in self._hanging:
+                self._hanging.add(request)
+                self._count_run(self.profiles[request.name], HANG, request.child is not None)
+        for name in with_child:
+            if time.time() >= self.profiles[name].pin_expires_at:
+                self._expire_pin(self.profiles[name])
+
+    def _expire_pin(self, profile: Profile) -> None:
+        """Learn again where a name should run. Until that is known, the file keeps its pin."""
+        reason = profile.reason()
+        if profile.pinned == FAILURES:
+            profile.trial = ChildTrial(suspected=set(), ignored=set())
+        else:
+            profile.known = False
+            profile.started = profile.ended = 0
+        profile.unpin()
+        profile.announced = False, ""
+        logger.info("Task %s is tried in the worker again. It was moved because %s", profile.name, reason)
 
     # --- learning -----------------------------------------------------------------------------------------------
 
@@ -145,7 +280,7 @@ class Placement(Middleware):
         if isinstance(request, Request) and request.child is None:
             profile = self.profiles.get(request.message.task)
             if profile is not None:
-                profile.add_block(seconds, self._started[profile.name], waits=waits)
+                profile.add_block(seconds, request.started_at, waits=waits)
 
     def _on_fork(self, cause: str) -> None:
         if (request := current_request()) is not None:
@@ -158,16 +293,19 @@ class Placement(Middleware):
             profile.pin(cause)
 
     def review(self, profile: Profile) -> None:
-        """End the name's trial, and act on a change of where it runs."""
+        """Let more than the first tasks of a new name start, and act on a change of where it runs."""
         if profile.known and profile.is_announced:
             return
         self._announce(profile)
+        profile.known = True
+        self._save_soon(profile)
+        self._on_change()
+
+    def _save_soon(self, profile: Profile) -> None:
         with self._lock:
-            profile.known = True
             if not self._unsaved:
                 self._timer.call_later(SAVE_DELAY, self._save)
             self._unsaved[profile.name] = profile
-        self._on_change()
 
     def _announce(self, profile: Profile, note: str = "") -> None:
         if profile.is_announced:
@@ -183,3 +321,25 @@ class Placement(Middleware):
             unsaved, self._unsaved = self._unsaved, {}
         if unsaved:
             self._file.save(unsaved)
+
+
+def _symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
+    """Return how a run has gone wrong, even if the task has caught the error, or None if it went well."""
+    observed = getattr(request.run, "observed", None)  # only green pools observe
+    if observed is None and type(outcome) is Succeeded:
+        return None
+    if isinstance(outcome, Failed) and outcome.expected:
+        return None
+    if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
+        return REFUSAL
+    if isinstance(outcome, Failed | Retried | TimedOut):
+        return Symptom(type(outcome.error).__name__, describe(outcome.error))
+    return None if observed is None else _swallowed_symptom(observed)
+
+
+def _swallowed_symptom(observed: Observed) -> Symptom | None:
+    if observed.caught:
+        return Symptom(observed.caught, f"{observed.caught}, which the task caught")
+    if observed.has_logged_error or observed.has_retried:
+        return Symptom("logged error or retry", "the task logged an error or sent its own retry")
+    return None

@@ -6,15 +6,18 @@ import json
 import logging
 import math
 import os
+import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.send.routes import find_section
+from greenworker.base.units import DAY, HOUR
 from greenworker.green.fork_watch import FORK, TERMINAL
 from greenworker.isolation.process_use import process_use
+from greenworker.isolation.trial import ChildTrial, FailureHistory
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 logger = logging.getLogger(__name__)
@@ -24,15 +27,25 @@ WINDOW = 50  # runs that the mean blocking time covers, roughly
 HEAVY, LIGHT = 0.01, 0.003
 MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
 MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
+LONG_BLOCK = 2.0  # seconds; a run that blocks for longer is not given a second chance
+WAITING_RUNS = 3  # that must have waited inside C. On a busy machine, a wait for the GIL or the kernel looks the same
+MIN_WAIT_PIN = HOUR
+WAIT_PIN_FACTOR = 10_000  # times a run's block, since learning it again costs a few of those
+RETRIAL_INTERVAL = 7 * DAY  # for a name that fails or leaks in the worker
 UNPIN_RUNS = 4 * WINDOW  # runs in the worker without a wait inside C, which show that the earlier waits were accidents
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
+SAVED_PIN = ("pinned", "pinned_at", "evidence")
 WAIT, SHARED_STATE = "wait", "shared state"
-# Causes that keep a name in child processes for good, because a child cannot see them end
+FAILURES = "failures"
+LEAK = "leak"
+# Causes that keep a name in child processes, because a child cannot see them end
 PINS = {
     FORK: "a run has forked or used multiprocessing",
     TERMINAL: "a run has opened a pseudo-terminal",
     SHARED_STATE: "concurrent runs overwrite an attribute of the task, the environment or the working directory",
     WAIT: "it has waited inside a C library",
+    FAILURES: "it fails in a shared process",
+    LEAK: "its runs have made the worker grow",
 }
 
 
@@ -49,6 +62,11 @@ def isolation_modes(app: App) -> dict[str, str]:
 def process_uses(app: App, modes: Mapping[str, str]) -> dict[str, str]:
     """Return what each ``auto`` task visibly starts processes with, or "", by name."""
     return {task.name: process_use(task) for task in app.tasks.values() if modes.get(task.name) == AUTO}
+
+
+def blocks_heavily(seconds: float, runs: float) -> bool:
+    """Return whether a name belongs in children if its ``runs`` have blocked for ``seconds``, not counting one run."""
+    return seconds >= HEAVY * max(runs, MIN_RUNS)
 
 
 @dataclass(slots=True, eq=False)
@@ -71,10 +89,19 @@ class Profile:
     load: float = 1.0
     announced: tuple[bool, str] = False, ""  # ``moved`` and ``pinned``, as last logged
     blocked_waiting: float = 0.0  # the part of ``blocked`` that was spent waiting inside C
-    first_wait: int = 0  # the number of the first run that did so
+    waiting_runs: set[float] = field(default_factory=set)  # the first few runs that did so
+    first_blocking_run: float | None = None
+    first_blocked: float = 0.0  # the part of ``blocked`` from that run, which may only have loaded a library
     runs_since_wait: int = 0  # in the worker
     pinned: str = ""  # a key of PINS
     uses: str = ""  # see ``process_use``; not saved, so that it follows the code
+    pinned_at: float = 0.0  # the Unix time at which ``pinned`` was last set or cleared
+    evidence: str = ""  # for ``pinned``
+    started: int = 0  # runs since the worker's start, like the next
+    ended: int = 0
+    green_running: int = 0  # without those that hang
+    failures: FailureHistory = field(default_factory=FailureHistory)
+    trial: ChildTrial | None = None
 
     @property
     def is_announced(self) -> bool:
@@ -84,38 +111,67 @@ class Profile:
     @property
     def needs_own_process(self) -> bool:
         """Whether it needs a process to itself, however little it blocks."""
-        return bool(self.uses) or self.pinned in (FORK, TERMINAL, SHARED_STATE)
+        return bool(self.uses) or self.pinned not in ("", WAIT)
 
-    def pin(self, cause: str) -> None:
-        """Move the name for good. ``cause`` is a key of PINS."""
+    def pin(self, cause: str, evidence: str = "") -> None:
+        """Move the name until ``pin_expires_at``. ``cause`` is a key of PINS."""
         self.moved = True
         if not self.needs_own_process:
             self.pinned = cause
+            self.pinned_at = time.time()
+            self.evidence = evidence
+
+    def unpin(self) -> None:
+        """Move the name back, and forget its blocks."""
+        self.moved = False
+        self.pinned = self.evidence = ""
+        self.pinned_at = time.time()
+        self.blocked = self.blocked_waiting = 0.0
+
+    @property
+    def pin_expires_at(self) -> float:
+        """The Unix time at which the name gets another chance in the worker."""
+        if self.pinned == WAIT:
+            return self.pinned_at + max(MIN_WAIT_PIN, WAIT_PIN_FACTOR * (self.seconds - self.waited))
+        if self.pinned in (FAILURES, LEAK):
+            return self.pinned_at + RETRIAL_INTERVAL
+        return math.inf
 
     @property
     def mean_blocked(self) -> float:
         """The seconds for which the average run blocks."""
         return self.blocked / max(self.runs, 1.0)
 
-    def add_block(self, seconds: float, started: int, *, waits: bool = False) -> None:
-        """Record that a run in the worker has blocked. ``started`` counts the runs since the worker's start."""
+    def add_block(self, seconds: float, run: float, *, waits: bool = False) -> None:
+        """Record that a run in the worker has blocked. ``run`` identifies it."""
         if not self.blocked:
-            self.blocked_waiting, self.first_wait = 0.0, 0
-            self.runs = min(max(0, started - 1), WINDOW)  # runs that do not block are not tracked
-        self.blocked += min(seconds, MAX_BLOCK)
+            self.blocked_waiting = self.first_blocked = 0.0
+            self.waiting_runs.clear()
+            self.first_blocking_run = run
+            self.runs = min(self.ended, WINDOW)  # runs that do not block are not tracked
+        counted = min(seconds, MAX_BLOCK)
+        self.blocked += counted
+        if run == self.first_blocking_run:
+            self.first_blocked += counted
         if waits:
-            self.blocked_waiting += min(seconds, MAX_BLOCK)
-            self.first_wait, self.runs_since_wait = self.first_wait or started, 0
-        self.moved = self.moved or self.blocked >= HEAVY * max(self.runs + 1, MIN_RUNS)
-        is_accident = started > MIN_RUNS and started == self.first_wait  # a stalled disk, or a suspended process
-        if self.moved and self.blocked_waiting > self.blocked / 2 and not is_accident:
+            self.blocked_waiting += counted
+            self.runs_since_wait = 0
+            if len(self.waiting_runs) < WAITING_RUNS:
+                self.waiting_runs.add(run)
+        is_long = max(seconds, self.first_blocked) >= LONG_BLOCK
+        is_heavy = blocks_heavily(self.blocked - self.first_blocked, self.runs + 1)
+        mostly_waits = self.blocked_waiting > self.blocked / 2
+        has_waited_often = len(self.waiting_runs) + is_long >= WAITING_RUNS  # a long wait counts twice
+        if is_heavy and mostly_waits and has_waited_often:
             self.pin(WAIT)
+        elif is_long or (is_heavy and not mostly_waits):
+            self.moved = True
 
     def add_green_run(self, seconds: float, waited: float) -> None:
         """Record a run in the worker. A moved name has those if it blocks too little to wait for a child."""
         self.runs_since_wait += 1
         if self.pinned == WAIT and self.runs_since_wait >= UNPIN_RUNS:
-            self.pinned, self.blocked, self.blocked_waiting = "", 0.0, 0.0
+            self.unpin()
         self.add_run(seconds, waited)
 
     def add_child_run(self, seconds: float, cpu: float, blocked: float) -> None:
@@ -132,6 +188,7 @@ class Profile:
         self.runs = self.runs * (1 - 1 / WINDOW) + 1
         self.blocked = self.blocked * (1 - 1 / WINDOW) + min(blocked, MAX_BLOCK)
         self.blocked_waiting *= 1 - 1 / WINDOW
+        self.first_blocked *= 1 - 1 / WINDOW
         if self.mode == AUTO and self.mean_blocked < LIGHT and not (self.pinned or self.uses):
             self.moved = False
             if self.mean_blocked < LIGHT / 100:
@@ -153,6 +210,8 @@ class Profile:
             return "isolation = process"
         if self.uses:
             return f"its code uses {self.uses}"
+        if self.evidence:
+            return f"{PINS[self.pinned]} ({self.evidence})"
         if self.pinned:
             return PINS[self.pinned]
         if self.spread and not self.moved:
@@ -181,7 +240,10 @@ class ProfileFile:
                     setattr(profile, key, saved[name][key])
                 profile.moved, profile.known = bool(profile.moved), True
                 if (cause := str(saved[name].get("pinned"))) in PINS:
-                    profile.pin(cause)
+                    profile.pin(cause, str(saved[name].get("evidence", "")))
+                    profile.pinned_at = saved[name]["pinned_at"] or profile.pinned_at
+                if not profile.moved:  # or the slow first runs of several workers would add up
+                    profile.blocked = 0.0
         return profiles
 
     def save(self, changed: Mapping[str, Profile]) -> None:
@@ -189,8 +251,10 @@ class ProfileFile:
         rows = self._read()
         for name, profile in changed.items():
             if not profile.uses:
-                pinned = profile.pinned or rows.get(name, {}).get("pinned", "")
-                rows[name] = {key: getattr(profile, key) for key in SAVED} | {"pinned": pinned}
+                row = rows.setdefault(name, {})
+                has_newer_pin = profile.pinned_at > row.get("pinned_at", 0.0)
+                keys = SAVED + SAVED_PIN if has_newer_pin else SAVED
+                row.update({key: getattr(profile, key) for key in keys})
         temporary = self._path.with_suffix(f".{os.getpid()}.tmp")
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -204,7 +268,9 @@ class ProfileFile:
     def _read(self) -> dict[str, dict[str, Any]]:
         try:
             rows = json.loads(self._path.read_text()).items()
-            return {name: row for name, row in rows if all(0 <= row[key] < math.inf for key in SAVED)}
+            dated = {name: {"pinned_at": 0.0} | row for name, row in rows}  # older versions did not save that
+            numbers = (*SAVED, "pinned_at")
+            return {name: row for name, row in dated.items() if all(0 <= row[key] < math.inf for key in numbers)}
         except FileNotFoundError:
             return {}
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as exc:

@@ -132,17 +132,19 @@ class WorkerSettings:
         Integer(1, 1_000),
         "Maximum number of child processes for tasks that [task] isolation takes out of the worker's own process.",
         flags=("--children",),
-        default_note="four per core, of which one per core may compute at a time; with isolation = process, "
-        "concurrency if that is set",
+        default_note="four per core, or a larger concurrency of up to 64, of which one per core may compute at a "
+        "time; with isolation = process, concurrency if that is set",
     )
     max_tasks_per_child: int | None = optional(
         Integer(0, 1_000_000_000),
-        "Replace a child process after it has run this many tasks.",
+        "Replace a child process after it has run this many tasks. With isolation = auto, tasks that make the worker "
+        "keep growing move to child processes.",
         flags=("--max-tasks-per-child",),
     )
     max_memory_per_child: int | None = optional(
         Integer(0, 2**40),
-        "Replace a child process after a task that leaves it with this much resident memory, in KiB as in Celery.",
+        "Replace a child process after a task that leaves it with this much resident memory, in KiB as in Celery. "
+        "With isolation = auto, tasks that make the worker outgrow it move to child processes.",
         flags=("--max-memory-per-child",),
     )
     autoscale: SlotRange | None = optional(  # noqa: RUF009 - an immutable tuple

@@ -22,7 +22,7 @@ import logging
 import os
 import signal
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -113,14 +113,15 @@ class OngoingBlock:
 
 
 class BlockWatch:
-    """Watches for blocks, and records the longest of each task in ``longest``.
+    """Watches for blocks, and records the longest of each task in ``longest``, and their sum in ``totals``.
 
     ``count`` is the number of blocks of at least ``block_after``, and ``seconds`` the total duration of all blocks. The
-    native thread writes these three, ``_unlogged`` and ``_held``. The caller of ``stop`` writes ``_stopping``.
+    native thread writes these four, ``_unlogged`` and ``_held``. The caller of ``stop`` writes ``_stopping``.
     """
 
     def __init__(self, backend: Backend, lag: Lag, clock: Clock, policy: BlockPolicy) -> None:
         self.longest: dict[str, BlockRecord] = {}
+        self.totals: defaultdict[str, float] = defaultdict(float)
         self.count, self.seconds = 0, 0.0
         self._policy = policy
         self._backend = backend
@@ -282,6 +283,7 @@ class BlockWatch:
             return
         seconds = (ongoing.seen + now) / 2 - ongoing.began  # it ended between two samples
         self.seconds += seconds
+        self.totals[ongoing.task] += seconds
         self.count += seconds >= self._policy.block_after
         before = self.longest.get(ongoing.task)
         if before is not None and seconds <= before.seconds:

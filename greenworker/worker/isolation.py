@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -10,10 +11,15 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.base.clock import Timer
-from greenworker.base.resources import cpu_count, cpu_limit
+from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
+from greenworker.base.tree_memory import TreeMemory
+from greenworker.execution.ledger import Ledger
+from greenworker.execution.request import Stage
 from greenworker.green.backends import get_backend
+from greenworker.isolation.allowance import ChildAllowance
 from greenworker.isolation.children import ChildPool, ChildServices
 from greenworker.isolation.fork_server import ForkServer
+from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.placement import ChildLimits, Placement
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
 from greenworker.isolation.scheduler import ChildScheduler
@@ -28,6 +34,7 @@ from greenworker.settings.urls import scheme_of
 from greenworker.worker.engine import Engine
 
 CHILDREN_PER_CPU = 4
+MAX_PREFORK_CONCURRENCY = 64  # a larger -c is meant for green threads
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
 CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 
@@ -38,7 +45,9 @@ class Isolation:
     ``settings`` are the worker's, with one slot per child if that is all it needs, so that it prefetches less.
     """
 
-    def __init__(self, app: App, settings: Settings, *, may_fork: bool) -> None:
+    def __init__(
+        self, app: App, settings: Settings, ledger: Ledger, restart: Callable[[], None], *, may_fork: bool
+    ) -> None:
         """Without ``may_fork``, all tasks run in the worker."""
         self.modes = isolation_modes(app) if may_fork else {}
         self.in_worker = set(self.modes.values()) != {PROCESS}
@@ -51,6 +60,9 @@ class Isolation:
             settings = replace(settings, worker=replace(settings.worker, concurrency=slots))
         self.settings = settings
         self._app = app
+        self._ledger = ledger
+        self._restart = restart
+        self._prefork_children = _prefork_children(settings)
         self._scheduler: ChildScheduler | None = None
 
     def make_scheduler(
@@ -96,13 +108,21 @@ class Isolation:
 
     def _make_placement(self, pool: Pool, timer: Timer, key: str, on_change: Callable[[], None]) -> Placement:
         file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
+        profiles = file.load(self.modes, process_uses(self._app, self.modes))
+        worker = self.settings.worker
+        leaks = None
+        if (worker.max_memory_per_child or worker.max_tasks_per_child) and AUTO in self.modes.values():
+            max_bytes = (worker.max_memory_per_child or 0) * 1024
+            leaks = LeakGuard(profiles, max_bytes, _memory_budget(self.settings), self._restart)
         return Placement(
             limits=self._limits(pool),
-            profiles=file.load(self.modes, process_uses(self._app, self.modes)),
+            profiles=profiles,
             file=file,
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
             on_change=on_change,
+            running=partial(self._ledger.at, Stage.RUNNING),
+            leaks=leaks,
         )
 
     def _limits(self, pool: Pool) -> ChildLimits:
@@ -114,7 +134,20 @@ class Isolation:
             return limits(lambda: children, None)
         if settings.task.isolation == PROCESS and _has_concurrency(settings):
             return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
-        return limits(lambda: children, _share(cpu_count(), settings))
+        cpus = _share(cpu_count(), settings)
+        if not self._prefork_children:
+            return limits(lambda: children, cpus)
+        memory = TreeMemory(os.getpid())
+        allowance = ChildAllowance(
+            children, self._prefork_children, _memory_budget(settings), self.child_count, memory.measure
+        )
+        return limits(allowance.children, cpus, update=allowance.update)
+
+    def child_connections(self) -> int:
+        """Return how many of ``database_connections`` the children take. Those that ``-c`` adds bring their own."""
+        if self._prefork_children:
+            return min(self.child_count(), _share(_connection_share(self.settings), self.settings))
+        return self.child_count()
 
     def child_count(self) -> int:
         """Return the number of child processes."""
@@ -139,7 +172,7 @@ class Isolation:
         counts = Counter(self.modes.values())
         uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: "tasks that block (isolation = auto)"}
         tasks = " and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
-        return f"up to {self.info()['max_children']}, for {tasks}"
+        return f"up to {self._prefork_children or self.info()['max_children']}, for {tasks}"
 
 
 def _has_concurrency(settings: Settings) -> bool:
@@ -151,8 +184,29 @@ def _has_concurrency(settings: Settings) -> bool:
 def _max_children(settings: Settings) -> int:
     default = CHILDREN_PER_CPU * cpu_count()
     if uses_django():  # each child may hold a connection
-        default = min(default, int(CONNECTION_SHARE * settings.worker.database_connections))
+        default = min(default, _connection_share(settings))
     return _share(settings.worker.children or default, settings)
+
+
+def _prefork_children(settings: Settings) -> int:
+    """Return the number of children that a prefork-sized ``-c`` allows, or 0 if that does not raise the default."""
+    worker = settings.worker
+    if worker.children is not None or settings.task.isolation == PROCESS or not _has_concurrency(settings):
+        return 0
+    children = worker.slots.maximum
+    if children * (worker.processes or 1) > MAX_PREFORK_CONCURRENCY:
+        return 0
+    if uses_django() and not settings.origin("worker", "database_connections").is_default:
+        children = min(children, _share(_connection_share(settings), settings))
+    return children if children > _max_children(settings) else 0
+
+
+def _connection_share(settings: Settings) -> int:
+    return int(CONNECTION_SHARE * settings.worker.database_connections)
+
+
+def _memory_budget(settings: Settings) -> int:
+    return _share(settings.worker.memory_budget or default_memory_budget(), settings)
 
 
 def _share(total: int, settings: Settings) -> int:

@@ -46,7 +46,7 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
     assert "Tasks are acknowledged when they start" in log
     assert "tasks run at once" not in log
     assert "No effect here: worker_state_db" in log
-    assert "max_memory_per_child applies only to tasks in child processes" in log
+    assert "max_memory_per_child applies only to tasks in child processes" not in log
 
 
 def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ def test_using_subprocess_does_not_move_task(scene: Scene) -> None:
 
 def test_task_moves_to_children_while_cpu_bound_and_back_afterwards(scene: Scene) -> None:
     (worker,) = scene.workers
-    assert scene.run("compute", 0.15) == worker.pid
+    assert [scene.run("compute", 0.15) for _ in range(2)] == [worker.pid] * 2
     worker.wait_for_line(r"Task tests.compute moves to child processes: its average run keeps .* for \d+ ms")
     assert scene.run("compute", 0.0) != worker.pid
     assert "tests.compute" in isolation_of(scene)["tasks"]
@@ -80,9 +80,9 @@ def test_task_moves_to_children_while_cpu_bound_and_back_afterwards(scene: Scene
     worker.wait_for_line("Task tests.compute moves back from child processes")
 
 
-def test_only_first_of_backlog_that_blocks_in_c_runs_green(scene: Scene) -> None:
+def test_only_first_three_of_backlog_that_blocks_in_c_run_green(scene: Scene) -> None:
     ran_in = [scene.outcome(each) for each in scene.send("block_in_c", 0.4, count=6)]
-    assert ran_in.count(scene.workers[0].pid) == 1
+    assert ran_in.count(scene.workers[0].pid) == 3
     assert isolation_of(scene)["tasks"]["tests.block_in_c"] == "it has waited inside a C library"
 
 
@@ -113,7 +113,7 @@ def test_isolation_decision_survives_kill(open_scene: OpenScene, kind: str, pool
     scene = open_scene("redis", results="redis")
     arguments = "-P", pool, "--isolation", "auto", *forking_tasks(scene)
     with shop(scene, kind, *arguments) as worker:
-        assert scene.run("compute", 0.15) == scene.run("fork") == worker.pid
+        assert scene.run("compute", 0.15) == scene.run("compute", 0.15) == scene.run("fork") == worker.pid
         state = scene.folder / "state"
         wait_until(lambda: any(each.read_text().count("true") == 2 for each in state.glob("isolation-*.json")), 20)
         worker.kill()

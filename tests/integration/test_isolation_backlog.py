@@ -28,7 +28,7 @@ def ids_of(scene: Scene, event: str) -> list[str]:
 
 
 def test_one_slow_run_does_not_defer_the_fast_ones_behind_it(scene: Scene) -> None:
-    ids = scene.send_each("compute", [(1.0,), *[(0.0,)] * 199])
+    ids = scene.send_each("compute", [(1.0,), (1.0,), *[(0.0,)] * 198])
     for each in ids:
         scene.outcome(each)
     assert sorted(each for each in ids_of(scene, "received") if each in ids) == sorted(ids)

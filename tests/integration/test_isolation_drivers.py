@@ -23,7 +23,7 @@ def test_slow_queries_do_not_keep_task_in_child_processes(
     with Postgres(30) as server:
         environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
         with scene.worker(app="queries:app", environ=environ) as worker:
-            assert scene.run("query", 0.15, 0.0) == worker.pid
+            assert [scene.run("query", 0.15, 0.0) for _ in range(2)] == [worker.pid] * 2
             worker.wait_for_line("Task tests.query moves to child processes")
             assert scene.run("query", 0.15, 0.05) != worker.pid
             wait_until(

@@ -87,7 +87,7 @@ def test_if_no_child_can_start_auto_tasks_run_in_the_worker_and_the_others_wait(
     scene = open_scene("redis", results="redis")
     with shop(scene, "celery") as worker:
         (scene.folder / "no-children").touch()
-        assert [scene.run("compute", seconds) for seconds in (0.15, 0.0)] == [worker.pid] * 2
+        assert [scene.run("compute", seconds) for seconds in (0.15, 0.15, 0.0)] == [worker.pid] * 3
         worker.wait_for_line("Cannot start a child process: it ended during worker_process_init: exitcode 3")
         waiting = scene.call("pinned_process")
         assert scene.run("where") == worker.pid

@@ -21,7 +21,7 @@ from greenworker.celery_compat.config.settings import (
 )
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.settings.model import Settings
-from greenworker.settings.named import PROCESS
+from greenworker.settings.named import GREEN, PROCESS
 from greenworker.settings.printing import shown_values
 from greenworker.settings.urls import broker_of
 
@@ -66,10 +66,10 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             "--isolation process"
         )
     per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
-    if per_child and settings.task.isolation != PROCESS:
+    if per_child and settings.task.isolation == GREEN:
         yield (
             f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
-            "For all tasks, use --isolation process, or [worker] max_tasks and max_memory with [worker] processes"
+            "For all tasks, use --isolation auto, or [worker] max_tasks and max_memory with [worker] processes"
         )
     if "broker_pool_limit" in customized_names(celery) and broker_of(settings.broker.url[0]).driver == "amqp":
         yield from _connection_note(settings, celery.conf.broker_pool_limit)

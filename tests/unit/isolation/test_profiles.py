@@ -1,5 +1,6 @@
 """When a task name moves to child processes and back, and how its profile is persisted."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from greenworker.settings import load_settings
 
 
 def run_in_worker(profile: Profile, number: int, blocked: float, waited: float = 0.0) -> None:
+    profile.ended = number - 1
     if blocked:
         profile.add_block(blocked, number)
     profile.add_run(blocked + waited, waited)
@@ -21,8 +23,37 @@ def runs_until_it_moves(blocked: float, first: int = 1) -> int:
 
 
 def test_long_block_moves_task_immediately_and_short_blocks_after_few_runs() -> None:
-    assert runs_until_it_moves(0.2) == 1
-    assert runs_until_it_moves(0.04) == 3
+    assert runs_until_it_moves(2.0) == 1
+    assert runs_until_it_moves(0.2) == 2
+    assert runs_until_it_moves(0.04) == 4
+
+
+def test_slow_first_run_moves_nothing_however_often_the_worker_restarts(tmp_path: Path) -> None:
+    file = ProfileFile(tmp_path / "isolation.json")
+    for _ in range(3):
+        profile = file.load({"a": "auto"})["a"]
+        profile.add_block(0.4, 1)
+        run_in_worker(profile, 1, 0.9)
+        run_in_worker(profile, 2, 0.04)
+        assert not profile.moved
+        file.save({"a": profile})
+
+
+def test_pin_for_waits_expires_across_restarts_and_stays_cleared(tmp_path: Path) -> None:
+    file = ProfileFile(tmp_path / "isolation.json")
+    file.save({"a": Profile("a", "auto", moved=True, pinned="wait", pinned_at=time.time() - 3601)})
+    profile = file.load({"a": "auto"})["a"]
+    assert profile.pin_expires_at < time.time()
+    profile.unpin()
+    file.save({"a": profile})
+    assert not file.load({"a": "auto"})["a"].moved
+
+
+def test_pin_that_an_older_version_saved_is_kept(tmp_path: Path) -> None:
+    row = '"moved": true, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1, "pinned": "wait"'
+    (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}}}}}')
+    profile = ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"]
+    assert profile.pin_expires_at == pytest.approx(time.time() + 3600, abs=60)
 
 
 def test_rarely_blocking_task_stays_green() -> None:
@@ -43,8 +74,10 @@ def test_task_moves_back_even_after_very_long_block() -> None:
 
 def test_task_that_blocked_in_c_library_stays_in_children() -> None:
     profile = Profile("query", "auto")
-    profile.add_block(0.4, 1, waits=True)
-    profile.add_run(0.5, 0.1)
+    for run in range(3):
+        assert not profile.moved
+        profile.add_block(0.4, run, waits=True)
+        profile.add_run(0.5, 0.1)
     for _ in range(500):
         profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
     assert (profile.needs_child(8), profile.reason()) == (True, "it has waited inside a C library")
@@ -63,7 +96,8 @@ def test_established_green_task_is_pinned_only_by_second_blocking_wait() -> None
 def test_mostly_cpu_bound_task_moves_back_when_it_stops_blocking() -> None:
     profile = Profile("render", "auto")
     profile.add_block(0.04, 1, waits=True)
-    profile.add_block(0.4, 1)
+    profile.add_block(0.4, 2)
+    assert profile.moved
     for _ in range(500):
         profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
     assert not profile.moved
@@ -124,7 +158,8 @@ def test_corrupt_profile_file_is_ignored(tmp_path: Path, text: str) -> None:
 def test_task_is_unpinned_after_many_runs_without_blocking() -> None:
     profile = Profile("a", "auto")
     for _ in range(3):
-        profile.add_block(0.4, 1, waits=True)
+        for run in range(3):
+            profile.add_block(0.4, run, waits=True)
         for _ in range(UNPIN_RUNS - 1):
             profile.add_green_run(0.2, 0.2)
         assert profile.moved

@@ -1,0 +1,95 @@
+"""More tasks for ``shop.py``, which work only with a process to themselves, or only seem to."""
+
+import ftplib
+import functools
+import logging
+import os
+import threading
+import time
+import urllib.request
+
+from shop import task
+
+from tests.support.journal import note
+
+logger = logging.getLogger(__name__)
+kept = []
+in_progress = []
+
+
+@functools.cache
+def client(port, name):
+    connection = ftplib.FTP(timeout=30)
+    connection.connect("127.0.0.1", port)
+    return connection
+
+
+def ask(self, port):
+    note(event="start", id=self.request.id, pid=os.getpid())
+    reply = client(port, self.name).sendcmd(f"STAT {self.request.id}")
+    if self.request.id not in reply:
+        raise LookupError("the reply is for another task")
+    return os.getpid()
+
+
+@task
+def raises(self, port):
+    return ask(self, port)
+
+
+@task
+def warns(self, port):
+    try:
+        return ask(self, port)
+    except Exception as exc:
+        logger.warning("No status: %s", exc)
+
+
+@task(autoretry_for=(Exception,), default_retry_delay=0.1, max_retries=50)
+def retries(self, port):
+    return ask(self, port)
+
+
+@task
+def hangs(self):
+    if in_progress:
+        threading.Event().wait(600)
+    in_progress.append(self)
+    time.sleep(0.2)
+    in_progress.pop()
+    return os.getpid()
+
+
+@task
+def has_bug(self):
+    note(event="start", id=self.request.id, pid=os.getpid())
+    raise KeyError("price")
+
+
+@task
+def is_refused(self, port):
+    note(event="start", id=self.request.id, pid=os.getpid())
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}", timeout=30)
+
+
+def allocate(mebibytes):
+    """Yield in between, so that this does not count as blocking."""
+    return [time.sleep(0.001) or b"x" * 2**20 for _ in range(mebibytes)]
+
+
+@task
+def leaks(self, mebibytes):
+    kept.append(allocate(mebibytes))
+    return os.getpid()
+
+
+@task(isolation="green")
+def leaks_green(self, mebibytes):
+    kept.append(allocate(mebibytes))
+
+
+@task
+def borrows(self, mebibytes):
+    data = allocate(mebibytes)
+    time.sleep(0.5)
+    return len(data) and os.getpid()

@@ -1,0 +1,88 @@
+"""Which failures move a name to child processes. Runs are simulated one after another, ten a second."""
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+
+from greenworker.isolation.trial import REFUSAL, FailureHistory, Symptom
+
+CLASH = Symptom("ClashError", "ClashError: the socket is in use")
+DOWN = Symptom("DownError", "DownError: no database")
+
+
+@dataclass
+class Result:
+    moved: bool = False
+    trials: int = 0
+    clashes: int = 0
+    child_runs: int = 0
+
+
+def simulate(run: Callable[[int, bool], Symptom | None], count: int = 500) -> Result:
+    """``run`` gets the number of the run, and whether it is green."""
+    history = FailureHistory()
+    result = Result()
+    trial = None
+    for number in range(count):
+        is_green = trial is None or trial.green_to_start > 0
+        symptom = run(number, is_green)
+        result.clashes += symptom is CLASH
+        result.child_runs += not is_green
+        if trial is None:
+            trial = symptom and history.add_failure(symptom, number, number / 10)
+            result.trials += trial is not None
+        elif is_green:
+            trial.green_to_start -= 1
+            trial.add_green_run(symptom)
+        elif (must_move := trial.add_child_run(symptom, green_running=0)) is not None:
+            if must_move:
+                result.moved = True
+                break
+            history.postpone(trial, number / 10)
+            trial = None
+    return result
+
+
+@pytest.mark.parametrize("share", [1.0, 0.5])
+@pytest.mark.parametrize("other_share", [0.0, 0.1])
+def test_name_that_fails_only_green_moves_within_ten_failures(share: float, other_share: float) -> None:
+    chance = random.Random(1).random
+
+    def run(number: int, is_green: bool) -> Symptom | None:
+        if is_green and chance() < share:
+            return CLASH
+        return DOWN if chance() < other_share else None
+
+    for _ in range(100):
+        result = simulate(run)
+        assert result.moved
+        assert result.clashes <= 10
+
+
+@pytest.mark.parametrize("share", [0.02, 0.1, 0.5, 0.9])
+def test_random_failures_hardly_ever_move_a_name(share: float) -> None:
+    chance = random.Random(2).random
+    results = [simulate(lambda *_: DOWN if chance() < share else None) for _ in range(300)]
+    assert sum(each.moved for each in results) <= 1
+
+
+def test_outages_move_nothing_whenever_they_begin_and_end() -> None:
+    for start in range(3, 30):
+        for length in range(30):
+            failing = {0, 1, 2, *range(start, start + length)}
+            assert not simulate(lambda number, _, failing=failing: DOWN if number in failing else None, 150).moved
+
+
+def test_bug_costs_two_runs_in_children_in_an_hour() -> None:
+    assert simulate(lambda *_: DOWN, 36_000) == Result(trials=1, child_runs=2)
+
+
+def test_name_stays_if_children_fail_in_another_way() -> None:
+    assert not simulate(lambda _, is_green: CLASH if is_green else DOWN).moved
+
+
+def test_refusals_and_rare_failures_start_no_trial() -> None:
+    assert simulate(lambda *_: REFUSAL).trials == 0
+    assert simulate(lambda number, _: None if number % 30 else DOWN).trials == 0
