@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any
 
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.worker import NO_PREFORK_POOL
@@ -65,7 +65,7 @@ def _add_process_flags(group: argparse._ArgumentGroup, shown: bool) -> None:
     add("--umask", metavar="MASK", help="File creation mask in octal, such as 022.")
     add("--loader", metavar="CLASS", help="Celery loader class, for a Celery project.")
     add("--skip-checks", action="store_true", help="Skip Django's system checks in a Celery project.")
-    group.add_argument("-D", "--detach", action=_Detach, nargs=0, help=argparse.SUPPRESS)
+    add("-D", "--detach", action="store_true", help="Run in the background. Use with --pidfile and --logfile.")
 
 
 def ignored_flags(namespace: argparse.Namespace) -> Mapping[str, str]:
@@ -87,15 +87,3 @@ class _Ignored(argparse.Action):
         self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: Any, option: str | None = None
     ) -> None:
         namespace.ignored = (*namespace.ignored, option)
-
-
-class _Detach(argparse.Action):
-    """Rejects the flag."""
-
-    def __call__(
-        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: Any, option: str | None = None
-    ) -> NoReturn:
-        parser.error(
-            f"{option}: greenworker always runs in the foreground, so its output and exit code are visible. Remove "
-            "this flag, and use systemd (systemd/greenworker@.service) or a container to run it in the background"
-        )

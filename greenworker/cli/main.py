@@ -68,23 +68,36 @@ def _run(arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> i
     if name in {"", "-h", "--help", "help"}:
         print(overview())
         return EXIT_OK if name else EXIT_USAGE
-    print_stderr(f"greenworker: {_unknown_command(name)}")
+    print_stderr(f"greenworker: {_unknown_command(name, arguments[1:])}")
     return EXIT_USAGE
 
 
-def _unknown_command(name: str) -> str:
+def _unknown_command(name: str, arguments: Sequence[str]) -> str:
     if name.startswith("-"):
         return "the command comes first: greenworker COMMAND [OPTIONS]; only -A, -b and -C can precede it"
     if name in CELERY_COMMANDS:
         return f"{name!r} is a command of Celery; keep running it as: celery -A APP {name}"
     if name == "multi":
-        return (
-            "'multi' is a command of Celery, and 'celery multi' starts only Celery's workers; to run several "
-            "greenworker processes, use 'greenworker worker --processes N' or one systemd unit for each"
-        )
+        return _multi_advice(arguments)
     matches = difflib.get_close_matches(name, COMMANDS, 1)
     hint = f"did you mean {matches[0]!r}?" if matches else f"the commands are: {', '.join(COMMANDS)}"
     return f"unknown command {name!r}; {hint}"
+
+
+def _multi_advice(arguments: Sequence[str]) -> str:
+    advice = (
+        "'multi' is a command of Celery, and 'celery multi' starts only Celery's workers; to run several "
+        "greenworker processes, use 'greenworker worker --processes N' or one systemd unit for each"
+    )
+    try:
+        from greenworker.celery_compat.multi import worker_commands
+
+        commands = worker_commands(arguments)
+    except (ImportError, LookupError, ValueError) as exc:
+        return f"{advice}. These arguments cannot be translated: {exc}"
+    if not commands:
+        return f"{advice}. To stop detached workers, keep running 'celery multi stopwait'"
+    return "\n  ".join([f"{advice}. Nothing was started. These commands start the same nodes:", *commands])
 
 
 def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> int:

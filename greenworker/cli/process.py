@@ -27,6 +27,8 @@ from greenworker.settings.model import LogSettings
 REEXEC_VARIABLE = "_GREENWORKER_REPEATED"  # set in the environment of a re-executed process
 STARTED_VARIABLE = "_GREENWORKER_BEGUN"  # set for every process of a command except the first
 PREFLIGHT_VARIABLE = "_GREENWORKER_TRIAL"  # set for a process that only checks whether a restart would succeed
+STDOUT = 1
+STDERR = 2
 
 
 @record
@@ -244,6 +246,8 @@ class LogFile:
         """Write a line. ``logging`` reports any OSError on stderr."""
         if not self._is_current_file():
             moved, self._file = self._file, self._open()
+            if os.path.sameopenfile(moved.fileno(), STDERR):  # as with --detach
+                os.dup2(self._file.fileno(), STDERR)
             moved.close()
         return self._file.write(text)
 

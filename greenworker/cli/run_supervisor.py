@@ -14,6 +14,7 @@ from urllib.parse import quote
 import greenworker
 from greenworker.base.node_names import node_name
 from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.detach import finish_detaching
 from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.errors import EXIT_OK, StateFolderError, UsageError
@@ -55,6 +56,7 @@ def run(namespace: argparse.Namespace) -> int:
             SystemdNotifier.from_environ(invocation.environ),
         )
         with http_server(settings, supervisor, invocation.environ):
+            finish_detaching(invocation, settings.log.file, name)
             return supervisor.run()
 
 

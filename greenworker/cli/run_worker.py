@@ -1,4 +1,4 @@
-"""Runs one worker process in the foreground for ``greenworker worker``."""
+"""Runs one worker process for ``greenworker worker``."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from greenworker.app.remote.purge import Purge
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.detach import finish_detaching
 from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import (
@@ -46,6 +47,7 @@ from greenworker.settings import Settings
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
+from greenworker.settings.state import check_broker_directory
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
@@ -112,10 +114,12 @@ def _run(
         return EXIT_OK
     use_native_handler_locks(backend)
     settings = app.begin_worker(settings)
+    check_broker_directory(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
     _raise_open_file_limit(settings.worker.slots.maximum)
+    finish_detaching(invocation, settings.log.file, node_name.name)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
     own_descriptors = node_name.lock, None if identity is None else identity.descriptor
     controller = WorkController(

@@ -24,7 +24,7 @@ def state_directory(settings: Settings, environ: Mapping[str, str] | None = None
     """Return the absolute path of the state directory, which may not exist yet.
 
     It is ``[worker] state_directory``, else the first entry of systemd's ``STATE_DIRECTORY``, else a directory in the
-    user's data directory. Raise SettingsError if that cannot be determined and the embedded broker needs it.
+    user's data directory. A user without a home gets NO_DIRECTORY: the project may yet name a broker that needs none.
     """
     environ = os.environ if environ is None else environ
     given = settings.worker.state_directory or environ.get("STATE_DIRECTORY", "").split(":")[0]
@@ -33,12 +33,17 @@ def state_directory(settings: Settings, environ: Mapping[str, str] | None = None
     data_home = environ.get("XDG_DATA_HOME", "")
     if Path(data_home).is_absolute():  # the XDG specification says to ignore relative ones
         return Path(data_home) / DIRECTORY_NAME
-    try:
-        return _home(environ) / ".local" / "share" / DIRECTORY_NAME
-    except SettingsError:
-        if urls.is_embedded(settings.broker.url):
-            raise
+    home = _home(environ)
+    if home is None:
         return NO_DIRECTORY
+    return home / ".local" / "share" / DIRECTORY_NAME
+
+
+def check_broker_directory(settings: Settings) -> None:
+    """Raise SettingsError if the final ``settings`` use the embedded broker, and there is no directory for it."""
+    if settings.broker.url == (urls.sqlite_url(NO_DIRECTORY / BROKER_FILE_NAME),):
+        problem = "no state directory: this user has no home; set [worker] state_directory, STATE_DIRECTORY or HOME"
+        raise SettingsError([problem])
 
 
 def has_shared_broker(settings: Settings) -> bool:
@@ -68,11 +73,10 @@ def with_urls(settings: Settings, environ: Mapping[str, str]) -> Settings:
     )
 
 
-def _home(environ: Mapping[str, str]) -> Path:
+def _home(environ: Mapping[str, str]) -> Path | None:
     if Path(environ.get("HOME", "")).is_absolute():
         return Path(environ["HOME"])
     try:
         return Path(pwd.getpwuid(os.getuid()).pw_dir)
     except KeyError:
-        problem = "no state directory: this user has no home; set [worker] state_directory, STATE_DIRECTORY or HOME"
-        raise SettingsError([problem]) from None
+        return None

@@ -17,6 +17,7 @@ from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
 from greenworker.cli.celery_flags import add_celery_beat_flags, ignored_flags
+from greenworker.cli.detach import finish_detaching, should_detach, spawn_detached
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import app_name, load_project, with_app_config_file
@@ -76,6 +77,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Send periodic tasks until a signal arrives, or list them."""
     refuse_extra_without_project(namespace)
+    if should_detach(namespace):
+        return spawn_detached()
     invocation = Invocation.current()
     settings = settings_from(namespace)
     name = app_name(settings)
@@ -96,6 +99,7 @@ def run(namespace: argparse.Namespace) -> int:
         if final.log != _for_beat(settings).log:
             set_up_logging(final.log, get_backend("threads"), node)
         with pid_file(namespace.pidfile and node_path(namespace.pidfile, node)):
+            finish_detaching(invocation, final.log.file, node)
             restart = _serve(app, Preflight(invocation.spawn_preflight))
     if restart:
         invocation.reexec({})

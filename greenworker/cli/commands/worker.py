@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 
 from greenworker.cli.celery_flags import add_celery_flags
+from greenworker.cli.detach import should_detach, spawn_detached
 from greenworker.settings.command_line import add_arguments, refuse_extra_without_project
 
 SUMMARY = "Run a worker that consumes tasks and runs them on green threads."
@@ -53,6 +54,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Run until a signal stops the process. A process that was not monkey-patched is a supervisor."""
     refuse_extra_without_project(namespace)
+    if should_detach(namespace):
+        return spawn_detached()
     if namespace.patch_findings is None:
         from greenworker.cli import run_supervisor
 

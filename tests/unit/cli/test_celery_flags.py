@@ -110,8 +110,5 @@ def test_prefork_pool_flag_is_ignored(pool: str) -> None:
 
 
 @pytest.mark.parametrize("flag", ["-D", "--detach"])
-def test_detach_is_refused_with_advice(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as caught:
-        parsed("-A", "proj", flag)
-    assert caught.value.code == 64
-    assert f"{flag}: greenworker always runs in the foreground" in capsys.readouterr().err
+def test_detach_is_accepted(flag: str) -> None:
+    assert parsed("-A", "proj", flag).detach

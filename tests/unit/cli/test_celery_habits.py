@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from greenworker.cli import main
@@ -13,6 +15,31 @@ from greenworker.cli.commands import events
 )
 def test_celery_only_commands_suggest_alternative(name: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["-A", "proj", name]) == 64
+    assert advice in capsys.readouterr().err
+
+
+def test_multi_prints_a_command_for_each_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    line = f"--app proj multi start 2 -n host --verbose -c 4 -c:2 8 -Q:1 a,b -p {tmp_path}/run/%n.pid -Ofair"
+    assert main.run(line.split()) == 64
+    assert capsys.readouterr().err.splitlines()[1:] == [
+        f"  greenworker worker --app proj --detach -n {name}@host --pidfile {tmp_path}/run/{name}.pid "
+        f"--logfile /var/log/celery/{name}%I.log {flags}"
+        for name, flags in [("celery1", "-c 4 -Ofair -Q a,b"), ("celery2", "-c 8 -Ofair")]
+    ]
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("start a b -c:3 1", "No node at index"),
+        ("start 2 -c:a-b 1", "cannot be translated"),
+        ("start a --logfile=%z", "cannot be translated"),
+        ("stop a", "celery multi stopwait"),
+    ],
+)
+def test_multi_explains_what_it_cannot_translate(line: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["multi", *line.split()]) == 64
     assert advice in capsys.readouterr().err
 
 

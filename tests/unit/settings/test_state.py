@@ -12,7 +12,7 @@ from greenworker.app.app import App
 from greenworker.errors import SettingsError
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings, WorkerSettings
-from greenworker.settings.state import NO_DIRECTORY, state_directory
+from greenworker.settings.state import NO_DIRECTORY, check_broker_directory, state_directory
 from greenworker.settings.urls import database_path
 
 
@@ -74,4 +74,4 @@ def test_home_is_required_only_for_embedded_broker(monkeypatch: pytest.MonkeyPat
     assert App("shop", broker=url, set_as_current=False).settings.broker.url == (url,)
     assert state_directory(load_settings(overrides={("broker", "url"): url}, environ={}), {}) == NO_DIRECTORY
     with pytest.raises(SettingsError, match=r"no home; set \[worker\] state_directory"):
-        load_settings(environ={})
+        check_broker_directory(load_settings(environ={}))
