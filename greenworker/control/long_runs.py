@@ -1,0 +1,39 @@
+"""Notices late-acked runs that last longer than ``[worker] shutdown_timeout``, before a deployment cuts one off."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+
+from greenworker.control.node import Node
+from greenworker.diagnosis.model import Row
+from greenworker.diagnosis.shutdown import describe_long_run
+from greenworker.execution.request import Stage
+
+logger = logging.getLogger(__name__)
+
+
+class LongRuns:
+    """Remembers the longest such run of each task name, and logs the first."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._runs: dict[str, Row] = {}
+
+    def check(self, finished: Mapping[str, float]) -> list[Row]:
+        """Check the running tasks, and the seconds of ``finished`` runs by name. Return the long runs so far."""
+        node = self._node
+        timeout = node.settings.worker.shutdown_timeout
+        now = time.monotonic()
+        running = [(request.name, now - request.started_at) for request in node.ledger.at(Stage.RUNNING)]
+        for name, seconds in (*finished.items(), *running):
+            known = self._runs.get(name)
+            is_longest = seconds > (known["seconds"] if known else timeout)
+            if not (is_longest and name in node.app.tasks and node.app.tasks[name].acks_late):
+                continue
+            self._runs[name] = {"name": name, "seconds": seconds, "timeout": timeout}
+            if known is None:
+                finding = describe_long_run(self._runs[name])
+                logger.warning("%s: %s", finding.text, finding.fix)
+        return list(self._runs.values())
