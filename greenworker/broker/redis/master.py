@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 PING_INTERVAL, SENTINEL_TIMEOUT = 5.0, 2.0  # seconds
 FAILOVER_TIMEOUT = 10.0  # seconds after which a failover without a new master counts as aborted
+RESP2 = {} if redis.__version__.startswith("4.") else {"protocol": 2}  # redis-py 4 has no other, and no such argument
 _sentinel: Any = redis.sentinel  # only some releases of redis-py annotate it
 
 Node = tuple[str, int]
@@ -48,7 +49,7 @@ def timeouts(seconds: float) -> dict[str, Any]:
 
     With RESP3, notifications would be interleaved with replies.
     """
-    return {"socket_connect_timeout": seconds, "socket_timeout": seconds, "retry": Retry(NoBackoff(), 0), "protocol": 2}
+    return {"socket_connect_timeout": seconds, "socket_timeout": seconds, "retry": Retry(NoBackoff(), 0), **RESP2}
 
 
 class Connections:

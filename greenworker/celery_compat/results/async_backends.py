@@ -135,9 +135,10 @@ class SharedRedis(ListeningBackend):
     def open_connection(self) -> Any:
         """Return a new RedisConnection. Raises redis-py's errors."""
         from greenworker.broker.redis.connection import RedisConnection
+        from greenworker.broker.redis.master import RESP2
 
         # Use a separate RESP2 pool, because RESP3 distinguishes pub/sub messages from replies differently.
-        pool = self._create_client(**{**self.connparams, "protocol": 2, "decode_responses": False}).connection_pool
+        pool = self._create_client(**{**self.connparams, **RESP2, "decode_responses": False}).connection_pool
         connection = pool.make_connection()
         connection.connect()
         return RedisConnection(connection)
