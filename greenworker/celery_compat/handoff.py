@@ -23,6 +23,7 @@ from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import count_accepted
 from greenworker.celery_compat.requests import CeleryRequest, CeleryTask, TraceState, exception_info
+from greenworker.celery_compat.results.backends import TIMED_OUT
 from greenworker.celery_compat.results.batched import document_writer
 from greenworker.celery_compat.results.store import share_backend
 from greenworker.celery_compat.versions import reason_for_fallback
@@ -84,6 +85,7 @@ class CeleryHandoff(Handoff):
 
     app: CeleryClient
     start_advice = " (raise worker_proc_alive_timeout)"
+    keeps_context = True
     closes_connections = True  # Celery's Django fixup does, which keeps them for CELERY_DB_REUSE_MAX tasks
 
     def start_timeout(self) -> float:
@@ -147,6 +149,7 @@ class CeleryHandoff(Handoff):
             cast(CeleryTask, task).request_class = RecordingRequest
 
     def restore(self, request: Request, state: Any) -> None:
+        TIMED_OUT.set(False)
         if state is not None:
             cast(CeleryRequest, request).celery.request_dict.update(state)
 

@@ -31,11 +31,9 @@ from greenlet import getcurrent
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
-    TIMEOUTS,
     GreenSlot,
     HubWaiter,
     RunQueue,
-    cancel_pending,
     track_timeouts,
 )
 
@@ -157,7 +155,7 @@ class EventletSlot(GreenSlot):
 
     def clean(self) -> bool:
         """Always return True. Leaks cannot be detected, because eventlet stores values on the ``threading.local``."""
-        cancel_pending(self._greenlet.__dict__.pop(TIMEOUTS, ()))
+        self._end_job()
         return True
 
 

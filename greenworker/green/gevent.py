@@ -30,12 +30,11 @@ from greenlet import getcurrent, greenlet
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
+    KEEPS_LOCALS,
     TIME_SLICE,
-    TIMEOUTS,
     GreenSlot,
     HubWaiter,
     RunQueue,
-    cancel_pending,
     track_timeouts,
 )
 
@@ -149,10 +148,10 @@ class GeventSlot(GreenSlot):
         attributes = self._greenlet.__dict__
         if not attributes:
             return True
-        cancel_pending(attributes.pop(TIMEOUTS, ()))
+        self._end_job()
         # Anything that remains belongs to gevent's threading.local, or is the tree locals created by spawning a
         # greenlet.
-        return not attributes
+        return not attributes or KEEPS_LOCALS in attributes
 
 
 class GeventRunner:

@@ -16,6 +16,8 @@ RunInHub = Callable[[Callable[[], None]], object]
 
 TIME_SLICE = 0.005  # seconds before the hub gets to poll; the same as the interpreter's thread switch interval
 TIMEOUTS = "greenworker_timeouts"  # the key in a greenlet's ``__dict__``
+AT_JOB_END = "greenworker_at_job_end"  # likewise
+KEEPS_LOCALS = "greenworker_keeps_locals"  # likewise
 # Finished timeouts are pruned once more than this many are recorded. Every socket wait with a timeout adds one.
 PRUNE_THRESHOLD = 32
 
@@ -130,6 +132,16 @@ class GreenSlot:
         self._greenlet.gr_context = contextvars.Context()
         return True
 
+    def at_job_end(self, callback: Callable[[], object]) -> None:
+        """Have the slot call ``callback`` after its current job. It must neither wait nor raise."""
+        self._greenlet.__dict__.setdefault(AT_JOB_END, []).append(callback)
+
+    def _end_job(self) -> None:
+        attributes = self._greenlet.__dict__
+        cancel_pending(attributes.pop(TIMEOUTS, ()))
+        for callback in attributes.pop(AT_JOB_END, ()):
+            callback()
+
     def _wake_now(self) -> None:
         # A stale switch, meant for an earlier wait, may already have woken the slot. It is then running a job, and
         # switching to it would interrupt that job's own wait.
@@ -139,6 +151,11 @@ class GreenSlot:
     def _throw_now(self, exc: BaseException, still_wanted: Callable[[], bool]) -> None:
         if still_wanted():
             self._greenlet.throw(exc)
+
+
+def keep_thread_locals() -> None:
+    """Let the calling slot run further jobs although it has thread-local values."""
+    getcurrent().__dict__[KEEPS_LOCALS] = True
 
 
 def track_timeouts(timeout_class: Any) -> None:

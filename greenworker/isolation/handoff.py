@@ -23,6 +23,7 @@ class Handoff:
     """Serves a greenworker App. The child returns the task's value, and the worker stores it and sends its links."""
 
     start_advice = ""  # appended to the error about ``start_timeout``
+    keeps_context = False  # whether a child's context variables last from task to task
     closes_connections = False  # whether the app itself decides when a child closes Django's connections
 
     def __init__(self, app: App) -> None:

@@ -28,8 +28,10 @@ from types import NoneType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from greenworker.execution.middleware import Middleware
+from greenworker.execution.middleware import Hook, Middleware
+from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
+from greenworker.green.shared import keep_thread_locals
 
 MAX_DEPTH = 8  # deeper data may be circular, and does not count as plain
 INIT_TIMEOUT = 10.0  # seconds for the ``__init__`` of a threading.local subclass
@@ -39,6 +41,7 @@ IMMUTABLE = (
     *(datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo),
     gettext.NullTranslations,  # Django's active language, which all of its threads share
 )
+OWN_VARIABLES = "greenworker_"  # the prefix of context variables that describe one run
 # Prefixes of context variables that belong to one thread. Flask's context owns a database session (celery_compat/app
 # gives each task its own), and asgiref's variables back its Local, which is handled as a thread-local.
 PER_THREAD_VARIABLES = ("flask.", "asgiref.")
@@ -52,12 +55,18 @@ class StartContext(Middleware):
 
     runs_in_child = True
 
-    def __init__(self) -> None:
+    def __init__(self, *, keep: bool = False) -> None:
+        """With ``keep``, only a slot's first task gets that state. The others get what the one before has left."""
+        self._keep = keep
+        self._slot = threading.local()
         self._values: list[tuple[Callable[[Any], object], Any, Callable[[Any], Any] | None]] = []  # set, value, copy
 
     @property
     def enabled(self) -> bool:
-        return bool(self._values)
+        return bool(self._values) or self._keep
+
+    def uses_hook(self, hook: Hook) -> bool:
+        return self._keep if hook is Middleware.after_run else super().uses_hook(hook)
 
     def capture(self, task_modules: Collection[str] = (), *, alone: bool = False) -> list[str]:
         """Record the calling thread's state, replacing any earlier record. Return the names of what tasks will miss.
@@ -72,12 +81,21 @@ class StartContext(Middleware):
         return withheld
 
     def before_run(self, request: Request) -> None:
+        if self._keep and hasattr(self._slot, "variables"):
+            for variable, value in self._slot.variables:
+                variable.set(value)
+            return
         for set_value, value, copy_value in self._values:
             set_value(value if copy_value is None else copy_value(value))
 
+    def after_run(self, request: Request, outcome: Outcome) -> None:
+        variables = contextvars.copy_context().items()
+        self._slot.variables = [(each, value) for each, value in variables if not each.name.startswith(OWN_VARIABLES)]
+        keep_thread_locals()
+
     def _capture_variables(self, alone: bool) -> Iterator[str]:
         for variable, value in contextvars.copy_context().items():
-            if variable.name.startswith("greenworker_") or (
+            if variable.name.startswith(OWN_VARIABLES) or (
                 not alone and variable.name.startswith(PER_THREAD_VARIABLES)
             ):
                 continue

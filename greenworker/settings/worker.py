@@ -207,6 +207,12 @@ class WorkerSettings:
         "code relies on threading.local, or a task will see the previous task's values. The gevent pool is safe: it "
         "discards any greenlet that has leftover local state.",
     )
+    keep_context: bool = setting(
+        False,
+        Boolean(),
+        "Keep context variables and threading.local values from task to task in each slot, as a thread pool does, so "
+        "that clients cached in them are reused. Needs reuse_greenlets. A Celery project's children always keep them.",
+    )
     lazy_ca_certificates: bool = setting(
         True,
         Boolean(),

@@ -25,6 +25,7 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any
 
+from greenworker.base.current import CURRENT
 from greenworker.base.observations import Observation
 from greenworker.base.resources import resident_bytes
 from greenworker.broker.delivery import Delivery
@@ -105,7 +106,7 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> 
         child.send(ReportKind.READY)
         while True:
             child.coroutines.run_until_readable(jobs)
-            copy_context().run(child.run, Job.unflatten(*receiver.receive()))
+            child.run_in_context(Job.unflatten(*receiver.receive()))
     child.stop()
 
 
@@ -152,7 +153,9 @@ class ChildWorker:
         if backend.green and settings.worker.observe_calls:
             observe_calls()
         start_context = StartContext()
-        start_context.capture(alone=True)
+        self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
+        if not self._keeps_context:
+            start_context.capture(alone=True)
         self._middleware = MiddlewareStack()
         runner = HookRunner(timer, self.coroutines, limits=True)
         self._middleware.use(ordered_middleware(worker, start_context, runner, releases))
@@ -170,6 +173,14 @@ class ChildWorker:
         )
         timer.call_later(STACK_INTERVAL, partial(self._report_stack, _thread.get_ident()))
         timer.start()
+
+    def run_in_context(self, job: Job) -> None:
+        """Run a job with the context variables of the process, as prefork does, or else with a copy of them."""
+        if self._keeps_context:
+            self.run(job)
+            CURRENT.set(None)
+        else:
+            copy_context().run(self.run, job)
 
     def run(self, job: Job) -> None:
         """Run a job, and report its result."""

@@ -37,7 +37,7 @@ TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("outage_timeout", default=300.0)
 """Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
-_TIMED_OUT: ContextVar[bool] = ContextVar("timed_out", default=False)  # stays set for the rest of the task's run
+TIMED_OUT: ContextVar[bool] = ContextVar("greenworker_timed_out", default=False)  # for the rest of the task's run
 
 Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
 
@@ -91,7 +91,7 @@ class Outage:
         After OUTAGE_TIMEOUT, raise Reject so that the task's message is requeued. Every later write in the same run
         also raises Reject, because Celery would otherwise store a failure.
         """
-        if _TIMED_OUT.get():
+        if TIMED_OUT.get():
             raise Reject("Its result could not be stored", requeue=True)
         deadline, failures = time.monotonic() + OUTAGE_TIMEOUT.get(), 0
         while self._available.is_set() or self._wait(deadline):
@@ -108,7 +108,7 @@ class Outage:
                 if not self._available.is_set():
                     self._end()
                 return value
-        _TIMED_OUT.set(True)
+        TIMED_OUT.set(True)
         raise Reject(f"Its result could not be stored in {self._name}, which is unavailable", requeue=True)
 
     def begin(self, exc: Exception) -> None:
