@@ -20,7 +20,7 @@ from kombu import pools
 from kombu.connection import ConnectionPool
 from kombu.exceptions import LimitExceeded
 
-from greenworker.green.libraries.pools import reported_wait
+from greenworker.green.task_runs import reported_wait
 
 STALL_TIMEOUT = 2.0  # seconds; ``inspect`` holds its connection for one
 

@@ -1,6 +1,7 @@
 """Detects when concurrent runs overwrite state that separate processes would keep apart.
 
-That state is the attributes of a task object, the working directory and the environment.
+That state is the attributes of a task object, the working directory and the environment. Runs that have to take turns
+with an asyncio loop count too.
 
 Rules:
 
@@ -19,7 +20,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from greenworker.base.current import CurrentRun
 from greenworker.execution.request import Request, current_request
+from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)
@@ -45,6 +48,7 @@ class SharedState:
         """``on_conflict`` is called with both runs whenever one overwrites what the other has set."""
         self._on_conflict = on_conflict
         self._writes: dict[tuple[int, str], LastWrite] = {}  # by the owner's id and the name
+        self._taking_turns: set[str] = set()  # the task names that have been logged
 
     def watch(self, tasks: Iterable[Any]) -> None:
         """Intercept writes to these task objects, the working directory and the environment. Idempotent."""
@@ -53,6 +57,20 @@ class SharedState:
                 self._watch_attributes(type(task))
         if not hasattr(os.chdir, "greenworker_watches"):
             self._watch_process()
+            Turns.listeners.append(self._on_turn)
+
+    def _on_turn(self, what: str, waiting: CurrentRun, owner: CurrentRun) -> None:
+        requests = [run.subject for run in (waiting, owner) if run.subject is not None]
+        for request in requests:
+            self._on_conflict(request)
+            if request.name not in self._taking_turns:
+                self._taking_turns.add(request.name)
+                logger.warning(
+                    "Task %s takes turns with other tasks, because they share %s. To run them concurrently, set "
+                    "isolation = process; with isolation = auto, its next runs are in child processes",
+                    request,
+                    what,
+                )
 
     def _watch_attributes(self, kind: Any) -> None:
         original = kind.__setattr__

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.green.unpatching import copy_function, forward_calls, referrers
+from greenworker.green.unpatching import copy_function, forward_calls, native_of, referrers
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.000_05, 0.002  # seconds
 READ = 1  # libev's event
@@ -30,10 +30,13 @@ def prepare(pool: str) -> Callable[[], None]:
     green_event, green_lock, green_socket = threading.Event, type(threading.Lock()), socket.socket
 
     def convert() -> None:
-        for green, native in zip(green_classes, (threading.Thread, threading.Timer, ssl.SSLContext), strict=True):
+        for green in green_classes:
+            native = native_of(green)  # the module may have the project's replacement, such as truststore's
             if green is not native and isinstance(native, type) and issubclass(green, native):
                 for each in instances_of(green):
                     each.__class__ = native
+                    if "sslsocket_class" in vars(each):
+                        each.sslsocket_class = native_of(each.sslsocket_class)
         (_leave_gevent if pool == "gevent" else _leave_eventlet)(green_lock)
         if green_event is not threading.Event:
             _convert_events(green_event)

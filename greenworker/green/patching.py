@@ -35,6 +35,7 @@ PATCHED_LIBRARIES = {
     "sqlite3": "sqlite:install",
     "grpc": "grpcio:install",
     "sqlalchemy": "pools:patch_sqlalchemy",
+    "sqlalchemy.orm": "checkouts:track_scoped_sessions",
     "redis": "pools:patch_redis",
 }
 
@@ -99,7 +100,9 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         _notify_without_yielding()
         from greenworker.green import leftovers  # these must not be imported before patching
         from greenworker.green.processes import patch_processes
+        from greenworker.green.tls import patch_handshake
 
+        patch_handshake()
         unpatching.on_undo(leftovers.prepare(pool))
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
@@ -213,9 +216,11 @@ def _standard_queues() -> Iterator[None]:
 
 def _patch_eventlet() -> list[PatchFinding]:
     """Patch with eventlet, but without its wait callback for psycopg2: see ``libraries/postgres``."""
+    import ssl
     import threading
     import warnings
 
+    create_context = ssl.create_default_context
     with warnings.catch_warnings():
         # eventlet warns on import that it is being retired. The reference for `pool` says so too. Warning about the
         # operator's own choice on every start would only teach people to ignore warnings.
@@ -238,6 +243,8 @@ def _patch_eventlet() -> list[PatchFinding]:
             _patch_join()
         else:
             eventlet.monkey_patch(psycopg=False, subprocess=False)
+    # eventlet's version changes the class of the context, which is green already, and may be truststore's.
+    vars(ssl).update(create_default_context=create_context, _create_default_https_context=create_context)
     return []
 
 
@@ -292,6 +299,9 @@ def _patch_asyncio(pool: str) -> None:
     from greenworker.green.backends import get_backend
 
     patch_asyncio(get_backend(pool))
+    from greenworker.green.aio.default_loop import patch_get_event_loop  # its loop derives from the patched class
+
+    patch_get_event_loop()
 
 
 def _replace_uvloop() -> None:

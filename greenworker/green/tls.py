@@ -1,4 +1,4 @@
-"""Corrects gevent's ``ssl`` module where it behaves differently from the standard library's."""
+"""Corrects the green ``ssl`` modules where they behave differently from the standard library's."""
 
 from __future__ import annotations
 
@@ -27,3 +27,27 @@ def patch_tls() -> None:
         return sent
 
     green_socket.send = send_or_raise
+    green_read = green_socket.read
+
+    def read(self: Any, len: int = 1024, buffer: Any = None, *, nbytes: int | None = None) -> Any:
+        return green_read(self, len if nbytes is None else nbytes, buffer)  # the last is gevent's name for ``len``
+
+    green_socket.read = read
+
+
+def patch_handshake() -> None:
+    """Give ``do_handshake`` its ``block`` parameter, which gevent and eventlet lack, and truststore passes."""
+    green_socket: Any = ssl.SSLSocket
+    original = green_socket.do_handshake
+
+    def do_handshake(self: Any, block: bool = False) -> None:
+        if not block or self.gettimeout() != 0:
+            original(self)
+            return
+        self.setblocking(True)
+        try:
+            original(self)
+        finally:
+            self.setblocking(False)
+
+    green_socket.do_handshake = do_handshake

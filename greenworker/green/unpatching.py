@@ -52,6 +52,7 @@ class _State:
     patches: list[Patch] = []  # noqa: RUF012 - there is one process
     callbacks: list[Callable[[], object]] = []  # noqa: RUF012
     repeats: dict[str, Callable[[], object]] = {}  # noqa: RUF012 - by their arguments
+    natives: Natives = {}  # noqa: RUF012
     undone = False
 
 
@@ -101,7 +102,7 @@ def undo() -> None:
     if _State.undone or not _State.patches:
         return
     _State.undone = True
-    natives: Natives = {}
+    natives = _State.natives
     for patch in reversed(_State.patches):
         owner, name, native, green, _ = patch
         if vars(owner).get(name, MISSING) is green:
@@ -122,6 +123,11 @@ def undo() -> None:
             _attempt(_rebind, module, natives)
     for callback in *_State.callbacks, *_State.repeats.values():
         _attempt(callback)
+
+
+def native_of(green: Any) -> Any:
+    """Return what ``undo`` has put in the place of a class or function, or else the argument."""
+    return _native(green, _State.natives)
 
 
 def _attempt(step: Callable[..., object], *args: Any) -> None:
@@ -229,16 +235,21 @@ def _copy_class(cls: type, bases: tuple[type, ...]) -> type:
 
 
 def _holders(natives: Natives) -> list[Any]:
-    """Return what refers to green objects. Add tuples and unions of them (for ``isinstance``) to ``natives``."""
+    """Return what refers to green objects. Add the tuples, unions and ``super`` objects of them to ``natives``."""
     holders: list[Any] = []
     targets = [green for green, _ in natives.values()]
     for _ in range(3):  # a class is in a tuple, which is in a union, which is in a dictionary
         found = referrers(*targets) if targets else []
         holders += found
-        targets = [each for each in found if type(each) in (tuple, UnionType) and id(each) not in natives]
+        targets = [each for each in found if type(each) in (tuple, UnionType, super) and id(each) not in natives]
         for each in targets:
             if type(each) is tuple:
                 natives[id(each)] = each, tuple(_native(item, natives) for item in each)
+                continue
+            if type(each) is super:
+                with suppress(TypeError):  # it is bound to an instance of the green class
+                    arguments = operator.attrgetter("__thisclass__", "__self__")(each)
+                    natives[id(each)] = each, super(*(_native(item, natives) for item in arguments))
                 continue
             with suppress(TypeError):  # until Python 3.13, the native ``threading.Lock`` is not a class
                 natives[id(each)] = each, functools.reduce(operator.or_, _native(each.__args__, natives))

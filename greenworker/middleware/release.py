@@ -1,4 +1,4 @@
-"""Middleware that releases Django's database connections, and anything in ``[worker] release``, after every task.
+"""Middleware that releases Django's connections, scoped sessions and ``[worker] release`` after every task.
 
 Database libraries keep one connection per thread, and each green thread counts as a thread. A thousand slots would soon
 hold a thousand connections, most of them idle.
@@ -32,6 +32,7 @@ from greenworker.execution.interruption import OvertimeError, TimedCalls, discar
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 from greenworker.middleware.django_caches import on_cache_created
+from greenworker.pool.base import Run
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
@@ -143,10 +144,15 @@ class Releases(Middleware):
         self._around = [(name, release.around) for name, release in named if isinstance(release, AsyncRelease)]
         self._calls = TimedCalls(timer, RELEASE_TIMEOUT, limits=limits)
         self._django_use = named[0][1].use if len(named) == 1 and isinstance(named[0][1], DjangoRelease) else None
+        self._checkouts: Any = None
+        if "sqlalchemy.orm" in sys.modules:  # if only a task imports it, the garbage collector finds its sessions
+            from greenworker.green.libraries.checkouts import Checkouts
+
+            self._checkouts = Checkouts
 
     @property
     def enabled(self) -> bool:
-        return bool(self._named)
+        return bool(self._named) or self._checkouts is not None
 
     @property
     def for_coroutines(
@@ -179,10 +185,14 @@ class Releases(Middleware):
         run = request.run
         if not request.started_at or run is None:  # it never started, so this is not its slot
             return
-        if self._django_use is not None and threading.get_ident() not in self._django_use.threads:
-            return
+        if self._named and (self._django_use is None or threading.get_ident() in self._django_use.threads):
+            self._release(request, run, self._named)
+        if self._checkouts is not None and self._checkouts.holds_connection(run):  # last: the project's own may commit
+            self._release(request, run, [("scoped_session", self._checkouts.remove_scoped_sessions)])
+
+    def _release(self, request: Request, run: Run, named: Sequence[tuple[str, Release]]) -> None:
         discard_pending_throws()  # a time limit may have fired just as the body finished
-        for name, release in self._named:
+        for name, release in named:
             try:
                 self._calls.call(release, run)
             except OvertimeError as exc:

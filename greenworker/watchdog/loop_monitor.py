@@ -23,6 +23,7 @@ from greenworker.watchdog.lag import WINDOW, Lag, percentile
 
 logger = logging.getLogger(__name__)
 
+LOOP_MODULES = ("asyncio.", "greenworker.green.", "gevent.", "eventlet.")
 SHOWN_TASKS = 20  # task names logged per distinct stack
 NO_LOOP = "not known: only the gevent and eventlet pools have an event loop to watch"
 
@@ -141,7 +142,20 @@ def _stack(request: Request) -> list[tuple[FrameType, int]]:
     own = takewhile(lambda frame: frame.f_code.co_filename not in BODY_CALLER_FILES, frames)
     stack = [(frame, frame.f_lineno) for frame in own]
     runner = next((each for each, _ in stack if each.f_code is CoroutineRunner.run.__code__), None)
-    return stack if runner is None else _awaited(get_local(runner, "body")) or stack
+    if runner is not None:
+        return _awaited(get_local(runner, "body")) or stack
+    for depth, (frame, _) in enumerate(stack):
+        if not str(frame.f_globals.get("__name__")).startswith(LOOP_MODULES):
+            break  # it waits in its own code, and not in an idle asyncio loop
+        if frame.f_code.co_name == "run_until_complete":
+            return _awaited_by(get_local(frame, "future")) + stack[depth:]
+    return stack
+
+
+def _awaited_by(future: Any) -> list[tuple[FrameType, int]]:
+    """Like ``_awaited``, for an asyncio task, or the first unfinished one of a ``gather``."""
+    tasks = [each for each in getattr(future, "_children", [future]) if hasattr(each, "get_coro") and not each.done()]
+    return _awaited(tasks[0].get_coro()) if tasks else []
 
 
 def _awaited(coroutine: Any) -> list[tuple[FrameType, int]]:

@@ -8,7 +8,7 @@ imported, ``patch_asyncio`` changes three things:
   that runs the loop's callbacks. It is saved while any other greenlet runs (StateSwitcher).
 * Each loop tracks its own asyncio tasks, instead of sharing one process-wide set (_track_tasks_per_loop).
 
-``green/aio/runners.py`` builds on this for loops that many tasks share.
+``green/aio/runners.py`` builds on this for loops that many tasks share. With any other loop, they take turns.
 
 Rule: code that does not use asyncio pays nothing. Greenlet switches are traced only from when a loop starts running
 callbacks until it waits again.
@@ -30,17 +30,21 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from contextvars import Context
-from functools import partial
+from functools import partial, wraps
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
 
 import greenlet
 
+from greenworker.base.current import CURRENT
 from greenworker.green import unpatching
 from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.aio.polling import patch_polling
+from greenworker.green.aio.turns import Turns
 from greenworker.green.base import Backend
 from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
+from greenworker.green.task_runs import run_of_slot
 
 logger = logging.getLogger(__name__)
 
@@ -211,11 +215,45 @@ def patch_asyncio(backend: Backend) -> None:
 
         def __init__(self, selector: Any = None) -> None:
             self.own_tasks: set[ReferenceType[asyncio.Task[Any]]] = set()
+            self.turns = Turns("an asyncio event loop")
+            self.idle_since: float | None = None  # monotonic; None during ``run_until_complete``
+            self._is_global = CURRENT.get() is None
             self._notify = None
             if selector is None and thread_ident() == hub_thread:
                 selector = hub_selector()
                 self._notify = selector.notify
             super().__init__(selector or native_selector())
+
+        def take_turn(self) -> None:
+            """Wait until no other task uses this loop."""
+            run = run_of_slot()
+            if run is not None and _get_running_loop() is None and thread_ident() == hub_thread:
+                self._is_global |= self.turns.owner not in (None, run)
+                self.turns.take(run, self)
+
+        def run_until_complete(self, future: Any) -> Any:
+            self.take_turn()
+            if super().is_running():
+                raise RuntimeError("This event loop is already running")
+            self.idle_since = None
+            try:
+                return super().run_until_complete(future)
+            finally:
+                self.idle_since = time.monotonic()
+
+        def is_running(self) -> bool:
+            """Return False to a task that would only have to wait for its turn. Projects ask before they run a loop."""
+            return super().is_running() and not self._runs_for_another_task()
+
+        def close(self) -> None:
+            if self._runs_for_another_task():
+                self.take_turn()
+            super().close()
+
+        def _runs_for_another_task(self) -> bool:
+            owner = self.turns.owner
+            in_turn = self._is_global and self.idle_since is None and owner is not None and not owner.ended
+            return in_turn and run_of_slot() not in (None, owner) and _get_running_loop() is None
 
         def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
             """Use native threads for the default executor.
@@ -261,8 +299,9 @@ def patch_asyncio(backend: Backend) -> None:
     # Make asyncio.set_event_loop local to the green thread, even if asyncio was imported before patching.
     policy._Local = type("_Local", (threading.local,), {"_loop": None, "_set_called": False})
     _wait_for_children_by_waitpid()
+    _patch_runner()
+    patch_polling(backend)
     if sys.version_info < (3, 14):
-        policy.get_event_loop = _get_event_loop
         _track_tasks_per_loop()
 
 
@@ -283,14 +322,20 @@ def _convert_loops(green: type, native: Any) -> None:
     os.register_at_fork(after_in_child=renew)
 
 
-def _get_event_loop(policy: Any) -> Any:
-    """Return the green thread's loop, creating one if needed, as in the main thread, where Celery runs its tasks.
+def _patch_runner() -> None:
+    """Make a global ``asyncio.Runner`` wait for its turn before it schedules a coroutine, which would start at once."""
+    runner_class: Any = asyncio.Runner
+    original = runner_class.run
 
-    Not used from Python 3.14, where ``asyncio.get_event_loop()`` requires an existing loop.
-    """
-    if policy._local._loop is None:
-        policy.set_event_loop(policy.new_event_loop())
-    return policy._local._loop
+    @wraps(original)
+    def run(runner: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if _get_running_loop() is None and hasattr(getattr(runner, "_loop", None), "take_turn"):
+            runner._loop.take_turn()
+            with suppress(AttributeError, RuntimeError):  # it has no context, or a thread is using it
+                runner._context.run(CURRENT.set, CURRENT.get())  # it keeps that of the first task
+        return original(runner, *args, **kwargs)
+
+    runner_class.run = run
 
 
 def _track_tasks_per_loop() -> None:

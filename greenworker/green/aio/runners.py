@@ -73,7 +73,6 @@ class BoundCoroutine(CoroutineWrapper):
     __slots__ = (
         "_argument",
         "_function",
-        "_loop_greenlet",
         "_raised",
         "_yielded",
         "context",
@@ -90,7 +89,6 @@ class BoundCoroutine(CoroutineWrapper):
         self.state: AsyncioState | None = None
         self.pending: PendingStep | None = None
         self.finished = True  # whether the last step has finished
-        self._loop_greenlet = runner.loop.greenlet
         self._function: Callable[[Any], Any] = body.send
         self._argument: Any = None
         self._yielded: Any = None
@@ -127,7 +125,7 @@ class BoundCoroutine(CoroutineWrapper):
 
     def _step(self, function: Callable[[Any], Any], argument: Any) -> Any:
         runner, current = self.runner, getcurrent()
-        if runner.stopped or current is not self._loop_greenlet:
+        if runner.stopped or current is not runner.loop.greenlet:
             return function(argument)
         self._function, self._argument, self.context, self.finished = function, argument, current.gr_context, False
         if runner.busy:
@@ -160,11 +158,14 @@ class SharedLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self.switcher.update_hub()
+        self.prepare_for_runners()
         self.greenlet = getcurrent()
+        self.set_task_factory(_make_task)  # type: ignore[arg-type]  # only valid for this loop class
+
+    def prepare_for_runners(self) -> None:
+        self.switcher.update_hub()
         self.yield_if_due = self._selector.yield_if_due  # type: ignore[attr-defined]
         self.runners: set[StepRunner] = set()
-        self.set_task_factory(_make_task)  # type: ignore[arg-type]  # only valid for this loop class
 
     def close(self) -> None:
         super().close()
@@ -250,7 +251,7 @@ class StepRunner:
                 self._return_to_loop(waiting_loop)
 
     def detach(self) -> None:
-        """Stop serving for good, leaving the remaining steps to the loop."""
+        """Stop serving, leaving the remaining steps to the loop."""
         self.stopped = True
         self.loop.runners.discard(self)
         while self._queue:

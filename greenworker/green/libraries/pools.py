@@ -11,16 +11,18 @@ import logging
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from greenworker.base.current import current_run
+from greenworker.green.aio.turns import Turns
+from greenworker.green.task_runs import green_run, reported_wait
 
 logger = logging.getLogger(__name__)
 
 REDIS_TIMEOUT = 20.0  # seconds; the default of redis-py's BlockingConnectionPool
+ANY_LOOP_DRIVERS = ("psycopg", "aiosqlite")  # their connections are not bound to an event loop
 
 
 class PoolState:
@@ -29,6 +31,7 @@ class PoolState:
     def __init__(self) -> None:
         self.served = 0
         self.warned = False
+        self.serves_any_loop = False
         self.waiters: deque[threading.Event] = deque()
 
     @staticmethod
@@ -51,18 +54,6 @@ class PoolState:
     def notify(self) -> None:
         with suppress(IndexError):  # nobody waits
             self.waiters.popleft().set()
-
-
-@contextmanager
-def reported_wait() -> Iterator[None]:
-    """Tell ``pool/paced`` that the current task waits for a connection during the block."""
-    run = current_run()  # a thread may have outlived the task that started it
-    report = getattr(None if run is None or run.ended else run, "on_pool_wait", lambda change: None)
-    report(1)
-    try:
-        yield
-    finally:
-        report(-1)
 
 
 def _reporting(get: Any, is_exhausted: Callable[[Any], bool]) -> Any:
@@ -107,8 +98,10 @@ def _waiting(get: Any, is_full: Callable[[Exception], bool], describe: Callable[
     return waiting
 
 
-def patch_sqlalchemy(_threads: object) -> None:
+def patch_sqlalchemy(threads: Any) -> None:
     """Patch QueuePool, and so its subclass for asyncio."""
+    from greenworker.green.libraries.checkouts import Checkouts  # it imports asyncio, as SQLAlchemy does
+
     sqlalchemy: Any = sys.modules["sqlalchemy"]
     queue_pool, timeout_error = sqlalchemy.pool.QueuePool, sqlalchemy.exc.TimeoutError
 
@@ -121,8 +114,56 @@ def patch_sqlalchemy(_threads: object) -> None:
     def is_exhausted(pool: Any) -> bool:
         return bool(0 <= getattr(pool, "_max_overflow", -1) <= pool.overflow() and not pool.checkedin())
 
-    connect = _reporting(queue_pool.connect, is_exhausted)
-    queue_pool.connect = _waiting(connect, lambda error: isinstance(error, timeout_error), describe)
+    checkouts = Checkouts(_reporting(queue_pool.connect, is_exhausted), is_exhausted)
+    queue_pool.connect = _waiting(checkouts.connect, lambda error: isinstance(error, timeout_error), describe)
+    _take_turns_with_async_engines(sqlalchemy, threads.can_wait)
+
+
+def _take_turns_with_async_engines(sqlalchemy: Any, can_wait: Callable[[], bool]) -> None:
+    """Keep the loops of different tasks from using an engine at once, where that would fail or hang.
+
+    Most drivers' connections are bound to a loop. So is the lock around a pool's first connection, with any driver.
+    """
+    engine_class = sqlalchemy.engine.Engine
+    original_connect = engine_class.raw_connection
+    original_dispose = engine_class.dispose
+
+    def pools_bound_connections(engine: Any) -> bool:
+        return engine.driver not in ANY_LOOP_DRIVERS and not isinstance(engine.pool, sqlalchemy.pool.NullPool)
+
+    def take_turn(engine: Any) -> Turns:
+        # The dialect outlasts the engine's pools, and is shared by its copies with other options.
+        turns: Turns = vars(engine.dialect).setdefault("greenworker_turns", Turns("an async engine"))
+        turns.is_reported = pools_bound_connections(engine)
+        run = green_run()
+        loop = sys.modules["asyncio"]._get_running_loop()
+        if run is not None and loop is not None and loop is not turns.loop() and can_wait():
+            turns.take(run, loop)
+        return turns
+
+    @wraps(original_connect)
+    def raw_connection(engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not getattr(engine.dialect, "is_async", False) or PoolState.of(engine.pool).serves_any_loop:
+            return original_connect(engine, *args, **kwargs)
+        turns = take_turn(engine)
+        if pools_bound_connections(engine):
+            return original_connect(engine, *args, **kwargs)
+        state = PoolState.of(engine.pool)
+        try:
+            connection = original_connect(engine, *args, **kwargs)
+        finally:
+            turns.end(green_run())
+        state.serves_any_loop = True
+        return connection
+
+    @wraps(original_dispose)
+    def dispose(engine: Any, /, *args: Any, **kwargs: Any) -> None:
+        if getattr(engine.dialect, "is_async", False) and pools_bound_connections(engine):
+            take_turn(engine)
+        original_dispose(engine, *args, **kwargs)
+
+    engine_class.raw_connection = raw_connection
+    engine_class.dispose = dispose
 
 
 def patch_redis(_threads: object) -> None:

@@ -27,3 +27,9 @@ def test_get_server_certificate_sends_hostname_and_accepts_timeout(pool: str, fi
 @green_pools
 def test_a_non_blocking_send_raises_when_the_buffer_is_full(pool: str, files: tuple[str, str]) -> None:
     run_patched(pool, load_program("green_patching/tls"), "send", *files)
+
+
+@green_pools
+@pytest.mark.parametrize("where", ["green", "child"])
+def test_https_works_with_truststore(pool: str, where: str, files: tuple[str, str]) -> None:
+    run_patched(pool, load_program("green_patching/with_truststore"), where, *files)

@@ -74,3 +74,8 @@ def test_blocking_function_in_native_thread_does_not_block_hub(pool: str) -> Non
 @green_pools
 def test_all_loops_share_a_bounded_number_of_native_threads(pool: str) -> None:
     run_patched(pool, load_program("event_loops/bounded_threads"))
+
+
+@green_pools
+def test_polling_without_a_wait_does_not_switch_away_from_a_coroutine(pool: str) -> None:
+    run_patched(pool, load_program("event_loops/zero_timeouts"))

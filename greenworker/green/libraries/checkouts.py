@@ -1,0 +1,133 @@
+"""Tracks who holds SQLAlchemy's connections, so that tasks do not exhaust a pool that was sized for one of them.
+
+Rules:
+
+* A thread that holds connections never waits behind those that hold fewer, or they could all wait for each other.
+  While the pool is exhausted, second connections come from one spare pool, third ones from another, and so on.
+* A finished task holds none. Its scoped sessions are removed, and the garbage collector finds any others: only it can
+  tell whether a session is still in use elsewhere.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import gc
+import logging
+import sys
+import time
+from collections.abc import Callable
+from contextvars import Context
+from functools import wraps
+from typing import Any, ClassVar, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
+
+from greenworker.base.current import CurrentRun
+from greenworker.green.task_runs import at_run_end, green_run
+
+logger = logging.getLogger(__name__)
+
+COLLECTION_DELAY = 0.02  # seconds for the slot to exit, and drop its thread-locals
+COLLECTION_SHARE = 0.2  # of the time, at most
+THREAD_SCOPES = ("get_ident", "getcurrent", "current_thread")  # the names of scope functions
+
+
+class Holder(NamedTuple):
+    """Who took a connection."""
+
+    run: CurrentRun | None
+    thread: int  # the id of a thread or an asyncio task
+    pool: int  # the id of the pool that was asked
+
+    @classmethod
+    def current(cls, pool: object) -> Holder:
+        in_coroutine = asyncio._get_running_loop() is not None
+        return cls(green_run(), id(asyncio.current_task()) if in_coroutine else _thread.get_ident(), id(pool))
+
+
+class Checkouts:
+    """The connections that green tasks have taken from all pools."""
+
+    _held: ClassVar[dict[CurrentRun, WeakKeyDictionary[Any, Holder]]] = {}
+    scoped_sessions: ClassVar[WeakSet[Any]] = WeakSet()  # those with a session for each thread
+
+    def __init__(self, connect: Callable[[Any], Any], is_exhausted: Callable[[Any], bool]) -> None:
+        self._connect = connect
+        self._is_exhausted = is_exhausted
+        self._is_collection_due = False
+        self._is_collecting = False
+
+    def connect(self, pool: Any) -> Any:
+        """Take a connection from ``pool``, or from one of its spares."""
+        holder = Holder.current(pool)
+        run = holder.run
+        if run is None:
+            return self._connect(pool)
+        if run not in self._held:
+            self._held[run] = WeakKeyDictionary()
+            at_run_end(run, lambda: self._on_run_end(run))
+        held = self._held[run]
+        depth = sum(each.is_valid and who == holder for each, who in list(held.items()))
+        needs_spare = 0 < depth < pool.checkedout() and self._is_exhausted(pool)
+        connection = self._connect_spare(pool, depth) if needs_spare else self._connect(pool)
+        held[connection] = holder
+        return connection
+
+    def _connect_spare(self, pool: Any, depth: int) -> Any:
+        from sqlalchemy import event, exc
+
+        spares = vars(pool).setdefault("greenworker_spares", {})
+        if depth not in spares:
+            spares[depth] = pool.recreate()
+            event.listen(spares[depth], "checkin", lambda connection, entry: entry.close())  # like any overflow
+        try:
+            return self._connect(spares[depth])
+        except exc.TimeoutError:
+            raise
+        except Exception as error:  # the pool may have been sized for all that the server allows
+            if getattr(green_run(), "interrupted", None) is error:  # a soft time limit
+                raise
+            logger.info("Cannot open an extra connection for a nested session, so it waits for the pool: %s", error)
+        return self._connect(pool)
+
+    @classmethod
+    def holds_connection(cls, run: CurrentRun) -> bool:
+        return run in cls._held and any(each.is_valid for each in list(cls._held[run]))
+
+    @classmethod
+    def remove_scoped_sessions(cls) -> None:
+        """Roll back and close the calling thread's."""
+        for each in list(cls.scoped_sessions):
+            each.remove()
+
+    def _on_run_end(self, run: CurrentRun) -> None:
+        if self.holds_connection(run):
+            self._is_collection_due = True
+            if not self._is_collecting:
+                self._is_collecting = True
+                _thread.start_new_thread(Context().run, (self._collect,))
+        del self._held[run]
+
+    def _collect(self) -> None:
+        """Collect garbage, in a green thread of its own: the finalizers wait for their rollbacks."""
+        time.sleep(COLLECTION_DELAY)
+        while self._is_collection_due:
+            self._is_collection_due = False
+            began = time.thread_time()
+            gc.collect()
+            time.sleep((time.thread_time() - began) / COLLECTION_SHARE)
+        self._is_collecting = False
+
+
+def track_scoped_sessions(_threads: object) -> None:
+    """Have each new ``scoped_session`` register itself."""
+    scoped_session: Any = sys.modules["sqlalchemy.orm"].scoped_session
+    original = scoped_session.__init__
+
+    @wraps(original)
+    def initialize(self: Any, session_factory: Any, scopefunc: Any = None) -> None:
+        original(self, session_factory, scopefunc)
+        if scopefunc is None or getattr(scopefunc, "__name__", "") in THREAD_SCOPES:
+            Checkouts.scoped_sessions.add(self)
+
+    scoped_session.__init__ = initialize

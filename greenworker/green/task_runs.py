@@ -1,0 +1,38 @@
+"""What the patches of libraries need from the run of a green task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from greenworker.base.current import CurrentRun, current_run
+
+
+def green_run() -> CurrentRun | None:
+    """Return the run that the caller works for, unless it has ended: a thread may outlive the task that started it."""
+    run = current_run()
+    return run if hasattr(getattr(run, "handle", None), "at_job_end") else None
+
+
+def run_of_slot() -> CurrentRun | None:
+    """Like ``green_run``, but return None in the threads that a task has started."""
+    run = green_run()
+    return run if run is not None and run.frame() is None else None
+
+
+def at_run_end(run: CurrentRun, callback: Callable[[], object]) -> None:
+    """See ``GreenSlot.at_job_end``. Do nothing if the run has ended."""
+    if (slot := getattr(run, "handle", None)) is not None:
+        slot.at_job_end(callback)
+
+
+@contextmanager
+def reported_wait() -> Iterator[None]:
+    """Report that the current task waits for others during the block, so that no more of its name start."""
+    run = current_run()  # a thread may have outlived the task that started it
+    report = getattr(None if run is None or run.ended else run, "on_pool_wait", lambda change: None)
+    report(1)
+    try:
+        yield
+    finally:
+        report(-1)
