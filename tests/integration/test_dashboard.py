@@ -6,8 +6,9 @@ import itertools
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,6 +24,8 @@ from tests.support.worker import Worker
 TOKEN = "0123456789abcdef"
 MARKUP = "<img src=nowhere onerror=document.title='taken'>"
 GATED = load_program("page/gated")
+
+StubServer = Callable[[dict[str, Any]], None]
 
 
 @pytest.fixture(scope="module")
@@ -40,16 +43,61 @@ def worker(scene: Scene) -> Iterator[Worker]:
 
 
 @pytest.fixture(scope="module")
-def browser(scene: Scene, worker: Worker) -> Iterator[Browser]:
+def tab(scene: Scene, worker: Worker) -> Iterator[Browser]:
     url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
     scene.send("add", 1, 2, count=3)  # now, so that the first poll of the nodes sees them
     scene.send("fail", MARKUP)
     with Browser(scene.folder / "browser") as browser:
-        browser.resize(1280, 800)
         browser.open(url[0])
-        browser.wait_for("!document.getElementById('data').hidden")
         yield browser
+
+
+@pytest.fixture
+def browser(tab: Browser) -> Browser:
+    """A newly loaded page with the token, so that no test sees the dialogs, lists or stubs of another."""
+    reload(tab, TOKEN)
+    return tab
+
+
+@pytest.fixture
+def stub_server(browser: Browser) -> Iterator[StubServer]:
+    """A function that reloads the page with fixed answers by path, and with timers that run 10 times as fast."""
+    added = []
+
+    def stub(answers: dict[str, Any]) -> None:
+        script = f"""
+            const answers = {json.dumps(answers)}, wait = window.setTimeout;
+            let asked = 0;
+            window.setTimeout = (action, time) => wait(action, time / 10);
+            window.fetch = async path => {{
+                asked += path === "status";
+                return Response.json(answers[path.split("?")[0]]);
+            }};
+        """
+        added.append(browser.call("Page.addScriptToEvaluateOnNewDocument", source=script))
+        reload(browser, TOKEN)
+
+    yield stub
+    for each in added:
+        browser.call("Page.removeScriptToEvaluateOnNewDocument", identifier=each["identifier"])
+
+
+def reload(browser: Browser, token: str) -> None:
+    browser.evaluate(f"sessionStorage.setItem('token', {token!r}); window.isOld = true")
+    browser.resize(1280, 800)
+    browser.open(browser.evaluate("location.origin"))
+    # The page's last request after loading fills this note.
+    browser.wait_for("!window.isOld && document.getElementById('kept-note')?.textContent")
+
+
+def healthy_status(browser: Browser) -> dict[str, Any]:
+    """Return the real status without its faults. It is cached, so it may still have those of an earlier test."""
+    status = browser.wait_for("fetch('status').then(answer => answer.json()).then(now => now.tasks.length && now)")
+    status |= {"why": "", "queues_fault": "", "results_fault": "", "dead": [], "failures": [], "findings": []}
+    status["processes"][0] |= {"blocked_for": 0.0, "blocked_by": None, "idle_because": ""}
+    status["queues"][0] |= {"depth": 0, "dead": 0, "paused": False, "consumers": 1, "oldest_age": None}
+    return dict(status)
 
 
 def text_of(name: str) -> str:
@@ -77,6 +125,7 @@ def wait_for_list(browser: Browser, text: str) -> None:
 
 
 def test_error_details_are_hidden_without_token(browser: Browser) -> None:
+    reload(browser, "")
     go(browser, "errors")
     browser.wait_for(f"{text_of('failures')}.includes('ShopError') && {text_of('task-names')}.includes('tests.fail')")
     go(browser, "tasks")
@@ -84,10 +133,11 @@ def test_error_details_are_hidden_without_token(browser: Browser) -> None:
     shown = browser.evaluate("document.body.textContent")
     assert "onerror" not in shown and "Enter the token to see" in shown
     names = "[...document.querySelectorAll('#task-names tbody th')].map(each => each.textContent)"
-    assert browser.evaluate(names) == ["tests.add", "tests.fail"]
+    browser.wait_for(f"{names}[0] === 'tests.add' && {names}.includes('tests.fail')")  # most successes first
 
 
 def test_entered_token_is_not_kept_in_url_cookies_or_local_storage(browser: Browser) -> None:
+    reload(browser, "")
     click(browser, "Enter token")
     browser.call("Input.insertText", text=TOKEN)  # the field has the focus
     browser.press("Enter")
@@ -174,17 +224,19 @@ def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Bro
     os.mkfifo(gate)
     go(browser, "overview")
     scene.send("gated.blocks", str(gate))
-    browser.wait_for(f"{text_of('faults')}.startsWith('Blocked')")
-    assert "gated.blocks has blocked worker@" in browser.evaluate(text_of("faults"))
-    click(browser, "Show its stack", "#faults")
-    browser.wait_for(f"{text_of('details-text')}.includes('posix.open(gate')")
-    browser.press("Escape")
-    go(browser, "tasks")
-    browser.wait_for(f"{text_of('found-note')}.includes('no worker can answer now')")
-    assert re.search(r"status of 503 .*/tasks\?", browser.errors.pop()), "the only request that may fail"
+    try:
+        # A silent worker counts as blocked before it has reported the cause.
+        browser.wait_for(f"{text_of('faults')}.includes('gated.blocks has blocked worker@')")
+        assert browser.evaluate(text_of("faults")).startswith("Blocked")
+        click(browser, "Show its stack", "#faults")
+        browser.wait_for(f"{text_of('details-text')}.includes('posix.open(gate')")
+        browser.press("Escape")
+        go(browser, "tasks")
+        browser.wait_for(f"{text_of('found-note')}.includes('no worker can answer now')")
+        assert re.search(r"status of 503 .*/tasks\?", browser.errors.pop()), "the only request that may fail"
+    finally:
+        gate.write_text("")
     go(browser, "overview")
-    with gate.open("w"):
-        pass
     browser.wait_for(f"!{text_of('faults')}.includes('Blocked')")
 
 
@@ -195,14 +247,16 @@ def test_focusable_elements_have_accessible_names(browser: Browser) -> None:
     assert len(reached) > 20 and not nameless
 
 
-def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_polling(browser: Browser) -> None:
-    real = browser.evaluate("fetch('status').then(answer => answer.json())")
+def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_polling(
+    browser: Browser, stub_server: StubServer
+) -> None:
+    real = healthy_status(browser)
     (process,), task, queue = real["processes"], real["tasks"][0], real["queues"][0]
     much = {
         **real,
         "processes": [{**process, "pid": number, "name": f"worker-{number}@here"} for number in range(256)],
         "tasks": [{**task, "name": f"tests.task_{number}"} for number in range(200)],
-        "queues": [{**queue, "name": f"queue-{number}", "depth": 0} for number in range(500)],
+        "queues": [{**queue, "name": f"queue-{number}"} for number in range(500)],
     }
     much["processes"][7] |= {"blocked_for": 12.0, "blocked_by": {"id": "1", "name": "tests.task_7"}, "running": 10_000}
     much["queues"][3] |= {"depth": 500, "consumers": 0}
@@ -217,24 +271,13 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     much["queues"][9] |= {"depth": 10_000, "history": [(ago, 100 * (100 - ago)) for ago in range(0, 100, 5)]}
     found = Deployment(real["time"], broker=much["broker"], queues=much["queues"], errors=[storm])
     answers = {
-        "status": {**much, "dead": [], "failures": [], "findings": worst_first(much, found)},
+        "status": {**much, "findings": worst_first(much, found)},
         "fleet": {"measured_at": real["time"], "nodes": [{"name": "other@there"}], "errors": [storm]},
         "running": {"total": 10_000, "running": running, "silent": []},
         "failed": {"groups": []},
         "history": {"interval": 5, "points": []},
     }
-    # Stub the server, and run the page's timers 10 times as fast.
-    script = f"""
-        const answers = {json.dumps(answers)}, wait = window.setTimeout;
-        let asked = 0;
-        window.setTimeout = (action, time) => wait(action, time / 10);
-        window.fetch = async path => {{
-            asked += path === "status";
-            return Response.json(answers[path.split("?")[0]]);
-        }};
-    """
-    added = browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
-    browser.open(browser.evaluate("location.origin"))
+    stub_server(answers)
     browser.wait_for(f"{text_of('faults')}.includes('queue-9 grows by 6,000 a minute')")
     told = browser.evaluate(text_of("faults"))
     assert told.startswith("Blocked") and "9,999 other task(s) in it must wait" in told
@@ -263,10 +306,6 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     asked = browser.evaluate("asked")
     browser.evaluate("new Promise(done => wait(done, 500))")
     assert browser.evaluate("asked") == asked, "it asks nothing while nobody sees it"
-
-    browser.call("Page.removeScriptToEvaluateOnNewDocument", identifier=added["identifier"])
-    browser.open(browser.evaluate("location.origin"))
-    browser.wait_for("!document.getElementById('data').hidden")
 
 
 def test_views_fit_phone_width(browser: Browser) -> None:
