@@ -34,17 +34,19 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Tasks": {
         "greenworker.Task": """delay apply_async delay_on_commit apply_async_on_commit apply bulk s si signature map
             starmap chunks request retry replace update_state send_event AsyncResult before_start on_success on_failure
-            on_retry after_return""",
+            on_retry after_return adelay aapply_async""",
         "greenworker.app.current_context": "",
     },
     "Results": {
         "greenworker.AsyncResult": """get state result info traceback date_done children ready successful failed
-            maybe_throw revoke forget""",
+            maybe_throw revoke forget aget aupdates arevoke""",
+        "greenworker.app.result.StateUpdate": "",
         "greenworker.GroupResult": """get ready waiting successful failed completed_count revoke forget save restore
-            delete""",
+            delete aget arevoke""",
     },
     "Workflows": {
-        "greenworker.Signature": "delay apply_async apply clone set freeze link link_error on_error",
+        "greenworker.Signature": """delay apply_async adelay aapply_async apply clone set freeze link link_error
+            on_error""",
         "greenworker.chain": "",
         "greenworker.group": "apply_async skew",
         "greenworker.chord": "",

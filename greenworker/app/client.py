@@ -27,6 +27,7 @@ from greenworker.app.send.messages import MessageTemplates, id_of, new_message, 
 from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
 from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
+from greenworker.app.send.threads import Returned, call_in_thread, new_threads
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
 from greenworker.app.services import Resources, ThreadAccess, load_app_settings, with_code_values
 from greenworker.base.clock import Clock, SystemClock
@@ -38,6 +39,7 @@ from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
 from greenworker.protocol.signing import sign
 from greenworker.results.store import ResultReader, ResultStore
+from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
@@ -176,6 +178,25 @@ class Client(ABC):
     def result_store(self) -> ResultStore:
         """Where greenworker stores the App's results. Raises like ``results``."""
         return self._resources.access(self._resources.results.get)
+
+    @property
+    def result_watcher(self) -> ResultWatcher:
+        """What follows the states of tasks for this process."""
+        return self._resources.access(self._resources.watcher.get)
+
+    async def send_in_thread(self, send: Callable[[], Returned], *, is_slow: bool = False) -> Returned:
+        """Return the result of the blocking call ``send``, without blocking the event loop.
+
+        A call that ``is_slow`` gets a thread of its own. So does an eager task, which may await further ones.
+        """
+        timeout = self.outage_timeout or self.settings.broker.publish_timeout
+        if not is_slow and not self.settings.task.always_eager:
+            return await call_in_thread(self._resources.access(self._resources.send_threads.get), send, timeout)
+        threads = self._resources.access(new_threads)
+        try:
+            return await call_in_thread(threads, send, timeout)
+        finally:
+            threads.shutdown(wait=False)
 
     def flush_results(self, timeout: float) -> None:
         """Wait up to ``timeout`` seconds until the states that this process has stored are written."""

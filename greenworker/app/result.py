@@ -4,23 +4,35 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from contextlib import aclosing, closing
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeAlias, overload
 
 from greenworker.app.generics import Returned_co
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
 from greenworker.app.remote.control import Control
+from greenworker.base.records import record
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
-from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta
+from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta, encode_meta
 from greenworker.results.groups import GroupStore
-from greenworker.results.store import ResultReader
+from greenworker.results.store import ResultReader, is_final
+from greenworker.results.watcher import MAX_SINGLE_WAIT, OUTAGE_RETRY_DELAY, OUTAGE_TIMEOUT, afollow, follow
 
-MAX_SINGLE_WAIT = 5.0  # seconds; longer waits are split up, so that an interrupt or a time limit can end them
-OUTAGE_TIMEOUT = 30.0  # seconds to keep waiting while the store is unreachable, since it may be restarting
-OUTAGE_RETRY_DELAY = 0.2
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
+
+OnMessage = Callable[[dict[str, Any]], object]
+
+
+@record
+class StateUpdate:
+    """What ``AsyncResult.aupdates`` yields: the result's ``state``, ``info`` and ``traceback`` at one time."""
+
+    state: str
+    info: Any
+    traceback: str | None
 
 
 class HasResults(Protocol):
@@ -80,22 +92,46 @@ class AsyncResult(Generic[Returned_co]):
 
     @overload
     def get(
-        self, timeout: float | None = None, propagate: Literal[True] = True, interval: float | None = None
+        self,
+        timeout: float | None = None,
+        propagate: Literal[True] = True,
+        interval: float | None = None,
+        *,
+        on_message: OnMessage | None = None,
     ) -> Returned_co: ...
 
     @overload
-    def get(self, timeout: float | None = None, propagate: bool = True, interval: float | None = None) -> Any: ...
+    def get(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,
+        interval: float | None = None,
+        *,
+        on_message: OnMessage | None = None,
+    ) -> Any: ...
 
-    def get(self, timeout: float | None = None, propagate: bool = True, interval: float | None = None) -> Any:
+    def get(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,
+        interval: float | None = None,
+        *,
+        on_message: OnMessage | None = None,
+    ) -> Any:
         """Wait for the task to finish and return its result. With ``ignore_result``, return None immediately.
 
         Raises ResultTimeoutError after ``timeout`` seconds; None waits forever. If the task failed or was revoked,
         raises its exception or TaskRevokedError; with ``propagate=False`` the exception is returned instead.
         ``interval`` is accepted for Celery compatibility and ignored, because stores announce results and need no
         polling.
+
+        ``on_message`` is called with the stored state and each later one, including the final one. As in Celery, it
+        gets a dict with ``task_id``, ``status``, ``result`` and ``traceback``.
         """
         if self.ignored:
             return None
+        if on_message is not None:
+            self._report_states(timeout, on_message)
         meta = self._final or self._wait(timeout)
         self._final = meta
         if meta.status == SUCCESS:
@@ -103,6 +139,46 @@ class AsyncResult(Generic[Returned_co]):
         return self._unwrap(meta, propagate)
 
     wait = get
+
+    @overload
+    async def aget(self, timeout: float | None = None, propagate: Literal[True] = True) -> Returned_co: ...
+
+    @overload
+    async def aget(self, timeout: float | None = None, propagate: bool = True) -> Any: ...
+
+    async def aget(self, timeout: float | None = None, propagate: bool = True) -> Any:
+        """Like ``get``, without blocking the event loop or occupying a thread. Cancelling it leaves the task alone."""
+        async for _ in self.aupdates(timeout):
+            pass
+        return self.get(propagate=propagate)
+
+    async def aupdates(self, timeout: float | None = None) -> AsyncGenerator[StateUpdate, None]:
+        """Yield the current state and then each change. It may skip states, but always ends with the final one.
+
+        A failure is yielded, not raised. Raises ResultTimeoutError if the task has not finished after ``timeout``
+        seconds. With ``ignore_result``, it yields nothing.
+        """
+        if self.ignored:
+            return
+        if self._final is None:
+            async with aclosing(afollow(self.app.result_watcher, self.id, timeout)) as states:
+                async for meta in states:
+                    if is_final(meta):
+                        self._final = meta
+                    else:
+                        yield StateUpdate(state=meta.status, info=meta.result, traceback=meta.traceback)
+        yield StateUpdate(state=self.state, info=self.info, traceback=self.traceback)
+
+    def _report_states(self, timeout: float | None, on_message: OnMessage) -> None:
+        if self._final is not None:
+            on_message(_as_message(self._final))
+            return
+        with closing(follow(self.app.result_watcher, self.id, timeout)) as states:
+            for meta in states:
+                if is_final(meta):
+                    self._final = meta
+                if meta.status != PENDING:
+                    on_message(_as_message(meta))
 
     def maybe_throw(self, propagate: bool = True) -> Any:
         """Return the current result without waiting. Raise a failed task's exception unless ``propagate`` is False."""
@@ -210,6 +286,18 @@ class AsyncResult(Generic[Returned_co]):
             timeout=DEFAULT_TIMEOUT if timeout is None else timeout,
         )
 
+    async def arevoke(
+        self,
+        *,
+        terminate: bool = False,
+        signal: str | None = None,
+        wait: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Like ``revoke``, without blocking the event loop."""
+        revoke = partial(self.revoke, terminate=terminate, signal=signal, wait=wait, timeout=timeout)
+        await self.app.send_in_thread(revoke, is_slow=wait)
+
     def forget(self) -> None:
         """Remove the result from the store."""
         self._final = None
@@ -284,11 +372,26 @@ class GroupResult:
                 if result.ready():  # the task itself raised it, or has just finished
                     values.append(result.get(0.0, propagate))
                     continue
-                where = f"member {len(values) + 1} of {len(self)}, {result.id}"
-                raise ResultTimeoutError(f"group {self.id}: no result after {timeout:g} s from {where}") from exc
+                raise self._timeout_error(timeout, len(values)) from exc
         return values
 
     join = join_native = get
+
+    async def aget(self, timeout: float | None = None, propagate: bool = True) -> list[Any]:
+        """Like ``get``, without blocking the event loop."""
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        values = []
+        for index, result in enumerate(self.results):
+            try:
+                await result.aget(max(0.0, deadline - time.monotonic()), propagate=False)
+            except ResultTimeoutError as exc:
+                raise self._timeout_error(timeout, index) from exc
+            values.append(result.get(propagate=propagate))
+        return values
+
+    def _timeout_error(self, timeout: float | None, index: int) -> ResultTimeoutError:
+        where = f"member {index + 1} of {len(self)}, {self.results[index].id}"
+        return ResultTimeoutError(f"group {self.id}: no result after {timeout:g} s from {where}")
 
     def ready(self) -> bool:
         """Return True if all members have finished."""
@@ -314,6 +417,11 @@ class GroupResult:
         """Revoke all members. The options are those of AsyncResult.revoke."""
         for result in self.results:
             result.revoke(**options)
+
+    async def arevoke(self, **options: Any) -> None:
+        """Like ``revoke``, without blocking the event loop."""
+        for result in self.results:
+            await result.arevoke(**options)
 
     def forget(self) -> None:
         """Remove the members' results from the store."""
@@ -341,6 +449,10 @@ class GroupResult:
 
 
 Result: TypeAlias = AsyncResult[Any] | GroupResult
+
+
+def _as_message(meta: ResultMeta) -> dict[str, Any]:
+    return {**encode_meta(meta), "result": meta.result}
 
 
 def _groups(app: HasResults) -> GroupStore:

@@ -17,6 +17,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from greenworker.app.options import TaskDefaults
 from greenworker.app.send import outages
 from greenworker.app.send.publishers import SentEventPublisher, SignallingPublisher
+from greenworker.app.send.threads import new_threads
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import driver_class_for, make_driver
@@ -27,6 +28,7 @@ from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.protocol.control_state import PersistedCommand, latest_commands
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
+from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.kinds import ValueKind
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
@@ -109,6 +111,8 @@ class Resources:
         self.publisher: Lazy[Publisher] = Lazy(lambda: open_publisher(self.settings.get()))
         self.results: Lazy[ResultStore] = Lazy(lambda: open_results(self.settings.get(), self.publisher.get))
         self.limits: Lazy[LimitStore] = Lazy(lambda: open_limits(self.settings.get()))
+        self.watcher = Lazy(lambda: ResultWatcher(self.results.get))
+        self.send_threads = Lazy(new_threads)
         self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_on_new_loop
         self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
         self.access: ThreadAccess = operator.call
@@ -127,6 +131,9 @@ class Resources:
             results.stop()
         if limits is not None:
             limits.close()
+        send_threads = self.send_threads.take()
+        if send_threads is not None:
+            send_threads.shutdown(wait=False)
 
 
 def _run_on_new_loop(body: Coroutine[Any, Any, Any]) -> Any:

@@ -143,6 +143,16 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         result: AsyncResult[Returned_co] = task.apply_async(merged_args, merged_kwargs, **merged_options)
         return result
 
+    async def adelay(self, *args: Any, **kwargs: Any) -> AsyncResult[Returned_co]:
+        """Like ``delay``, without blocking the event loop."""
+        return await self.aapply_async(args, kwargs)
+
+    async def aapply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> AsyncResult[Returned_co]:
+        """Like ``apply_async``, without blocking the event loop."""
+        return await self._app().send_in_thread(lambda: self.apply_async(args, kwargs, **options))
+
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[Returned_co]:
@@ -333,6 +343,16 @@ class group(Workflow):  # noqa: N801 - Celery's name
         if options.get("link") is not None:
             raise TypeError("a group takes no link; to run a task after all its members: group(...) | task.s()")
         return cast(GroupResult, super().apply_async(args, kwargs, **options))
+
+    async def adelay(self, *args: Any, **kwargs: Any) -> GroupResult:  # type: ignore[override]
+        """Like ``delay``, without blocking the event loop."""
+        return await self.aapply_async(args, kwargs)
+
+    async def aapply_async(  # type: ignore[override]
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> GroupResult:
+        """Like ``apply_async``, without blocking the event loop."""
+        return cast(GroupResult, await super().aapply_async(args, kwargs, **options))
 
     def __call__(self, *args: Any, **options: Any) -> GroupResult:
         """Send the group. As in Celery, keyword arguments are options."""

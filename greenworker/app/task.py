@@ -236,6 +236,19 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         self.check_name()
         return self.app.send_task(self.name, args, kwargs, **options)
 
+    async def adelay(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncResult[Returned_co]:
+        """Like ``delay``, without blocking the event loop."""
+        return await self.app.send_in_thread(lambda: self.delay(*args, **kwargs))
+
+    async def aapply_async(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Unpack[SendOptions],
+    ) -> AsyncResult[Returned_co]:
+        """Like ``apply_async``, without blocking the event loop. If it is cancelled, the task may still be sent."""
+        return await self.app.send_in_thread(lambda: self.apply_async(args, kwargs, **options))
+
     def delay_on_commit(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         """Like ``delay``, but send the task when Django's transaction commits (see ``apply_async_on_commit``)."""
         self.apply_async_on_commit(args, kwargs)

@@ -18,7 +18,7 @@ import time
 import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 from amqp.exceptions import ChannelError
@@ -33,7 +33,7 @@ from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import BrokerError, PublishError, ResultsError
 from greenworker.protocol.results import READY_STATES, SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
+from greenworker.results.store import BufferedResults, Document, OnAnnouncement, ResultsOptions, is_final, require_final
 from greenworker.settings.secrets import mask
 
 logger = logging.getLogger(__name__)
@@ -134,8 +134,26 @@ class RpcResults(BufferedResults):
         with self._replies.listening(task_id) as next_state:
             meta = self.get(task_id)
             while not is_final(meta) and (remaining := deadline - time.monotonic()) > 0:
-                meta = next_state(remaining) or meta
+                document = next_state(remaining)
+                if document is not None:
+                    meta = self.decode(task_id, document)
         return require_final(meta, task_id, timeout)
+
+    def read_documents(self, task_ids: Sequence[str]) -> Mapping[str, Document | ResultsError]:
+        found: dict[str, Document | ResultsError] = {}
+        for task_id in task_ids:
+            try:
+                with self._lock:
+                    reply = self._cache.read(task_id)
+            except ResultsError as exc:  # raised to this task's callers
+                found[task_id] = exc
+                continue
+            if reply is not None:
+                found[task_id] = Document(reply.document, reply.content_type, reply.content_encoding)
+        return found
+
+    def subscribed(self, task_id: str, on_announcement: OnAnnouncement) -> AbstractContextManager[object]:
+        return self._replies.subscribed(task_id, on_announcement)
 
     def forget(self, task_id: str) -> None:
         with self._lock:
@@ -149,7 +167,8 @@ class RpcResults(BufferedResults):
             if known is not None and (known.status == SUCCESS or (known.status in READY_STATES and not is_final(meta))):
                 return  # an older state that arrived late
             self._cache.put(meta.task_id, Reply(meta.status, document, content_type, content_encoding))
-        self._replies.notify(meta.task_id, meta)  # pass it directly: it may be evicted before the waiter wakes up
+        # Pass it directly: it may be evicted before the waiter wakes up.
+        self._replies.notify(meta.task_id, Document(document, content_type, content_encoding))
 
 
 class Reply(NamedTuple):
@@ -221,6 +240,10 @@ class _Waiter:
         self.arrived = threading.Event()
         self.arrived.set()  # a state may have arrived just before
 
+    def notify(self, state: Any) -> None:
+        self.state = state
+        self.arrived.set()
+
     def next_state(self, timeout: float) -> Any:
         self.arrived.wait(timeout)
         self.arrived.clear()
@@ -242,7 +265,7 @@ class ReplyQueue:
         self._ready = threading.Event()
         self._error: Exception | None = None  # the last connection error; written by the thread
         self._lock = threading.Lock()  # guards ``_waiters``
-        self._waiters: dict[str, list[_Waiter]] = {}
+        self._waiters: dict[str, list[Callable[[Any], None]]] = {}
 
     def ensure(self, timeout: float) -> None:
         """Ensure that the queue exists and is consumed. Raise BrokerError after ``timeout`` seconds."""
@@ -259,22 +282,27 @@ class ReplyQueue:
     def listening(self, task_id: str) -> Iterator[Callable[[float], Any]]:
         """Yield a function that waits up to some seconds for ``notify``, and returns the latest state or None."""
         waiter = _Waiter()
-        with self._lock:
-            self._waiters.setdefault(task_id, []).append(waiter)
-        try:
+        with self.subscribed(task_id, waiter.notify):
             yield waiter.next_state
+
+    @contextmanager
+    def subscribed(self, task_id: str, on_state: Callable[[Any], None]) -> Iterator[None]:
+        """Call ``on_state``, which must not block, for each ``notify`` within the block."""
+        with self._lock:
+            self._waiters.setdefault(task_id, []).append(on_state)
+        try:
+            yield
         finally:
             with self._lock:
-                self._waiters[task_id].remove(waiter)
+                self._waiters[task_id].remove(on_state)
                 if not self._waiters[task_id]:
                     del self._waiters[task_id]
 
     def notify(self, task_id: str, state: Any) -> None:
         """Pass a task's new state to its waiters."""
         with self._lock:
-            for waiter in self._waiters.get(task_id, ()):
-                waiter.state = state
-                waiter.arrived.set()
+            for on_state in self._waiters.get(task_id, ()):
+                on_state(state)
 
     def _serve(self) -> None:
         delays = backoff(RECONNECT_DELAY, RECONNECT_DELAY_MAX)

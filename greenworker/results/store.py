@@ -11,8 +11,9 @@ All stores guarantee:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from greenworker.base.records import record
 from greenworker.errors import MalformedMessage, ResultsError, ResultTimeoutError
@@ -23,6 +24,18 @@ from greenworker.results.record import Record, make_record
 from greenworker.results.writer import IDLE_LIMIT, ResultsWriter, Spill
 
 MAX_RESULT_DEPTH = 900  # generous, because any return value that could be encoded must be readable again
+POLL_INTERVAL = 5.0  # seconds between polls for a result, in case its announcement was lost
+
+
+class Document(NamedTuple):
+    """A task's state as it is stored."""
+
+    body: bytes | str
+    content_type: str
+    content_encoding: str
+
+
+OnAnnouncement = Callable[[Document | None], None]  # None: the state may have changed, so read it
 
 
 @record
@@ -98,6 +111,8 @@ class PendingResults(Protocol):
 class ResultStore(ResultReader, PendingResults, Protocol):
     """Stores and reads results, between ``start`` and ``stop``."""
 
+    poll_interval: float  # seconds between reads of the states that callers wait for
+
     @property
     def enabled(self) -> bool:
         """Whether ``store`` saves anything. If not, callers can skip it."""
@@ -113,6 +128,15 @@ class ResultStore(ResultReader, PendingResults, Protocol):
     def flush(self, timeout: float) -> bool:
         """Wait until all results are written. Return False if that takes more than ``timeout`` seconds."""
 
+    def read_documents(self, task_ids: Sequence[str]) -> Mapping[str, Document | ResultsError]:
+        """Return the state of each task that has one, or why it is unreadable. Raise ResultsError if all are."""
+
+    def decode(self, task_id: str, document: Document) -> ResultMeta:
+        """Decode one of this store's documents. Raise ResultsError if it is invalid."""
+
+    def subscribed(self, task_id: str, on_announcement: OnAnnouncement) -> AbstractContextManager[object]:
+        """Report a task's new states within the block, if this store announces them. The callback must not block."""
+
 
 class BufferedResults:
     """Base class of stores that write through a ResultsWriter.
@@ -122,6 +146,7 @@ class BufferedResults:
 
     enabled = True
     groups: GroupStore | None = None
+    poll_interval = POLL_INTERVAL
 
     def __init__(self, location: str, options: ResultsOptions) -> None:
         """``location`` names the store in logs and errors, and must not contain secrets."""
@@ -164,6 +189,9 @@ class BufferedResults:
         """See ``BatchSink.maintain``."""
         return IDLE_LIMIT
 
+    def decode(self, task_id: str, document: Document) -> ResultMeta:
+        return self.decode_document(task_id, *document)
+
     def decode_document(
         self,
         task_id: str,
@@ -194,6 +222,7 @@ class NullResults:
     fault = ""
     groups = None
     failing_for = 0.0
+    poll_interval = POLL_INTERVAL
 
     def start(self) -> None:
         """Nothing to open."""
@@ -206,10 +235,19 @@ class NullResults:
             stored()
 
     def get(self, task_id: str) -> ResultMeta | None:
-        raise ResultsError(f"no result of task {task_id}: results are switched off ([results] url = none)")
+        raise _switched_off(task_id)
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
-        raise ResultsError(f"no result of task {task_id}: results are switched off ([results] url = none)")
+        raise _switched_off(task_id)
+
+    def read_documents(self, task_ids: Sequence[str]) -> Mapping[str, Document | ResultsError]:
+        return {task_id: _switched_off(task_id) for task_id in task_ids}
+
+    def decode(self, task_id: str, document: Document) -> ResultMeta:
+        raise _switched_off(task_id)
+
+    def subscribed(self, task_id: str, on_announcement: OnAnnouncement) -> AbstractContextManager[object]:
+        return nullcontext()
 
     def forget(self, task_id: str) -> None:
         """Nothing to delete."""
@@ -219,6 +257,10 @@ class NullResults:
 
     def stop(self) -> None:
         """Nothing to close."""
+
+
+def _switched_off(task_id: str) -> ResultsError:
+    return ResultsError(f"no result of task {task_id}: results are switched off ([results] url = none)")
 
 
 def is_final(meta: ResultMeta | None) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, assert_type
 
-from greenworker import App, AsyncResult, Signature, Task, shared_task
+from greenworker import App, AsyncResult, GroupResult, Signature, Task, group, shared_task
 
 app = App("typed")
 
@@ -91,6 +91,21 @@ signature: Signature = add.s(1)
 
 async def call_directly() -> None:
     assert_type(await fetch("http://a"), bytes)
+
+
+async def send_and_wait() -> None:
+    result = await add.adelay(1, 2)
+    assert_type(await result.aget(timeout=1), int)
+    assert_type(await result.aget(propagate=False), Any)
+    assert_type(result.get(on_message=print), int)
+    assert_type(await fetch.aapply_async(("http://a",), countdown=3), AsyncResult[bytes])
+    assert_type(await add.s(1).adelay(2), AsyncResult[int])
+    assert_type(await group(add.s(1, 2)).aapply_async(), GroupResult)
+    async for update in result.aupdates():
+        assert_type(update.state, str)
+    await add.adelay(1, "a")  # wrong
+    await add.aapply_async((1, 2), coundown=3)  # wrong
+    await result.arevoke(terminat=True)  # wrong
 
 
 add("a", 2)  # wrong

@@ -28,6 +28,8 @@ PING_INTERVAL = 10.0  # seconds of silence before a ping; after twice as long, t
 IDLE_LIMIT = 60.0
 RECONNECT_DELAY, RECONNECT_DELAY_MAX = 0.1, 5.0
 
+Listener = Callable[[bytes | None], None]  # see ``ResultWaiter.next`` for its argument
+
 
 class ResultWaiter:
     """The mailbox of a caller that waits for a result. The thread writes it and the caller reads it."""
@@ -60,7 +62,7 @@ class RedisChannels:
         """``opener`` opens a connection, or raises BrokerError."""
         self._open = opener
         self._lock = threading.Lock()
-        self._listeners: dict[str, list[ResultWaiter]] = {}
+        self._listeners: dict[str, list[Listener]] = {}
         self._conn: RedisConnection | None = None
         self._thread = LoopThread("results-listener", self._serve)
         self._received_at = 0.0  # this and the next field are used only by the thread
@@ -69,10 +71,16 @@ class RedisChannels:
     @contextmanager
     def listening(self, channel: str) -> Iterator[ResultWaiter]:
         """Subscribe to ``channel`` for the duration of the block."""
-        listener = ResultWaiter()
+        waiter = ResultWaiter()
+        with self.subscribed(channel, waiter.notify):
+            yield waiter
+
+    @contextmanager
+    def subscribed(self, channel: str, listener: Listener) -> Iterator[None]:
+        """Like ``listening``, but call ``listener``, which must not block."""
         try:
             self._add(channel, listener)
-            yield listener
+            yield
         finally:
             self._remove(channel, listener)
 
@@ -80,17 +88,17 @@ class RedisChannels:
         """Stop the thread. ``listening`` restarts it."""
         self._thread.stop(JOIN_TIMEOUT)
 
-    def _add(self, channel: str, listener: ResultWaiter) -> None:
+    def _add(self, channel: str, listener: Listener) -> None:
         with self._lock:
             listeners = self._listeners.setdefault(channel, [])
             listeners.append(listener)
             if len(listeners) == 1:
                 self._send("SUBSCRIBE", channel)
             else:
-                listener.notify(None)  # already subscribed, or about to be, in which case it is notified again
+                listener(None)  # already subscribed, or about to be, in which case it is notified again
         self._thread.start()
 
-    def _remove(self, channel: str, listener: ResultWaiter) -> None:
+    def _remove(self, channel: str, listener: Listener) -> None:
         with self._lock:
             listeners = self._listeners[channel]
             listeners.remove(listener)
@@ -167,7 +175,7 @@ class RedisChannels:
             with self._lock:
                 listeners = list(self._listeners.get(channel.decode(), ()))
             for listener in listeners:
-                listener.notify(payload if isinstance(payload, bytes) else None)
+                listener(payload if isinstance(payload, bytes) else None)
 
     def _keep_alive(self) -> None:
         silence = time.monotonic() - self._received_at

@@ -18,6 +18,7 @@ import math
 import re
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from redis.exceptions import ResponseError
@@ -32,14 +33,21 @@ from greenworker.broker.redis.scripts import Script, ScriptCall
 from greenworker.errors import ResultsAwayError, ResultsError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
+from greenworker.results.store import (
+    POLL_INTERVAL,
+    BufferedResults,
+    Document,
+    OnAnnouncement,
+    ResultsOptions,
+    is_final,
+    require_final,
+)
 from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
 
 KEY_PREFIX = "celery-task-meta-"
 CALL_TIMEOUT = 10.0  # seconds to wait for a reply
-POLL_INTERVAL = 5.0  # seconds between polls for a result, in case its pub/sub message was lost
 SUSPECT_BYTES = 1024 * 1024  # a larger record may be why Redis, or a proxy in front of it, closes the connection
 SUSPECT_TRIES = 3
 
@@ -224,6 +232,22 @@ class RedisResults(RedisWriter):
                     else:
                         meta = self._read(task_id, deadline - time.monotonic())
         return require_final(meta, task_id, timeout)
+
+    def read_documents(self, task_ids: Sequence[str]) -> Mapping[str, Document | ResultsError]:
+        replies = self._pool.call([("GET", KEY_PREFIX + task_id) for task_id in task_ids], CALL_TIMEOUT)
+        found: dict[str, Document | ResultsError] = {}
+        for task_id, reply in zip(task_ids, replies, strict=True):
+            if isinstance(reply, ResponseError):
+                found[task_id] = ResultsError(f"Redis refused to read the result of {task_id}: {describe_error(reply)}")
+            elif reply is not None:
+                found[task_id] = Document(reply, self.content_type, self.content_encoding)
+        return found
+
+    def subscribed(self, task_id: str, on_announcement: OnAnnouncement) -> AbstractContextManager[object]:
+        def listener(body: bytes | None) -> None:
+            on_announcement(None if body is None else Document(body, self.content_type, self.content_encoding))
+
+        return self._channels.subscribed(self._channel_prefix + task_id, listener)
 
     def forget(self, task_id: str) -> None:
         self._pool.execute(("DEL", KEY_PREFIX + task_id), CALL_TIMEOUT)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
@@ -15,7 +16,7 @@ from greenworker.broker.sqlite.groups import SqliteGroups
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record
-from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
+from greenworker.results.store import BufferedResults, Document, OnAnnouncement, ResultsOptions, is_final, require_final
 from greenworker.settings.state_files import RESULTS_FILE
 
 logger = logging.getLogger(__name__)
@@ -47,12 +48,15 @@ _WRITE = f"""INSERT INTO results (task_id, status, content_type, content_encodin
     WHERE status <> '{SUCCESS}' OR expires_at <= ?7"""
 _READ = """SELECT content_type, content_encoding, document FROM results
     WHERE task_id = ? AND (expires_at IS NULL OR expires_at > ?)"""
+_READ_MANY = """SELECT task_id, document, content_type, content_encoding FROM results
+    WHERE task_id IN ({}) AND (expires_at IS NULL OR expires_at > ?)"""
 
 
 class SqliteResults(BufferedResults):
     """Implements ResultStore (results/store.py)."""
 
     groups: SqliteGroups
+    poll_interval = 0.05  # nothing is announced, but one query serves hundreds of callers
 
     def __init__(self, path: Path, options: ResultsOptions | None = None) -> None:
         super().__init__(str(path), options or ResultsOptions())
@@ -77,8 +81,19 @@ class SqliteResults(BufferedResults):
         if not rows:
             return None
         content_type, content_encoding, document = rows[0]
-        accept = (content_type,)  # safe, since only greenworker writes this file; the setting may have changed
-        return self.decode_document(task_id, document, content_type, content_encoding, accept)
+        return self.decode(task_id, Document(document, content_type, content_encoding))
+
+    def decode(self, task_id: str, document: Document) -> ResultMeta:
+        accept = (document.content_type,)  # safe, since only greenworker writes this file; the setting may have changed
+        return self.decode_document(task_id, *document, accept)
+
+    def read_documents(self, task_ids: Sequence[str]) -> Mapping[str, Document | ResultsError]:
+        query = _READ_MANY.format(",".join("?" * len(task_ids)))
+        rows = self._opened().read(query, (*task_ids, time.time()))
+        return {task_id: Document(*document) for task_id, *document in rows}
+
+    def subscribed(self, task_id: str, on_announcement: OnAnnouncement) -> AbstractContextManager[object]:
+        return nullcontext()
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
         deadline, poll = time.monotonic() + timeout, MIN_POLL
