@@ -308,6 +308,53 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     assert browser.evaluate("asked") == asked, "it asks nothing while nobody sees it"
 
 
+def test_progress_is_drawn_names_stay_whole_and_errors_add_up(browser: Browser, stub_server: StubServer) -> None:
+    status = healthy_status(browser)
+    name = "assistant.tasks.summarize_conversation"
+    exception = "ServiceTemporarilyUnavailableError"
+    task = {"name": name, "node": "worker-1@assistant-7d9c", "process": "worker-1@here", "at": status["time"], "age": 5}
+    running = [
+        {**task, "id": "1", "progress": {"state": "PROGRESS", "text": "1 of 4", "fraction": 0.25}},
+        {**task, "id": "2", "progress": {"state": "READING", "text": MARKUP, "fraction": None}},
+    ]
+    for each in running:
+        each |= {"state": "STARTED", "args": "('a long prompt', " * 25}
+    error = {
+        **task,
+        "id": "3",
+        "state": "FAILURE",
+        "exception": exception,
+        "error": "try again later " * 30,
+        "count": 2,
+    }
+    stub_server(
+        {
+            "status": {**status, "detailed": True},
+            "fleet": {"measured_at": status["time"], "nodes": [{"name": "other@there"}], "errors": [error]},
+            "running": {"total": 2, "running": running, "silent": []},
+            "tasks": {"tasks": [*running, error]},
+            "failed": {"groups": [{**error, "count": 7, "at": "2026-01-01T00:00:00Z"}]},
+            "history": {"interval": 5, "points": []},
+        }
+    )
+    browser.wait_for(f"asked > 2 && {text_of('figures')}.includes('Errors\\n2\\n2 failed, 0 retried\\n')")
+    assert "7 failed tasks kept" in browser.evaluate(text_of("kept-summary"))
+    for view, table in ("worker", "running"), ("tasks", "found"), ("errors", "kept"), ("errors", "failures"):
+        go(browser, view)
+        browser.wait_for(f"{text_of(table)}.includes({name!r})")
+        if view != "errors":
+            assert browser.evaluate(f"[...document.querySelectorAll('#{table} progress')].map(b => b.value)") == [0.25]
+            assert f"READING {MARKUP}" in browser.evaluate(text_of(table))
+        cells = f"[...document.querySelectorAll('#{table} tbody tr > * > *')]"
+        heights = f"{cells}.filter(each => {[name, exception]}.includes(each.title)).map(each => each.offsetHeight)"
+        if folder := os.environ.get("PICTURES"):
+            browser.picture(Path(folder) / f"dashboard-{view}.png", 1280, "light")
+        assert max(browser.evaluate(heights)) < 30, f"a name in {table} takes two lines"
+        for width in 360, 1030, 1280:
+            browser.resize(width, 800)
+            assert browser.evaluate("document.documentElement.scrollWidth") == width, table
+
+
 def test_views_fit_phone_width(browser: Browser) -> None:
     browser.resize(360, 740)
     for view in "tasks", "errors", "delayed", "dead", "nodes", "worker", "overview":

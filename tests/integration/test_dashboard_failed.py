@@ -44,7 +44,7 @@ def test_errors_survive_a_restart_and_can_be_retried_and_dropped(
         url = re.findall(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0]
         browser.resize(1280, 800)
         browser.open(url)
-        browser.wait_for(f"{text_of('figures')}.includes('7 kept')")
+        browser.wait_for(f"{text_of('kept-summary')}.includes('7 failed tasks kept')")
         go(browser, "errors")
         with urllib.request.urlopen(f"{url}/failed", timeout=10) as response:
             assert {key for group in json.load(response)["groups"] for key in group} == {

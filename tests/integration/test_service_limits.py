@@ -336,7 +336,7 @@ def test_metrics_and_the_dashboard_show_a_breaker_and_a_click_closes_it(
             assert 'greenworker_breakers_open{task="tests.wait.plain"} 1' in metrics
             assert 'greenworker_breaker_waiting{task="tests.wait.plain"} 5' in metrics
             assert "acme" not in get("/status")
-            browser.evaluate("document.querySelector('#faults button[aria-label^=Close]').click()")
+            browser.evaluate("document.querySelector('#faults button[aria-label^=Resume]').click()")
             worker.wait_for_line("closed by remote control")
         scene.ended("acme", 5, error=None)
 

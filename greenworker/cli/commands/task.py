@@ -36,6 +36,7 @@ from greenworker.protocol.results import (
     SUCCESS,
     ResultMeta,
 )
+from greenworker.results.progress import Progress, progress_of
 from greenworker.settings.command_line import WORDS
 from greenworker.settings.urls import broker_of
 
@@ -45,13 +46,14 @@ UNKNOWN = "UNKNOWN"
 MAX_SCANNED = 2_000  # dead letters, and messages that are delayed on the broker
 MAX_SIDE_QUEUES = 100  # each takes a connection
 FOLLOW_INTERVAL = 0.5  # seconds between two looks, which take another second each
+BAR_WIDTH = 20  # characters
 FIELDS = ("name", "queue", "node", "attempt", "at", "runtime", "due", "result", "exception", "error", "traceback")
 
 DESCRIPTION = """\
-Show a task's state, worker, attempts, last error and result. This asks the workers, which remember their recent tasks,
-and the result backend, and looks at the first 2,000 delayed messages and dead letters. It does not search the queues,
-so a task that no worker has received yet is UNKNOWN. For the id of a chain, group or chord, it also draws the
-workflow's tasks as a tree."""
+Show a task's state, progress, worker, attempts, last error and result. This asks the workers, which remember their
+recent tasks, and the result backend, and looks at the first 2,000 delayed messages and dead letters. It does not search
+the queues, so a task that no worker has received yet is UNKNOWN. For the id of a chain, group or chord, it also draws
+the workflow's tasks as a tree."""
 
 EPILOG = """\
 exit codes:
@@ -85,7 +87,7 @@ def run(namespace: argparse.Namespace) -> int:
         while True:
             task, found = search.look()
             is_last = not namespace.follow or task["ended"]
-            latest = [task[key] for key in ("state", "attempt", "node", "chord", "workflow", "ended")]
+            latest = [task[key] for key in ("state", "attempt", "node", "chord", "workflow", "progress", "ended")]
             if latest != shown:
                 _print(task, found, namespace, in_full=is_last)
             if is_last:
@@ -126,7 +128,9 @@ class TaskSearch:
             **dict.fromkeys(FIELDS),
         }
         task |= _from_history(history)
-        task |= _from_backend(self._read(lambda: app.results.get(self._id)), task["state"])
+        stored = self._read(lambda: app.results.get(self._id))
+        task |= _from_backend(stored, task["state"])
+        task["progress"] = None if task["state"] in READY_STATES else progress_of(stored)
         if task["state"] in {UNKNOWN, RETRY}:
             task |= self._parked(found) or self._set_aside(found)
         if task["state"] not in {SUCCESS, STARTED, RECEIVED}:
@@ -248,7 +252,8 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
     if namespace.json:
         print_json(task)
     elif not in_full:
-        print(escape_control_chars(f"{datetime.now():%H:%M:%S}  {_summary(task)}"))
+        parts = [f"{datetime.now():%H:%M:%S}", _summary(task), _progress_text(task["progress"])]
+        print(escape_control_chars("  ".join(filter(None, parts))))
     else:
         for label, text in _rows(task):
             if text is not None:
@@ -265,6 +270,7 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
 def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield from (("Task", task["name"]), ("Id", task["id"]), ("State", _summary(task)), ("Queue", task["queue"]))
     yield "Attempt", None if task["chord"] else task["attempt"]
+    yield "Progress", _progress_text(task["progress"])
     yield "Result", task["result"]
     yield "Workflow", task["workflow"] and "\n".join(draw(task["workflow"]))
     if death := task["dead_letter"]:
@@ -272,6 +278,15 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
         yield "", f"To send it again: greenworker dead retry -Q {death['queue']} {task['id']}"
     yield "Last error", task["exception"] and f"{task['exception']}: {task['error']}"
     yield "", task["traceback"]
+
+
+def _progress_text(reported: Progress | None) -> str | None:
+    if reported is None:
+        return None
+    if reported["fraction"] is None:
+        return f"{reported['state']} {reported['text']}"
+    done = "#" * int(reported["fraction"] * BAR_WIDTH)
+    return f"{reported['state']} [{done.ljust(BAR_WIDTH, '-')}] {reported['text']}"
 
 
 def _summary(task: Mapping[str, Any]) -> str:

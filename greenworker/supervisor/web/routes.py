@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.errors import SettingsError
+from greenworker.protocol.results import STARTED
 from greenworker.settings.credentials import resolve_secret
 from greenworker.settings.model import HttpSettings
 from greenworker.supervisor.child import Child
@@ -34,6 +35,7 @@ logger = logging.getLogger(__name__)
 DASHBOARD = Path(__file__).with_name("dashboard.html")
 ANSWER_TIMEOUT = 1.0  # seconds for a request that a worker answers from memory
 BROKER_TIMEOUT = 10.0  # seconds for a request that involves the broker or other nodes
+PROGRESS_TIMEOUT = 2.0  # seconds for the result backend, after which tasks are listed without their progress
 MIN_TOKEN_LENGTH = 16
 MAX_RUNNING = 1_000
 MAX_DEAD_LETTERS = 500
@@ -175,7 +177,24 @@ class HttpRoutes:
             answer = await self._ask_one(command, limit=MAX_TASKS, **arguments)
         except BadRequestError as exc:
             raise BadRequestError(exc.status, f"the nodes cannot be asked: {reason_for(trusted, str(exc))}") from None
-        return {"tasks": visible(answer["tasks"], trusted)}
+        tasks = visible(answer["tasks"], trusted)
+        if trusted:
+            await self._add_progress([task for task in tasks if task["state"] == STARTED])
+        return {"tasks": tasks}
+
+    async def _add_progress(self, running: Sequence[dict[str, Any]]) -> None:
+        """Give each task its ``progress``, or a ``progress_fault`` that says why that is unknown."""
+        responsive = self._overview.responsive()
+        if not running or not responsive:
+            return
+        try:
+            answer = await _ask(responsive[0], PROGRESS_TIMEOUT, "progress", {"ids": [task["id"] for task in running]})
+        except BadRequestError as exc:
+            for task in running:
+                task["progress_fault"] = str(exc)
+        else:
+            for task in running:
+                task["progress"] = answer["tasks"].get(task["id"])
 
     async def _traceback(self, request: HttpRequest, trusted: bool) -> Any:
         self._require_token(trusted)
@@ -199,6 +218,8 @@ class HttpRoutes:
             if child.blocked and child.blocked["id"] and task in (None, child.blocked["name"])
         ]
         running.sort(key=lambda each: -each["age"])
+        if trusted:
+            await self._add_progress(running[: min(limit, MAX_TASKS)])
         return {
             "total": sum(answer["total"] for _, answer in answers) + sum(_last_known(child, task) for child in silent),
             "running": running[:limit],

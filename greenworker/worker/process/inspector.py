@@ -10,6 +10,8 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,6 +30,8 @@ from greenworker.green.stacks import format_stack, thread_stack
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
+from greenworker.results.progress import progress_of
+from greenworker.settings.urls import NO_RESULTS, is_rpc
 from greenworker.watchdog.preemption import find_request
 from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
@@ -40,6 +44,7 @@ MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
 RESULTS_OUTAGE_LIMIT = 10.0  # seconds; a failover of the result store is usually shorter
 MAX_QUEUES = 500
+PROGRESS_LOCK_TIMEOUT = 1.0  # seconds
 
 
 class WorkerInspector:
@@ -50,6 +55,7 @@ class WorkerInspector:
         self._measures = measures
         # Counter values as last reported. A worker that restarted in the same process has already used CPU time.
         self._counted: Counter[str] = Counter({"cpu_seconds": time.process_time()})
+        self._progress_lock = threading.Lock()  # so that a backend that hangs holds up only one query
         self._surveyor = Surveyor(worker.consumer)
         self._failed = FailedQueries(worker.app, self._surveyor.all_queues, worker.consumer.parts.revocations)
 
@@ -120,6 +126,7 @@ class WorkerInspector:
         answers: Mapping[str, Callable[..., Any]] = {
             "running": self._running,
             "stack": self._stack,
+            "progress": self._progress,
             "backlog": self._surveyor.backlog,
             "fleet": self._surveyor.fleet,
             "tasks": self._surveyor.tasks,
@@ -155,6 +162,21 @@ class WorkerInspector:
             **_describe(request, time.monotonic(), False),
             "stack": stack or "No stack: the task has just finished or resumed.",
         }
+
+    def _progress(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Return what these tasks, on any node, have stored with ``update_state``."""
+        app = self._worker.app
+        url = app.settings.results.url
+        if url in {None, NO_RESULTS} or is_rpc(url):
+            return {"tasks": {}}
+        if not self._progress_lock.acquire(timeout=PROGRESS_LOCK_TIMEOUT):
+            raise GreenworkerError("the previous query is still waiting for the result backend")
+        try:
+            return {"tasks": {task_id: progress_of(app.results.get(task_id)) for task_id in ids}}
+        finally:
+            self._progress_lock.release()
+            if "django_celery_results.backends" in sys.modules:  # it may have opened a connection for this thread
+                sys.modules["django.db"].connections.close_all()
 
     def _broadcast(self, command: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Send a remote-control command to all nodes, and return their replies by node name."""
