@@ -156,6 +156,10 @@ class EncodeError(GreenworkerError):
     """A value cannot be encoded with the chosen serializer."""
 
 
+class ConversionError(GreenworkerError, TypeError):
+    """An argument or the result of a task with ``pydantic=True`` does not match its annotation. Never autoretried."""
+
+
 class ResultTimeoutError(GreenworkerError, TimeoutError):
     """``AsyncResult.get`` timed out. ``found`` describes what the store held instead of a result."""
 

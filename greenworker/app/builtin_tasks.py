@@ -30,5 +30,9 @@ def _map(self: Task, task: Mapping[str, Any], it: Iterable[Any]) -> list[Any]:
 def _starmap(self: Task, task: Mapping[str, Any], it: Iterable[Sequence[Any]]) -> list[Any]:
     called = self.app.tasks[task["task"]]
     if called.is_coroutine:
-        return [self.app.run_coroutine(called(*args)) for args in it]
-    return [called(*args) for args in it]
+        values = [self.app.run_coroutine(called(*args)) for args in it]
+    else:
+        values = [called(*args) for args in it]
+    if called.typed_call is None:
+        return values
+    return [called.typed_call.dump_result(value) for value in values]

@@ -34,6 +34,7 @@ class UnboundOptions(TypedDict, total=False):
 
     name: str
     typing: bool
+    pydantic: bool
     queue: str
     priority: int
     expires: float | datetime

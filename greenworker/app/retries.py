@@ -15,7 +15,7 @@ from typing import Any, NoReturn, Protocol
 
 from greenworker.app.context import HasContext, TaskContext
 from greenworker.base.clock import to_datetime
-from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry
+from greenworker.errors import ConversionError, Ignore, MaxRetriesExceededError, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redelivery import RETURNED
 
@@ -85,8 +85,8 @@ def without_overridden(retry_kwargs: Mapping[str, Any], policy: Mapping[str, Any
 
 
 def should_autoretry(task: RetriedTask, exc: BaseException) -> bool:
-    """Return True if ``autoretry_for`` covers ``exc``. It never covers Retry, Ignore or Reject."""
-    if isinstance(exc, (Retry, Ignore, Reject, *task.dont_autoretry_for)):
+    """Return True if ``autoretry_for`` covers ``exc``. It never covers Retry, Ignore, Reject or ConversionError."""
+    if isinstance(exc, (Retry, Ignore, Reject, ConversionError, *task.dont_autoretry_for)):
         return False
     return isinstance(exc, task.autoretry_for)
 

@@ -12,6 +12,7 @@ import difflib
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
 from typing import Any
 
 from kombu.utils.json import dumps
@@ -19,6 +20,7 @@ from kombu.utils.json import dumps
 from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.errors import EncodeError
+from greenworker.protocol.serialization import AdvisingEncoder, needs_conversion
 
 MAX_RUNNING_FORMS = '"5", "2 per header tenant" or "2 per argument customer"'
 UNIQUE_FORMS = '"by args for 1h" or "by argument order for 10m"'
@@ -50,7 +52,7 @@ class LimitKey:
         """
         value = self.value(args, kwargs, headers)
         try:
-            text = dumps([task, self.name, value], sort_keys=True)  # type: ignore[no-untyped-call]
+            text = dumps([task, self.name, value], sort_keys=True, cls=AdvisingEncoder)  # type: ignore[no-untyped-call]
         except (TypeError, ValueError) as exc:
             raise EncodeError(
                 f"task {task}: the values that identify a call must be JSON-serializable: {exc}"
@@ -76,6 +78,10 @@ class LimitKey:
             bound = self.signature.bind(*args, **kwargs)
         except TypeError:  # the call itself will fail with a clear message
             return {"args": args, "kwargs": kwargs}
+        for name, parameter in self.signature.parameters.items():
+            default = parameter.default
+            if name not in bound.arguments and needs_conversion(default):  # pydantic=True converts only what is passed
+                bound.arguments[name] = default.value if isinstance(default, Enum) else type(default).__qualname__
         bound.apply_defaults()
         return bound.arguments
 

@@ -13,9 +13,11 @@ is passed on to the standard decoder, which has the last word. If a project regi
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import json.encoder
 from collections.abc import Callable, Collection, Mapping
+from enum import Enum
 from itertools import chain
 from typing import Any
 
@@ -89,7 +91,24 @@ def fast_encoder(encoder: json.JSONEncoder) -> Callable[[Any], str]:
     return encode
 
 
-_encode_json = fast_encoder(JSONEncoder())
+def needs_conversion(value: Any) -> bool:
+    """Return whether ``value`` is a pydantic model, a dataclass or an enum member."""
+    return hasattr(type(value), "model_dump") or dataclasses.is_dataclass(type(value)) or isinstance(value, Enum)
+
+
+class AdvisingEncoder(JSONEncoder):
+    """kombu's encoder. Its error for a model names the task option that converts models."""
+
+    def default(self, o: Any) -> Any:
+        try:
+            return super().default(o)  # type: ignore[no-untyped-call]
+        except TypeError as exc:
+            if not needs_conversion(o):
+                raise
+            raise TypeError(f"{exc} (as a task's argument or result, it needs the option pydantic=True)") from None
+
+
+_encode_json = fast_encoder(AdvisingEncoder())
 _json = json.JSONDecoder()
 _typed_json = json.JSONDecoder(object_hook=object_hook)
 

@@ -19,6 +19,7 @@ from greenworker.app.send import outages
 from greenworker.app.send.messages import send_options
 from greenworker.app.send.overrides import SendCall, apply_overrides
 from greenworker.app.send.unique import publish_locked
+from greenworker.app.typed import dump_call
 from greenworker.app.workflow import CHAIN, CHORD, GROUP, Node
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError, EncodeError, ResultsAwayError, ResultsError, StateFolderError
@@ -40,8 +41,9 @@ def send(app: Client, node: Node) -> Result:
     except EncodeError:  # a message carries later steps too, so find the task that is at fault
         serializer = _options(app, plan.calls[0]).get("serializer")
         for task in workflow.tasks_in(node):
+            args, kwargs = dump_call(app.tasks, task["task"], task["args"], task["kwargs"], partial=True)
             try:
-                app.outgoing(app.message(task["task"], task["args"], task["kwargs"], {}), serializer=serializer)
+                app.outgoing(app.message(task["task"], args, kwargs, {}), serializer=serializer)
             except EncodeError as exc:
                 raise EncodeError(f"nothing of the workflow was sent: its task {task['task']} {exc}") from None
         raise
@@ -125,8 +127,9 @@ def result_of(app: Client, node: Node, parent: Result | None = None) -> Result:
     """Return the result of a normalized workflow that has its ids. ``parent`` is the result of the step before it."""
     kind, result_id = node["subtask_type"], node["options"].get("task_id")
     if kind is None:
-        result: Result = AsyncResult(result_id, app, ignored=bool(_options(app, node).get("ignore_result")))
+        result: AsyncResult = AsyncResult(result_id, app, ignored=bool(_options(app, node).get("ignore_result")))
         result.parent = parent
+        result.convert_as(node["task"])
         return result
     if kind == CHAIN:
         for step in workflow.members(node):
