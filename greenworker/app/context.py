@@ -24,7 +24,7 @@ class TaskContext:
     """One run of one task. Names are Celery's; ``eta`` and ``expires`` are aware UTC datetimes, limits are seconds.
 
     The code that starts the run fills it in, except for ``max_retries`` (set by ``Task.retry``) and ``entered`` (set by
-    ``Task.__call__``).
+    ``Task.__call__``). app/checkpoints.py sets ``checkpoint_json`` and ``stopped_at_checkpoint``.
     """
 
     id: str | None = None
@@ -63,6 +63,9 @@ class TaskContext:
     message: TaskMessage | None = None  # the message that the worker received; None for a direct call
     envelope: Callable[[], Envelope] | None = None  # re-reads that message
     cached_original: TaskMessage | None = None  # the cache of ``original_message``
+    checkpoints: CheckpointReader | None = None  # None for a direct call
+    checkpoint_json: str | None = None  # None until it has been read or saved
+    stopped_at_checkpoint: bool = False
 
     def task_context(self) -> TaskContext:
         """Return self (see HasContext)."""
@@ -72,6 +75,14 @@ class TaskContext:
     def timelimit(self) -> tuple[float | None, float | None]:
         """The hard and soft time limits in seconds, as Celery's messages carry them."""
         return self.time_limit, self.soft_time_limit
+
+    @property
+    def checkpoint(self) -> Any:
+        """The last value that this or an earlier run has stored with ``Task.checkpoint``, or None.
+
+        The first use in a run reads the result store, and raises like ``Task.checkpoint``.
+        """
+        return None if self.checkpoints is None else self.checkpoints.read(self)
 
     def original_message(self) -> TaskMessage | None:
         """Return ``message`` as it arrived, before the task mutated any lists or dicts in its arguments."""
@@ -128,6 +139,12 @@ class TaskContext:
             queue=queue,
             message=message,
         )
+
+
+class CheckpointReader(Protocol):
+    """The part of ``checkpoints.Checkpoints`` that a context uses."""
+
+    def read(self, context: TaskContext) -> Any: ...
 
 
 class HasContext(Protocol):

@@ -21,6 +21,7 @@ from typing import Any
 
 from greenworker.app.context import CURRENT
 from greenworker.app.retries import deciding_exception
+from greenworker.app.typed import TypedCall
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import ACK, Settlement
 from greenworker.errors import EncodeError, Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
@@ -203,6 +204,8 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
+        if request.task.run_checkpoints.used:
+            outcome = _after_checkpoints(request, outcome)
         if hooks.after_run:  # otherwise the settler finds out in time, without encoding the value twice
             outcome = _failed_if_unstorable(request, outcome)
         for after_run in hooks.after_run:
@@ -233,6 +236,8 @@ class TaskExecutor:
     def _call_body(self, request: Request) -> Any:
         task, message = request.task, request.message
         body = task.__call__ if task.has_own_call else task.run  # not cached: users' tests patch ``run``
+        if task.typed_call is not None:
+            return self._call_typed(request, body, task.typed_call)
         if task.is_coroutine:
             return self._coroutines.run(body(*message.args, **message.kwargs))
         args = message.args
@@ -240,6 +245,13 @@ class TaskExecutor:
             # A call without * or ** reuses the current C frame, so a sleeping task holds less memory.
             return body(args[0]) if args else body()
         return body(*args, **message.kwargs)
+
+    def _call_typed(self, request: Request, body: Callable[..., Any], typed: TypedCall) -> Any:
+        args, kwargs = typed.load_arguments(request.args, request.kwargs)
+        value = body(*args, **kwargs)
+        if request.task.is_coroutine:
+            value = self._coroutines.run(value)
+        return typed.dump_result(value)
 
     def _outcome_of(self, exc: BaseException, request: Request) -> Outcome:
         task = request.task
@@ -267,6 +279,18 @@ class TaskExecutor:
         )
         limits.start()
         return limits
+
+
+def _after_checkpoints(request: Request, outcome: Outcome) -> Outcome:
+    """Return the outcome of a run that may have used checkpoints, and delete its checkpoint if it has succeeded."""
+    context = request.task_context()
+    # Even if the body returned: the checkpoint may have ended only one of its threads, and left its work unfinished.
+    if context.stopped_at_checkpoint and not isinstance(outcome, Revoked):
+        return Requeued(at_checkpoint=True)
+    outcome = _failed_if_unstorable(request, outcome)
+    if isinstance(outcome, Succeeded) and request.stage is RUNNING:  # otherwise its message has been requeued
+        request.task.run_checkpoints.delete(context)
+    return outcome
 
 
 def _failed_if_unstorable(request: Request, outcome: Outcome) -> Outcome:

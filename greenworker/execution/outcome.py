@@ -150,9 +150,11 @@ class Requeued(Outcome):
     """Shutdown interrupted the body. Its message is requeued, which does not count as a retry.
 
     If an operator has ``terminated`` it instead, a message that was acked early is published again.
+    ``at_checkpoint`` means that the body stopped by itself, after storing how far it has come.
     """
 
     terminated: bool = False
+    at_checkpoint: bool = False
 
     state = PENDING
     runs_again = True

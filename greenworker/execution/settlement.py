@@ -57,7 +57,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import FINISHED, SETTLE, Request
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
 from greenworker.protocol.message import TaskMessage, as_sent
-from greenworker.protocol.redelivery import without_sent_again
+from greenworker.protocol.redelivery import as_first_delivery
 from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
 from greenworker.results.record import unstorable
 from greenworker.results.store import BufferedResults, ResultStore, is_final
@@ -82,7 +82,7 @@ class Disposal(enum.Enum):
     RETRY = "publish the retry, then ack"
     REJECT = "dead-letter or requeue, as the task asked"
     REQUEUE = "requeue"
-    REPUBLISH = "publish a copy, because it was acked early"
+    REPUBLISH = "publish a copy, because it was acked early or has stopped at a checkpoint"
     LOST = "cannot be requeued, because it was acked early"
 
 
@@ -150,7 +150,7 @@ class Settler:
         late, early = RULES[type(outcome)]
         acked = request.delivery.settled is not None
         disposal = early if acked else late
-        if disposal is _LOST and isinstance(outcome, Requeued) and outcome.terminated:
+        if not succeeded and _needs_copy(outcome, acked=acked):
             disposal = Disposal.REPUBLISH
         elif disposal is _LOST:
             outcome, disposal = _report_lost(request, outcome), _ACK
@@ -307,7 +307,8 @@ class Settler:
             case (Disposal.REQUEUE, _) | (Disposal.REJECT, Rejected(requeue=True)):
                 return Settlement.REQUEUE
             case Disposal.REPUBLISH, _:
-                copy = Outgoing(without_sent_again(as_sent(request.delivery.envelope)), request.delivery.queue)
+                envelope = as_first_delivery(as_sent(request.delivery.envelope), self._clock.utcnow())
+                copy = Outgoing(envelope, request.delivery.queue)
                 links = [Link(request.message.id, request.message.task, copy)]
             case Disposal.REJECT, Rejected(reason=reason, crashes=crashes):
                 kind, tries = (CRASHED, crashes) if crashes else (REJECTED, request.message.retries + 1)
@@ -529,6 +530,14 @@ def log_unstorable(request: Request, exc: EncodeError) -> None:
         request,
         exc,
     )
+
+
+def _needs_copy(outcome: Outcome, *, acked: bool) -> bool:
+    """Return whether the task runs again as a copy of its message.
+
+    After a checkpoint, a redelivery would look like a crash, and count towards a quorum queue's delivery limit.
+    """
+    return isinstance(outcome, Requeued) and (outcome.at_checkpoint or (outcome.terminated and acked))
 
 
 def _report_lost(request: Request, outcome: Outcome) -> Outcome:

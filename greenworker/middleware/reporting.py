@@ -77,7 +77,7 @@ class TaskLog(Middleware):
         match outcome:
             case Failed(expected=False) | TimedOut():
                 return logging.ERROR
-            case Rejected() | Requeued():
+            case Rejected() | Requeued(at_checkpoint=False):
                 return logging.WARNING
         return self._level if self.level_enabled else None
 
@@ -107,6 +107,8 @@ def describe(request: Request, outcome: Outcome) -> str:
             text = "asked to be ignored"
         case Revoked(reason):
             text = _describe_revoked(request, reason)
+        case Requeued(at_checkpoint=True):
+            text = f"stopped at a checkpoint and is requeued to {request.delivery.queue}: the worker is shutting down"
         case Requeued(terminated):
             reason = "it was terminated" if terminated else "the worker is shutting down"
             text = f"is requeued to {request.delivery.queue}: {reason}"

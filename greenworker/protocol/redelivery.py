@@ -7,6 +7,7 @@ a process before (see middleware/poison.py).
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import datetime
 
 from greenworker.protocol.message import Envelope
 
@@ -23,9 +24,14 @@ def mark_sent_again(envelope: Envelope) -> Envelope:
     return replace(envelope, headers={**envelope.headers, SENT_AGAIN: True})
 
 
-def without_sent_again(envelope: Envelope) -> Envelope:
-    """Undo ``mark_sent_again``, for a task that must run again."""
-    return replace(envelope, headers={name: value for name, value in envelope.headers.items() if name != SENT_AGAIN})
+def as_first_delivery(envelope: Envelope, sent_at: datetime) -> Envelope:
+    """Return the message for a task that has run without a crash and must run again.
+
+    It has neither mark, and a new send time, so that no worker takes it for a redelivery of the old message.
+    """
+    headers = {name: value for name, value in envelope.headers.items() if name not in (SENT_AGAIN, RETURNED)}
+    properties = {**envelope.properties, "timestamp": int(sent_at.timestamp())}
+    return replace(envelope, headers=headers, properties=properties)
 
 
 def mark_returned(envelope: Envelope) -> Envelope:

@@ -17,6 +17,7 @@ from greenworker.app.app import App
 from greenworker.base.clock import Clock, SystemClock, Timer
 from greenworker.base.node_names import node_name
 from greenworker.base.resources import resident_bytes
+from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.tree_memory import trim_memory
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.order import load_user_steps
@@ -124,6 +125,7 @@ class WorkController:
         family: str | None = None,
         handover: Handover | None = None,
         make_fork_server: Callable[[WorkController], ForkServer] | None = None,
+        engine: Engine | None = None,
     ) -> None:
         """Build the worker from ``steps`` (see worker/steps).
 
@@ -136,7 +138,9 @@ class WorkController:
         app.set_current()
         self.app = app
         self.settings = settings
-        self.engine: Engine = app.engine or Engine()
+        self.engine: Engine = engine or app.engine or Engine()
+        shutting_down = SharedFlag()  # tasks read it at their checkpoints, in child processes too
+        app.is_shutting_down = shutting_down.is_set
         self.hostname = node_name(settings.worker.name, socket.gethostname())
         self.family = family or self.hostname
         self.handover = handover or Handover({})
@@ -185,6 +189,7 @@ class WorkController:
             cold_delay=self.engine.cold_delay,
             exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
+            on_request=shutting_down.set,
         )
 
     @property

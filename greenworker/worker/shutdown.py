@@ -49,11 +49,12 @@ class Shutdown:
         exit_within: Callable[[float], None],
         close_steps: Callable[[], None],
         cold_delay: float = 0.0,
+        on_request: Callable[[], None] = lambda: None,
     ) -> None:
         """``acked_timeout`` replaces ``timeout`` for early-acked tasks, which are lost if they do not finish.
 
         ``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint. A cold shutdown
-        gives running tasks ``cold_delay`` seconds.
+        gives running tasks ``cold_delay`` seconds. ``on_request`` is called from any thread, and must take no lock.
         """
         self.requeued = 0
         self._consumer = consumer
@@ -63,6 +64,7 @@ class Shutdown:
         self._acked_timeout = acked_timeout
         self._exit_within = exit_within
         self._close_steps = close_steps
+        self._on_request = on_request
         self._lock = threading.Lock()
         self._begun = False
         self._cold_delay = cold_delay
@@ -79,6 +81,7 @@ class Shutdown:
         """Start the timeouts for ``mode``, and return the seconds that the process has left. Takes no lock."""
         self._requested_at.setdefault(mode, time.monotonic())
         self._running.drain()  # the consumer needs several loop iterations to close, and each could start a task
+        self._on_request()
         timeout = self._acked_timeout if self._count_acked() else self._timeout
         return HANG_TIMEOUT + (timeout if mode is ShutdownMode.WARM else self._cold_delay)
 

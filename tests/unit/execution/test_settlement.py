@@ -28,6 +28,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Move, Stage
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
+from greenworker.protocol.redelivery import RETURNED
 from tests.support.execution import RecordingSource, make_delivery, make_request
 from tests.support.settling import SettlerBench
 
@@ -78,6 +79,16 @@ def test_early_ack_settles_once_and_first(bench: SettlerBench, name: str) -> Non
 def test_requeue_after_early_ack_fails_with_task_lost_error(bench: SettlerBench) -> None:
     bench.settle(Requeued(), acks_late=False)
     assert bench.results.documents[0]["result"]["exc_type"] == "TaskLostError"
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_stop_at_a_checkpoint_publishes_a_copy_that_is_no_redelivery(bench: SettlerBench, acks_late: bool) -> None:
+    bench.settle(Requeued(at_checkpoint=True), acks_late=acks_late, headers={RETURNED: True}, priority=4, retries=1)
+    (replacement,) = bench.replacer.replacements
+    copy = decode_task(replacement.outgoing.envelope, ("json",))
+    assert (copy.priority, copy.retries, copy.headers) == (4, 1, {})
+    assert copy.sent_at != replacement.delivery.envelope.properties.get("timestamp")
+    assert (bench.states, bench.settlements) == ([], [Settlement.ACK])
 
 
 def test_ack_waits_for_the_stored_result(bench: SettlerBench) -> None:
