@@ -19,32 +19,50 @@ from greenworker.app import hooks, links, workflow
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, running
 from greenworker.app.hooks import ExceptionInfo, HookCall
-from greenworker.app.result import EagerResult, GroupResult, Result
+from greenworker.app.result import EagerResult, GroupResult, Result, stored_value
 from greenworker.app.retries import deciding_exception, retry_message
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task
 from greenworker.app.workflow import CHAIN, CHORD, Node
-from greenworker.errors import ChordError, Ignore, Reject, Retry
+from greenworker.errors import ChordError, EncodeError, Ignore, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, SUCCESS, ResultMeta
 from greenworker.protocol.tracebacks import traceback_text
+from greenworker.results.record import unstorable
 from greenworker.signals import task_failure, task_postrun, task_prerun, task_retry, task_success
 
 
 def run(task: Task, message: TaskMessage, *, throw: bool) -> EagerResult:
     """Run ``task`` on ``message``, including its retries. With ``throw``, re-raise a failed task's exception."""
+    checkpoint = None
     while True:
         context = _context(task, message)
+        context.checkpoint_json = checkpoint
         with running(context):
             state, value = _run_once(task, context, message)
         if state != RETRY:
             break
+        checkpoint = context.checkpoint_json
         message, _ = retry_message(context.original_message() or message, value, datetime.now(UTC))
+    returned = None if state in {IGNORED, REJECTED} else value
+    trace = _exception_info(value).traceback if state == FAILURE else None
+    meta = ResultMeta.of(message, state, returned, traceback=trace, date_done=datetime.now(UTC))
+    if state in {SUCCESS, FAILURE} and not context.ignore_result:
+        _store(task.app, meta)
     if state == FAILURE and throw:
         raise value
-    result = None if state in {IGNORED, REJECTED} else value
-    trace = _exception_info(value).traceback if state == FAILURE else None
-    return EagerResult(task.app, ResultMeta.of(message, state, result, traceback=trace, date_done=datetime.now(UTC)))
+    result: EagerResult = EagerResult(task.app, meta)
+    result.convert_as(task.name)
+    return result
+
+
+def _store(app: Client, meta: ResultMeta) -> None:
+    if app.eager_results is None:
+        return
+    try:
+        app.eager_results.store(meta)
+    except EncodeError as exc:  # as in a worker, the stored result says why
+        app.eager_results.store(unstorable(meta, exc))
 
 
 def run_workflow(app: Client, node: Node, *, throw: bool | None, encoded: bool) -> Result:
@@ -58,13 +76,13 @@ def run_workflow(app: Client, node: Node, *, throw: bool | None, encoded: bool) 
             for each in rest:
                 if (failure := _failure_of(result)) is None and not result.successful():
                     break  # ignored or rejected
-                result = run_step(each, () if failure else (result.get(),), result, failure)
+                result = run_step(each, () if failure else (stored_value(result),), result, failure)
         elif kind is not None:
             parts = [run_step(each, args, None, failure) for each in workflow.members(step)]
             result = GroupResult(step_id, parts, app, parent)
             if kind == CHORD:
                 body, failure = step["kwargs"]["body"], failure or _fail_chord(app, step["kwargs"]["body"], parts)
-                result = run_step(body, () if failure else (result.get(),), result, failure)
+                result = run_step(body, () if failure else (stored_value(result),), result, failure)
         else:
             call: Signature = Signature(step, app=app)
             if failure is not None:
@@ -115,14 +133,29 @@ def _run_once(task: Task, context: TaskContext, message: TaskMessage) -> tuple[s
 
 
 def _run_body(task: Task, context: TaskContext) -> tuple[str, Any]:
-    body = task.__call__ if task.has_own_call else task.run
     try:
-        value = body(*context.args, **context.kwargs)
-        return SUCCESS, task.app.run_coroutine(value) if task.is_coroutine else value
+        value = _call_body(task, context)
     except Exception as raised:
         exc = deciding_exception(task, context, raised)
-    states = {Retry: RETRY, Ignore: IGNORED, Reject: REJECTED}
-    return next((state for kind, state in states.items() if isinstance(exc, kind)), FAILURE), exc
+        states = {Retry: RETRY, Ignore: IGNORED, Reject: REJECTED}
+        return next((state for kind, state in states.items() if isinstance(exc, kind)), FAILURE), exc
+    results = task.app.eager_results
+    if results is not None and not context.ignore_result and (error := results.error_for(value)):
+        return FAILURE, error
+    return SUCCESS, value
+
+
+def _call_body(task: Task, context: TaskContext) -> Any:
+    body = task.__call__ if task.has_own_call else task.run
+    typed = task.typed_call
+    if typed is None:
+        value = body(*context.args, **context.kwargs)
+    else:
+        args, kwargs = typed.load_arguments(context.args, context.kwargs)
+        value = body(*args, **kwargs)
+    if task.is_coroutine:
+        value = task.app.run_coroutine(value)
+    return value if typed is None else typed.dump_result(value)
 
 
 def _finish(task: Task, context: TaskContext, message: TaskMessage, state: str, value: Any, *, runtime: float) -> None:
@@ -151,6 +184,7 @@ def _context(task: Task, message: TaskMessage) -> TaskContext:
         message, hostname=socket.gethostname(), delivery_info=delivery_info, ignore_result=ignore_result
     )
     context.is_eager = True
+    context.checkpoints = task.run_checkpoints
     context.cached_original = _copied(message)
     return context
 

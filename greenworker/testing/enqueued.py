@@ -72,6 +72,10 @@ class Enqueued:
         __tracebackhide__ = True
         name = task if isinstance(task, str) else task.name
         found = [message for message in self.messages if message.task == name]
+        typed = None if isinstance(task, str) else task.typed_call
+        if typed is not None:
+            args = args and typed.dump_partial(args, {})[0]
+            kwargs = kwargs and typed.dump_partial((), kwargs)[1]
         if args is not None:
             found = [message for message in found if list(message.args) == _as_sent(list(args))]
         if kwargs is not None:

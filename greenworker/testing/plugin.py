@@ -43,7 +43,7 @@ def eager_app(greenworker_app: App, tmp_path: Path) -> Iterator[App]:
     """The App in eager mode: sending a task runs it immediately, and a failed task's exception is re-raised."""
     settings = embedded_settings(greenworker_app.settings, tmp_path)
     eager = replace(settings.task, always_eager=True, eager_propagates=True)
-    with greenworker_app.lent(replace(settings, task=eager)):
+    with _without_worker(greenworker_app, replace(settings, task=eager)):
         yield greenworker_app
 
 
@@ -60,20 +60,38 @@ def greenworker_worker(greenworker_app: App, tmp_path: Path) -> Iterator[InProce
 @pytest.fixture
 def assert_enqueued(greenworker_app: App, tmp_path: Path) -> Iterator[Enqueued]:
     """``assert_enqueued(task, args=..., kwargs=..., count=...)`` asserts that the App sent a task. Nothing is sent."""
-    from greenworker.app.services import limit_store, results_store
     from greenworker.testing.enqueued import Enqueued
 
     enqueued = Enqueued()
     settings = embedded_settings(greenworker_app.settings, tmp_path)
-    limits = limit_store(settings, create=True)  # unique tasks need the file, and no worker is there to create it
-    assert limits is not None
-    results = results_store(settings, lambda: enqueued.publisher, create=True)  # so do chords
-    results.start()
-    results.stop()
-    with greenworker_app.lent(settings), contextlib.closing(limits):
+    with _without_worker(greenworker_app, settings):
         greenworker_app.use_publisher(enqueued.publisher)
-        greenworker_app.use_limits(limits)
         yield enqueued
+
+
+@contextlib.contextmanager
+def _without_worker(app: App, settings: Settings) -> Iterator[None]:
+    """Lend ``settings`` to ``app``, with what a worker would provide: the files of its stores, and an event loop."""
+    from greenworker.app.services import limit_store, results_store
+    from greenworker.broker.sqlite.store import QueueStore
+    from greenworker.green import native
+    from greenworker.settings.urls import database_path
+    from greenworker.testing.coroutines import SessionRunner
+    from greenworker.testing.eager_results import StoredEagerResults
+
+    QueueStore(database_path(settings.broker.url[0]), create=True).close()  # revokes are stored there
+    with contextlib.ExitStack() as stack:
+        limits = limit_store(settings, create=True)
+        assert limits is not None
+        stack.callback(limits.close)
+        results = results_store(settings, lambda: app.publisher, create=True)
+        results.start()
+        stack.callback(results.stop)
+        eager_results = StoredEagerResults(results, app.settings) if settings.task.always_eager else None
+        runner = SessionRunner(native.BACKEND)
+        stack.enter_context(app.lent(settings, run_coroutine=runner.run, eager_results=eager_results))
+        app.use_limits(limits)
+        yield
 
 
 def embedded_settings(settings: Settings, folder: Path) -> Settings:

@@ -8,7 +8,10 @@ from typing import Self
 
 from greenworker.app.app import App
 from greenworker.settings import Settings
+from greenworker.testing.coroutines import SessionRunner
+from greenworker.testing.termination import TerminableTasks
 from greenworker.worker.controller import WorkController
+from greenworker.worker.engine import Engine
 from greenworker.worker.process.signals import ShutdownMode
 from greenworker.worker.shutdown import HANG_TIMEOUT
 from greenworker.worker.steps import STEPS
@@ -72,8 +75,11 @@ class InProcessWorker:
 
     def _run(self) -> None:
         try:
+            engine = replace(self.app.engine or Engine(), coroutines=SessionRunner, running=TerminableTasks)
             # Created here, not in the test's thread: the broker's file must be opened by the thread that uses it.
-            self._controller = WorkController(self.app, self._settings, STEPS, on_ready=lambda name: self._ready.set())
+            self._controller = WorkController(
+                self.app, self._settings, STEPS, on_ready=lambda name: self._ready.set(), engine=engine
+            )
             self._controller.work()
         except BaseException as exc:  # re-raised in the test's thread
             self._failure = exc

@@ -8,8 +8,10 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.app.services import results_store
 from greenworker.base.records import record
+from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.links import LinkBuilder
+from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
 from greenworker.isolation.handoff import Handoff
 from greenworker.middleware.reporting import TaskLog
@@ -27,6 +29,8 @@ class Engine:
     """The defaults suit a plain App. An app with other needs supplies its own engine (``App.engine``)."""
 
     executor: type[TaskExecutor] = TaskExecutor
+    coroutines: type[CoroutineRunner] = CoroutineRunner
+    running: type[RunningTasks] = RunningTasks
     settler: type[Settler] = Settler
     links: type[LinkBuilder] = LinkBuilder
     task_log: type[TaskLog] = TaskLog

@@ -96,6 +96,11 @@ def test_app_is_restored_after_test(project: pytest.Pytester) -> None:
     )
 
 
+def test_tasks_behave_as_in_a_worker(project: pytest.Pytester) -> None:
+    project.makepyfile(load_program("testing_plugin/like_a_worker"))
+    project.runpytest_subprocess("-q", timeout=110.0).assert_outcomes(passed=19)
+
+
 def test_worker_consumes_every_named_queue(project: pytest.Pytester) -> None:
     run(
         project,
