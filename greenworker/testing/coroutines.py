@@ -13,7 +13,6 @@ from greenworker.app.services import Lazy, run_on_new_loop
 from greenworker.execution.asyncio_loop import CANCEL_TIMEOUT, CoroutineCall
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.green import native
-from greenworker.green.aio.nesting import allow_nesting, can_nest, run_nested
 
 POLL_INTERVAL = 0.002  # seconds; polled, because ``terminate`` cannot interrupt the wait for a lock
 
@@ -32,10 +31,8 @@ class SessionRunner(CoroutineRunner):
     _is_stopped = False
 
     def run(self, body: Coroutine[Any, Any, Any]) -> Any:
-        if can_nest():  # an async task has sent another one eagerly
-            return run_nested(body)
         loop = SESSION_LOOP.get()
-        if _blocks(loop):  # a coroutine that an async task spawned has done so
+        if _blocks(loop):  # an async task runs another one eagerly, without awaiting it
             return run_on_new_loop(_while_blocking(body))
         return self._run_on(loop, body)
 
@@ -44,7 +41,7 @@ class SessionRunner(CoroutineRunner):
 
     def _run_on(self, loop: asyncio.AbstractEventLoop, body: Coroutine[Any, Any, Any]) -> Any:
         ended = threading.Event()
-        call = CoroutineCall(allow_nesting(body), self._around, ended.set)
+        call = CoroutineCall(body, self._around, ended.set)
         try:
             loop.call_soon_threadsafe(_start, call)
             while not ended.is_set() and not self._is_stopped:

@@ -44,7 +44,8 @@ async def visit():
 
 @app.task(bind=True)
 async def visit_twice(self):
-    return [await visit(), visit.apply().get(), self.request.id]
+    second = await asyncio.to_thread(visit.apply)
+    return [await visit(), second.get(), self.request.id]
 
 
 @pytest.mark.parametrize("fixture", ["eager_app", "greenworker_worker"] * 2)
