@@ -34,7 +34,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Tasks": {
         "greenworker.Task": """delay apply_async delay_on_commit apply_async_on_commit apply bulk s si signature map
             starmap chunks request retry replace update_state send_event AsyncResult before_start on_success on_failure
-            on_retry after_return adelay aapply_async""",
+            on_retry after_return adelay aapply_async checkpoint""",
         "greenworker.app.current_context": "",
     },
     "Results": {

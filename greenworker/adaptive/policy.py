@@ -17,7 +17,7 @@ from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.service_limit import Call
 from greenworker.adaptive.services import Service, TaskState
 from greenworker.adaptive.task_limit import TaskLimit
-from greenworker.base.observations import CallEnded, CallStarted, MailTime, Observation
+from greenworker.base.observations import CallEnded, CallStarted, Caught, MailTime, Observation
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
@@ -51,6 +51,7 @@ class Observed:
     has_cut_limit: bool = False
     has_logged_error: bool = False
     has_retried: bool = False
+    caught: str = ""  # see Caught
     mail_server: Service | None = None
     mail_seconds: float = 0.0
 
@@ -118,6 +119,8 @@ class ConcurrencyPolicy:
             run.mail_seconds += seen.seconds
             if not task.ended and run.mail_seconds > MAIL_SHARE * (now - started_at):  # it may run for long
                 self._set_mail_server(task, run.mail_server)
+        elif isinstance(seen, Caught):
+            run.caught = seen.kind
         elif seen.is_retry:
             run.has_retried = True
         else:

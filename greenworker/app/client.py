@@ -29,7 +29,15 @@ from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, ro
 from greenworker.app.send.stale_locks import StaleLocks
 from greenworker.app.send.threads import Returned, call_in_thread, new_threads
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
-from greenworker.app.services import Resources, ThreadAccess, load_app_settings, with_code_values
+from greenworker.app.services import (
+    EagerResults,
+    Resources,
+    ThreadAccess,
+    load_app_settings,
+    run_on_new_loop,
+    with_code_values,
+)
+from greenworker.app.typed import dump_call, dump_signatures
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -38,6 +46,7 @@ from greenworker.limits.store import LimitStore
 from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
 from greenworker.protocol.signing import sign
+from greenworker.results.groups import GroupStore
 from greenworker.results.store import ResultReader, ResultStore
 from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
@@ -71,6 +80,8 @@ class Client(ABC):
         self.name = name
         self.tasks = Registry()
         self.router = router
+        self.has_typed_tasks = False  # set by the first task with pydantic=True; other Apps skip all conversion
+        self.is_shutting_down: Callable[[], bool] = lambda: False  # replaced by the worker that runs the App's tasks
         self._config = Path(config) if config is not None else None
         if name.endswith(".ini") and config is None:
             logger.warning("App(%r) uses that as its name and reads no file: write App(NAME, config=%r)", name, name)
@@ -137,9 +148,17 @@ class Client(ABC):
         return self.settings
 
     @contextmanager
-    def lent(self, settings: Settings) -> Iterator[None]:
+    def lent(
+        self,
+        settings: Settings,
+        *,
+        run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = run_on_new_loop,
+        eager_results: EagerResults | None = None,
+    ) -> Iterator[None]:
         """Use ``settings``, with new connections, within the block. For tests."""
         own, self._resources = self._resources, Resources(lambda: settings)
+        self._resources.run_coroutine = run_coroutine
+        self._resources.eager_results = eager_results
         try:
             yield
         finally:
@@ -197,6 +216,17 @@ class Client(ABC):
             return await call_in_thread(threads, send, timeout)
         finally:
             threads.shutdown(wait=False)
+
+    @property
+    def group_store(self) -> GroupStore | None:
+        """Like ``results.groups``, in a form that a task's native threads can use too."""
+        groups = self.results.groups
+        return None if groups is None else self._resources.access(lambda: groups)
+
+    @property
+    def eager_results(self) -> EagerResults | None:
+        """Where the states of eager runs are stored; None except under the fixture ``eager_app``."""
+        return self._resources.eager_results
 
     def flush_results(self, timeout: float) -> None:
         """Wait up to ``timeout`` seconds until the states that this process has stored are written."""
@@ -287,6 +317,9 @@ class Client(ABC):
     ) -> Outgoing:
         """Build the message that ``send_task`` would publish for the same arguments."""
         settings = self.settings
+        if self.has_typed_tasks:
+            args, kwargs = dump_call(self.tasks, name, args, kwargs)
+            options = dump_signatures(self.tasks, options)
         routed = route(self.router, settings.routes, name, args, kwargs, options)
         task = self.tasks.find(name)
         merged = send_options(name, task, cast(SendOptions, options), routed)
@@ -474,7 +507,12 @@ class Client(ABC):
         ``others`` is the mapping that ``unique.publish_locked`` fills.
         """
         task_id, ignored = id_of(outgoing), bool(outgoing.envelope.headers.get("ignore_result"))
-        return AsyncResult(others.get(task_id, task_id), self, ignored=ignored, duplicate=task_id in others)
+        result: AsyncResult = AsyncResult(
+            others.get(task_id, task_id), self, ignored=ignored, duplicate=task_id in others
+        )
+        if self.has_typed_tasks:
+            result.convert_as(outgoing.envelope.headers["task"])
+        return result
 
     def AsyncResult(self, task_id: str) -> AsyncResult:  # noqa: N802 - Celery's name
         """Return the result of the task with this id."""

@@ -14,6 +14,7 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeAlias, overload
 from greenworker.app.generics import Returned_co
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
 from greenworker.app.remote.control import Control
+from greenworker.app.typed import typed_call_of
 from greenworker.base.records import record
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta, encode_meta
@@ -56,6 +57,7 @@ class AsyncResult(Generic[Returned_co]):
 
     duplicate = False  # the default for instances pickled by versions without this attribute
     parent: Result | None = None  # in a workflow, the result of the step before
+    _typed_task: str | None = None  # see ``convert_as``; a name, because results can be pickled
 
     def __init__(self, id: str, app: HasResults, *, ignored: bool = False, duplicate: bool = False) -> None:
         """``ignored``: the task was sent with ignore_result, so there will never be a result.
@@ -134,8 +136,6 @@ class AsyncResult(Generic[Returned_co]):
             self._report_states(timeout, on_message)
         meta = self._final or self._wait(timeout)
         self._final = meta
-        if meta.status == SUCCESS:
-            return meta.result
         return self._unwrap(meta, propagate)
 
     wait = get
@@ -190,7 +190,14 @@ class AsyncResult(Generic[Returned_co]):
             if isinstance(meta.result, BaseException):
                 raise meta.result.with_traceback(self._frames)  # drop the frames of an earlier caller
             raise TaskFailedError(f"task {self.id} is in state {meta.status}, without an exception", meta.result)
+        if self._typed_task is not None and meta.status == SUCCESS:
+            typed = typed_call_of(self.app.tasks, self._typed_task)
+            return meta.result if typed is None else typed.load_result(meta.result)
         return meta.result
+
+    def convert_as(self, task: str | None) -> None:
+        """If the named task has ``pydantic=True``, return the value as its annotated type rather than as JSON."""
+        self._typed_task = task
 
     def _wait(self, timeout: float | None) -> ResultMeta:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
@@ -231,7 +238,7 @@ class AsyncResult(Generic[Returned_co]):
     @property
     def result(self) -> Any:
         """The return value, the exception, or the ``meta`` of the latest state. Does not wait."""
-        return self._read().result
+        return self._unwrap(self._read(), propagate=False)
 
     info = result
 
@@ -453,6 +460,14 @@ Result: TypeAlias = AsyncResult[Any] | GroupResult
 
 def _as_message(meta: ResultMeta) -> dict[str, Any]:
     return {**encode_meta(meta), "result": meta.result}
+
+
+def stored_value(result: Result) -> Any:
+    """Like ``result.get()``, but without conversion: return the value that a worker would pass to the next task."""
+    if isinstance(result, GroupResult):
+        return [stored_value(each) for each in result]
+    result.get()
+    return result._read().result
 
 
 def _groups(app: HasResults) -> GroupStore:

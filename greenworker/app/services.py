@@ -27,6 +27,7 @@ from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.protocol.control_state import PersistedCommand, latest_commands
+from greenworker.protocol.results import ResultMeta
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.kinds import ValueKind
@@ -98,6 +99,16 @@ class ThreadAccess(Protocol):
     def __call__(self, get: Callable[[], Value], /) -> Value: ...
 
 
+class EagerResults(Protocol):
+    """Where tests keep the states of eager runs, which are otherwise not stored."""
+
+    def error_for(self, value: Any) -> Exception | None:
+        """Return the error with which a worker would fail a task that returns ``value``, or None."""
+
+    def store(self, meta: ResultMeta) -> None:
+        """Store a state and wait until it can be read. Raise EncodeError."""
+
+
 class Resources:
     """An App's settings, publisher and stores, plus the functions that a worker supplies.
 
@@ -113,7 +124,8 @@ class Resources:
         self.limits: Lazy[LimitStore] = Lazy(lambda: open_limits(self.settings.get()))
         self.watcher = Lazy(lambda: ResultWatcher(self.results.get))
         self.send_threads = Lazy(new_threads)
-        self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_on_new_loop
+        self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = run_on_new_loop
+        self.eager_results: EagerResults | None = None
         self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
         self.access: ThreadAccess = operator.call
         self.worker_thread: int | None = None  # the thread or greenlet of the worker's own loop, if this is a worker
@@ -136,7 +148,8 @@ class Resources:
             send_threads.shutdown(wait=False)
 
 
-def _run_on_new_loop(body: Coroutine[Any, Any, Any]) -> Any:
+def run_on_new_loop(body: Coroutine[Any, Any, Any]) -> Any:
+    """Run ``body`` on an event loop of its own, and return its result."""
     import asyncio  # 1.3 MB, needed only for async tasks
 
     try:

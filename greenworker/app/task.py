@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Any, ClassVar, Generic, NoReturn, Self, Unpack, cast
 
 from greenworker.app import workflow
+from greenworker.app.checkpoints import Checkpoints
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, current_context, direct_call
 from greenworker.app.generics import Arguments, Called_co, Returned_co
@@ -34,11 +35,12 @@ from greenworker.app.options import (
     exception_classes,
     restore_descriptors,
 )
-from greenworker.app.result import AsyncResult, EagerResult
+from greenworker.app.result import AsyncResult, EagerResult, stored_value
 from greenworker.app.retries import inherited_arguments, retry_message, without_overridden
 from greenworker.app.send import on_commit, outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
+from greenworker.app.typed import TypedCall
 from greenworker.base.observations import report_swallowed
 from greenworker.errors import AppError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
@@ -68,6 +70,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     run: Callable[..., Called_co]
     given: dict[str, Any]
     for_runs: RunOptions | None = None
+    typed_call: TypedCall | None = None  # only with pydantic=True
     class_options: ClassVar[dict[str, Any]] = {}  # options from the bodies of the class and its bases
     has_own_call: ClassVar[bool] = False  # if True, the worker calls ``__call__`` instead of ``run``
 
@@ -146,6 +149,10 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             self.run = types.MethodType(function, self) if self.bind else function
         self.locations = _locations(self.run)
         self.is_coroutine = inspect.iscoroutinefunction(self.run)
+        self.run_checkpoints = Checkpoints(app)
+        if options.get("pydantic"):
+            self.typed_call = TypedCall(name, self.run)
+            app.has_typed_tasks = True
         self.typing: bool = options.get("typing", True)
         self._signature = inspect.signature(self.run) if self.typing else None
         self._positional_counts = _positional_counts(self._signature) if self._signature is not None else range(0)
@@ -195,6 +202,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """
         if self.has_own_call and self._enters_own_run():
             return self.run(*args, **kwargs)
+        if self.typed_call is not None:
+            args, kwargs = cast(Any, self.typed_call.load_arguments(args, kwargs))
         if self.is_coroutine:
             return cast(Called_co, self._call_coroutine(args, kwargs))
         with direct_call(self.name, args, kwargs):
@@ -337,7 +346,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """
         message = self.request.message
         if message is None or self.request.is_eager:
-            return Signature(sig, app=self.app).apply().get()
+            return stored_value(Signature(sig, app=self.app).apply())
         node = workflow.with_one_result(workflow.normalize(sig))
         own = {"task_id": message.id, "replaced_task_nesting": message.replaced_task_nesting + 1}
         place = {"chord": message.chord, "group_id": message.group, "group_index": message.group_index}
@@ -373,6 +382,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             _raise_chained(exc or Retry("Task can be retried", None))
         original_call = context.original_message() or context
         args, kwargs = inherited_arguments(self.run, original_call.args, original_call.kwargs, args, kwargs)
+        if self.typed_call is not None:
+            args, kwargs = self.typed_call.dump_arguments(args, kwargs)
         limit = self.max_retries if max_retries is None else max_retries
         if limit is not None and context.retries >= limit:
             if exc is not None:
@@ -427,12 +438,23 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             missing = "task_id outside a worker" if not task_id else "state"
             raise ValueError(f"task {self.name}: update_state needs a {missing}")
         if self.request.is_eager:
-            return  # an eager run stores only its result
+            if self.app.eager_results is not None:
+                self.app.eager_results.store(ResultMeta(task_id, state, meta))
+            return
         message = self.request.message
         if message is not None and message.id == task_id:
             self.app.result_store.store(ResultMeta.of(message, state, meta))
         else:
             self.app.result_store.store(ResultMeta(task_id, state, meta))
+
+    def checkpoint(self, value: Any) -> None:
+        """Store how far this task has come, as JSON of up to 64 KiB. Later runs find it in ``request.checkpoint``.
+
+        If the worker is shutting down, this ends the run and requeues the task. In a Django transaction the value is
+        stored on commit, and the run continues. Raises EncodeError for an unsuitable value, AppError without a result
+        store, and ResultsError if the store stays unavailable.
+        """
+        self.run_checkpoints.save(self.request, value)
 
     def send_event(self, type_: str, **fields: Any) -> None:
         """Send an event for this run, such as ``task-progress``, to monitors. The fields must be JSON-serializable.
@@ -443,7 +465,9 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
 
     def AsyncResult(self, task_id: str) -> AsyncResult[Returned_co]:  # noqa: N802 - Celery's name
         """Return the result of the run with this id."""
-        return self.app.AsyncResult(task_id)
+        result = self.app.AsyncResult(task_id)
+        result.convert_as(self.name)
+        return result
 
 
 def _locations(function: Callable[..., Any]) -> list[str]:

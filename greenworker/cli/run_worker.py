@@ -139,7 +139,7 @@ def _run(
         database = share_connections(
             backend,
             size,
-            controller.isolation.child_count,
+            controller.isolation.child_connections,
             share=settings.worker.share_database_connections,
             reuse_max=controller.engine.connection_reuse(controller.app),
         )

@@ -22,6 +22,7 @@ import greenworker
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Timer
 from greenworker.base.resources import resident_bytes
+from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
 from greenworker.diagnosis.stuck import STUCK_AFTER
@@ -71,6 +72,7 @@ class Vitals:
     def __init__(self, node: Node, timer: Timer) -> None:
         self._node = node
         self._timer = timer
+        self._long_runs = LongRuns(node)
         self._isolation: Callable[[], Mapping[str, Any]] | None = None
         self._points: deque[Point] = deque(maxlen=MAX_POINTS)
         self._recorded_at = time.time()  # of the last point, as of which the next three are
@@ -92,6 +94,7 @@ class Vitals:
         node, before = self._node, self._points[-1]
         self._ended, self._ended_at, longest = self._read_history()
         self._recorded_at = time.time()
+        self._long_runs.check(longest)
         for name, seconds in longest.items():
             self._longest[name].append(seconds)
         backlog = Counter(request.delivery.queue for request in self._waiting())
@@ -178,6 +181,7 @@ class Vitals:
             "busy": node.pool.busy,
             "waiting_for_child": children["waiting"],
             "cpu": (points[0].cpu - earlier.cpu) / max(points[0].time - earlier.time, INTERVAL),
+            "long_runs": self._long_runs.check(longest),
             "queues": queues,
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
             "leaks": self._leaks(),

@@ -287,6 +287,7 @@ class Request:
             ignore_result=self.ignore_result,
         )
         context.time_limit, context.soft_time_limit = self.time_limit, self.soft_time_limit
+        context.checkpoints = self.task.run_checkpoints
         delivery = self.delivery  # capturing self would create a cycle that lasts until the next collection
         context.envelope = lambda: delivery.envelope
         return context

@@ -76,6 +76,10 @@ class NativeSlot:
         self._thread = threading.Thread(target=body, args=(owner, self), name="greenworker-slot", daemon=True)
         self._thread.start()
 
+    @property
+    def thread_id(self) -> int:
+        return self._thread.ident or 0
+
     def park(self) -> bool:
         """Wait for ``wake``."""
         return self._parked.acquire()
@@ -88,7 +92,7 @@ class NativeSlot:
         return False
 
     def frame(self) -> FrameType | None:
-        return without_gc(sys._current_frames).get(self._thread.ident or 0)
+        return without_gc(sys._current_frames).get(self.thread_id)
 
     def reset_context(self) -> bool:
         """Return False: Python code cannot replace a thread's context."""

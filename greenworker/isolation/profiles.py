@@ -42,7 +42,10 @@ LEAK = "leak"
 PINS = {
     FORK: "a run has forked or used multiprocessing",
     TERMINAL: "a run has opened a pseudo-terminal",
-    SHARED_STATE: "concurrent runs overwrite an attribute of the task, the environment or the working directory",
+    SHARED_STATE: (
+        "concurrent runs overwrite an attribute of the task, the environment or the working directory, or take turns "
+        "with an asyncio loop"
+    ),
     WAIT: "it has waited inside a C library",
     FAILURES: "it fails in a shared process",
     LEAK: "its runs have made the worker grow",

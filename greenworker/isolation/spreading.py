@@ -123,6 +123,8 @@ class Spreader:
         self._advise(now, could_use_cores and not self._spread)
 
     def _consider(self, profile: Profile, runs: RunTotals, now: float, elapsed: float) -> None:
+        if profile.trial is not None:  # it decides where the next tasks run
+            return
         if profile.moved or profile.spread or now < self._retry_at.get(profile.name, 0.0) or not runs.count:
             return
         if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu and runs.running <= MAX_RUNNING:

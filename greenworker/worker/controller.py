@@ -174,7 +174,7 @@ class WorkController:
         http = settings.http
         self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)
-        self.isolation = Isolation(app, settings, may_fork=make_fork_server is not None)
+        self.isolation = Isolation(app, settings, self.ledger, self.restart, may_fork=make_fork_server is not None)
         self.settings = self.isolation.settings
         if make_fork_server is not None and self.isolation.needs_server:
             self.isolation.server = make_fork_server(self)

@@ -28,7 +28,6 @@ from greenworker.broker.source import Source
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.consumer.strategy import TaskServices, resolve
 from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
-from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
@@ -40,7 +39,6 @@ from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.observer import observe_calls
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request, Stage
-from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import count_computing, track_subprocesses
@@ -94,9 +92,9 @@ class Execution:
         self._revocations = state.revocations
         self.prefetch_bytes = _prefetch_bytes(worker.settings)
         prepare_tasks(app)
-        self.start_context = StartContext()
+        self.start_context = StartContext(keep=worker.settings.worker.keep_context)
         self._releases = worker_releases(worker.settings, worker.timer, limits=worker.capabilities.limits)
-        self._coroutines = CoroutineRunner(
+        self._coroutines = worker.engine.coroutines(
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
         self._hub_calls = HubCalls(worker.backend)
@@ -119,7 +117,7 @@ class Execution:
         self._keeper = None if store is None else FailureKeeper(app, store, worker.clock, worker.hostname)
         if self._keeper is not None:
             self._settler.keep_failed = self._keeper.keep
-        self.running = RunningTasks(worker.ledger, worker.pool, self._settler)
+        self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
         self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.dispatcher)
         self._limit_calls = self._limits.calls
         self.task_controls = TaskControls(

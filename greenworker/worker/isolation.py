@@ -82,9 +82,9 @@ class Isolation:
             return None
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
-        scheduler: ChildScheduler = ChildScheduler(
+        self._scheduler = ChildScheduler(
             pool=ChildPool(services, first_index=int(self.in_worker)),
-            placement=self._make_placement(pool, timer, key, lambda: scheduler.on_placement_changed()),
+            placement=self._make_placement(pool, timer, key, self._on_placement_changed),
             order=self.queue_order(queues),
             shared=self.in_worker,
             waiting_bytes=prefetch_bytes // 4,
@@ -93,8 +93,11 @@ class Isolation:
             restart=restart,
             on_cpu_sample=pool.on_cpu_sample,
         )
-        self._scheduler = scheduler
-        return scheduler
+        return self._scheduler
+
+    def _on_placement_changed(self) -> None:
+        assert self._scheduler is not None
+        self._scheduler.on_placement_changed()
 
     def queue_order(self, queues: Collection[str]) -> QueueOrder:
         """Return the order in which the broker delivers the messages of these queues."""

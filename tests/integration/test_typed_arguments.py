@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import pickle
 from collections.abc import Iterator
 from dataclasses import replace
@@ -40,6 +41,19 @@ def test_arguments_and_results_are_converted() -> None:
     assert merge.delay(Invoice(1), Invoice(2), invoices=Invoice(3)).get(20) == Invoice(6)
     assert bill.bulk([(ITEMS,)])[0].get(20) == Invoice(7)
     assert remind.delay(Invoice(1)).get(20) == Invoice(6)
+
+
+@pytest.mark.usefixtures("both_modes")
+def test_async_callers() -> None:
+    async def call() -> None:
+        result = await bill.adelay(ITEMS)
+        assert await result.aget(20) == Invoice(7)
+        result = await (bill.s(ITEMS) | merge.s(Invoice(1))).aapply_async()
+        assert await result.aget(20) == Invoice(8)
+        with pytest.raises(ConversionError, match="size"):
+            await bill.aapply_async((ITEMS, 3))
+
+    asyncio.run(call())
 
 
 @pytest.mark.usefixtures("both_modes")

@@ -169,7 +169,9 @@ def _take_turns_with_async_engines(sqlalchemy: Any, can_wait: Callable[[], bool]
 def patch_redis(_threads: object) -> None:
     """Patch redis-py's two synchronous pools. That for asyncio only gets the warning."""
     redis: Any = sys.modules["redis"]
-    plain, blocking, for_asyncio = redis.ConnectionPool, redis.BlockingConnectionPool, redis.asyncio.ConnectionPool
+    plain = redis.ConnectionPool
+    blocking = redis.BlockingConnectionPool
+    for_asyncio = redis.asyncio.ConnectionPool if hasattr(redis, "asyncio") else object  # redis-py 4 does not import it
 
     def is_full(error: Exception) -> bool:
         return str(error) in ("Too many connections", "No connection available.")

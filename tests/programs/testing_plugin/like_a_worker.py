@@ -44,8 +44,8 @@ async def visit():
 
 @app.task(bind=True)
 async def visit_twice(self):
-    second = await asyncio.to_thread(visit.apply)
-    return [await visit(), second.get(), self.request.id]
+    second = await visit.adelay()
+    return [await visit(), await second.aget(20), self.request.id]
 
 
 @pytest.mark.parametrize("fixture", ["eager_app", "greenworker_worker"] * 2)

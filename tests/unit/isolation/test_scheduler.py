@@ -9,8 +9,9 @@ import pytest
 
 from greenworker.green.backends import get_backend
 from greenworker.isolation import scheduler
+from greenworker.isolation.placement import ChildLimits, Placement
 from greenworker.isolation.profiles import Profile, ProfileFile
-from greenworker.isolation.scheduler import CHECK_INTERVAL, MAX_WAIT, ChildLimits, ChildScheduler
+from greenworker.isolation.scheduler import CHECK_INTERVAL, MAX_WAIT, ChildScheduler
 from greenworker.pool.held import QueueOrder
 from tests.support.clocks import FakeClock, FakeTimer
 
@@ -34,12 +35,20 @@ class Worker:
         }
         self.deferral_room, self.refresh_prefetch = lambda: room, lambda: None
         self._clock, self._timer = clock, FakeTimer(clock)
-        self.scheduler = ChildScheduler(
-            pool=SimpleNamespace(acquire=object),
-            limits=ChildLimits(lambda: 1, 1, shared=True, waiting_bytes=10**9, may_spread=False),
-            order=order,
+        placement = Placement(
+            limits=ChildLimits(lambda: 1, 1, may_spread=False),
             profiles=self.profiles,
             file=ProfileFile(folder / "profiles"),
+            backend=get_backend("threads"),
+            timer=self._timer,
+            on_change=lambda: None,
+        )
+        self.scheduler = ChildScheduler(
+            pool=SimpleNamespace(acquire=object),
+            placement=placement,
+            order=order,
+            shared=True,
+            waiting_bytes=10**9,
             backend=get_backend("threads"),
             timer=self._timer,
             restart=pytest.fail,
