@@ -122,7 +122,7 @@ def test_slow_errbacks_delay_no_other_task(shared: Chords) -> None:
 
 
 def test_parts_are_counted_both_green_and_in_children(shared: Chords) -> None:
-    """Under ``auto``, the first part blocks the worker, so later ones move to children."""
+    """Under ``auto``, the first parts block the worker, so later ones move to children."""
     results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(30))))
     assert [value for value, _ in results] == list(range(30))
     places = {"green" if pid == shared.scene.workers[0].pid else "process" for _, pid in results}

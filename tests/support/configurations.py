@@ -23,11 +23,12 @@ TRACERS = {
     ("celery.app.trace", "trace_task"): TRACER,
 }  # by their frames
 BLOCK = 0.15  # seconds of CPU, for which isolation = auto moves a new task name
+BLOCKING_RUNS = 2  # it excuses the first
 
 
 @dataclass(frozen=True)
 class Configuration:
-    """``path`` is FAST or TRACER. Under ``auto``, the first run of some task names blocks, which moves them."""
+    """``path`` is FAST or TRACER. Under ``auto``, the first runs of some task names block, which moves them."""
 
     path: str
     isolation: str
@@ -73,7 +74,7 @@ def observe(app: Any, moving: Collection[str]) -> None:
 
 
 def _recorded(task: Any, body: Callable[..., Any], file: str, *, blocks: bool) -> Callable[..., Any]:
-    blocks_in = {os.getpid()} if blocks else set()  # the worker's, since children are forked from it
+    blocks_in = [os.getpid()] * BLOCKING_RUNS if blocks else []  # the worker's, since children are forked from it
 
     @functools.wraps(body)
     def recorded(*args: Any, **kwargs: Any) -> Any:
@@ -81,7 +82,7 @@ def _recorded(task: Any, body: Callable[..., Any], file: str, *, blocks: bool) -
             with Path(file).open("ab", buffering=0) as runs:
                 runs.write(json.dumps([task.name, path, os.getpid()]).encode() + b"\n")
             if os.getpid() in blocks_in:
-                blocks_in.clear()
+                blocks_in.pop()
                 until = time.thread_time() + BLOCK
                 while time.thread_time() < until:
                     pass
