@@ -91,6 +91,16 @@ class Checkouts:
         return self._connect(pool)
 
     @classmethod
+    def is_in_use(cls, pool: object) -> bool:
+        """Return whether another running task holds one of the pool's connections, and waits for no pool itself."""
+        current = green_run()
+        for run, held in list(cls._held.items()):
+            is_working = run is not current and not run.ended and not getattr(run, "pool_waits", 0)
+            if is_working and any(each.is_valid and who.pool == id(pool) for each, who in list(held.items())):
+                return True
+        return False
+
+    @classmethod
     def holds_connection(cls, run: CurrentRun) -> bool:
         return run in cls._held and any(each.is_valid for each in list(cls._held[run]))
 

@@ -1,8 +1,8 @@
 """Makes tasks wait for the project's own connection pools, whose limits were chosen for one task per process.
 
-Rule: a task waits for as long as the pool serves others. It fails only if the pool has served nobody for a whole
-timeout, because its holders may then be waiting for the pool themselves. While it waits, ``pool/paced`` starts no
-more tasks of its name.
+Rule: a task waits for as long as the pool serves others, or running tasks are using SQLAlchemy's connections. It fails
+only if neither has been so for a whole timeout, because the holders may then be waiting for the pool themselves. While
+it waits, the scheduler starts no more tasks of its name.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,6 +23,8 @@ from greenworker.green.task_runs import green_run, reported_wait
 logger = logging.getLogger(__name__)
 
 REDIS_TIMEOUT = 20.0  # seconds; the default of redis-py's BlockingConnectionPool
+RETRY_DELAY = 0.01  # seconds
+IN_USE_TIMEOUT = 3_600.0  # seconds; the tasks that hold the connections may be waiting for the one that needs one
 ANY_LOOP_DRIVERS = ("psycopg", "aiosqlite")  # their connections are not bound to an event loop
 
 
@@ -69,12 +72,19 @@ def _reporting(get: Any, is_exhausted: Callable[[Any], bool]) -> Any:
     return reporting
 
 
-def _waiting(get: Any, is_full: Callable[[Exception], bool], describe: Callable[[Any], str], waits: bool = True) -> Any:
+def _waiting(
+    get: Any,
+    is_full: Callable[[Exception], bool],
+    describe: Callable[[Any], str],
+    waits: bool = True,
+    is_in_use: Callable[[Any], bool] = lambda pool: False,
+) -> Any:
     """Wrap the method that takes a connection from a pool. ``waits`` says whether it waits before it raises."""
 
     @wraps(get)
     def waiting(pool: Any, /, *args: Any, **kwargs: Any) -> Any:
         state = PoolState.of(pool)
+        began_at = time.monotonic()
         while True:
             served = state.served
             try:
@@ -82,7 +92,9 @@ def _waiting(get: Any, is_full: Callable[[Exception], bool], describe: Callable[
             except Exception as exc:
                 if not is_full(exc):
                     raise
-                if (waits or not state.wait(REDIS_TIMEOUT)) and state.served == served:
+                if is_in_use(pool) and time.monotonic() < began_at + IN_USE_TIMEOUT:
+                    state.wait(RETRY_DELAY)  # with a pool_timeout of 0, this loop would never yield
+                elif (waits or not state.wait(REDIS_TIMEOUT)) and state.served == served:
                     if not state.warned:
                         state.warned = True
                         logger.warning(
@@ -115,7 +127,9 @@ def patch_sqlalchemy(threads: Any) -> None:
         return bool(0 <= getattr(pool, "_max_overflow", -1) <= pool.overflow() and not pool.checkedin())
 
     checkouts = Checkouts(_reporting(queue_pool.connect, is_exhausted), is_exhausted)
-    queue_pool.connect = _waiting(checkouts.connect, lambda error: isinstance(error, timeout_error), describe)
+    queue_pool.connect = _waiting(
+        checkouts.connect, lambda error: isinstance(error, timeout_error), describe, is_in_use=checkouts.is_in_use
+    )
     _take_turns_with_async_engines(sqlalchemy, threads.can_wait)
 
 
