@@ -11,9 +11,9 @@ from greenworker.app.periodic import PeriodicTask
 from greenworker.beat.scheduler import beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
+from greenworker.broker.drivers import driver_class_for
 from greenworker.diagnosis.schedule import GRACE
 from greenworker.schedules import PolledSchedule, latest, time_zone
-from greenworker.settings.urls import broker_of
 
 IMPLICIT = "celery.backend_cleanup"  # Celery schedules it even in projects that never meant to run beat
 MAX_ENTRIES = 200
@@ -27,7 +27,7 @@ def schedule_report(app: App) -> dict[str, Any]:
         tasks = [task for task in periodic_tasks(app, now)[0] if task.name != IMPLICIT][:MAX_ENTRIES]
         if not tasks:
             return {}
-        if broker_of(app.settings.broker.url[0]).driver == "kombu":
+        if not driver_class_for(app.settings.broker.url[0]).stores_beat_lease:
             return {"fault": "this broker does not record whether beat is running"}
         with closing(leases(app, beat_store(app), tasks)) as stored:
             progress = stored.progress()

@@ -24,6 +24,7 @@ class Settlement(enum.Enum):
 
     ACK = "ack"
     REQUEUE = "requeue"
+    RELEASE = "release"  # requeued as if it had not been delivered; requires Driver.can_release
     DISCARD = "discard"
     REPLACED = "replaced"  # acked by the broker in the same atomic step that published its replacement
 

@@ -58,11 +58,19 @@ class Driver:
     has_delay_exchanges: ClassVar[bool] = False  # whether Celery's clients use them for tasks with an ETA
     is_file: ClassVar[bool] = False  # whether it is a file, and so reachable from one machine only
     has_reply_queues: ClassVar[bool] = True  # whether it can carry rpc:// results
+    can_release: ClassVar[bool] = False  # whether it takes a message back without counting it as delivered
+    can_browse: ClassVar[bool] = True  # whether its queues can be read without consuming them
+    stores_beat_lease: ClassVar[bool] = True  # whether nodes on different machines agree on who runs beat
     events_exchange: ClassVar[str] = "topic"  # the exchange type that Celery uses for events
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         self.urls = urls
         self.connecting = connecting
+
+    @staticmethod
+    def has_priority_lists(url: str) -> bool:
+        """Return whether it keeps a list for each priority, as Redis does, where 0 is the highest."""
+        return False
 
     # --- kombu connections --------------------------------------------------------------------------------------------
 

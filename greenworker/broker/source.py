@@ -17,7 +17,7 @@ from __future__ import annotations
 import itertools
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from greenworker.base.records import record
@@ -147,6 +147,13 @@ class Source(Protocol):
     def set_prefetch(self, count: int) -> None:
         """Change the prefetch in the next loop iteration. Lowering it does not requeue delivered messages."""
 
+    def set_queue_limits(self, limits: Mapping[str, int]) -> None:
+        """Keep the unsettled messages of these queues below their numbers, which leaves the prefetch to the others.
+
+        This replaces the earlier limits. kombu's transports ignore it.
+        """
+        return
+
     def set_prefetch_bytes(self, size: int) -> None:
         """Stop receiving while the bodies of unsettled messages total ``size`` bytes or more.
 
@@ -185,13 +192,20 @@ def capacity_by_queue(
     *,
     strict: bool,
     room: int | None = None,
+    limits: Mapping[str, int] | None = None,
 ) -> dict[str, int]:
     """Return how many more messages may be fetched from each of ``queues``.
 
     ``unsettled`` counts unsettled messages per queue, and ``settling`` counts those about to be settled. Without
     ``strict``, the queues share the prefetch. With it, each queue may use the whole prefetch, but once a queue has done
-    so the queues after it get nothing, so the first queue is always served first. No queue gets more than ``room``.
+    so the queues after it get nothing, so the first queue is always served first. No queue gets more than ``room``,
+    or exceeds its entry in ``limits``.
     """
+    if limits:
+        capacities = capacity_by_queue(queues, prefetch, unsettled, settling, strict=strict, room=room)
+        for name in capacities.keys() & limits.keys():
+            capacities[name] = max(0, min(capacities[name], limits[name] - unsettled[name] + settling[name]))
+        return capacities
     if room is not None:
         capacities = capacity_by_queue(queues, prefetch, unsettled, settling, strict=strict)
         return {name: min(room, capacity) for name, capacity in capacities.items()}

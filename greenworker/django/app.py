@@ -13,11 +13,12 @@ from typing import Any, cast
 from django.conf import settings as django_settings
 
 from greenworker.app.app import DJANGO_SETTINGS, App
+from greenworker.broker.drivers import driver_class_for
 from greenworker.django import api
 from greenworker.django.embedded import create_embedded_files
 from greenworker.django.task import DjangoTask, body_of
 from greenworker.settings.model import Settings
-from greenworker.settings.urls import broker_of, is_embedded, scheme_of
+from greenworker.settings.urls import broker_of, is_embedded
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +92,7 @@ class DjangoApp(App):
         if is_embedded(urls):
             return priority - int(api.base.TASK_MIN_PRIORITY)
         level = 3 * sum(priority >= least for least in (0, 1, URGENT))
-        if scheme_of(urls[0]).startswith(("redis", "sentinel", "valkey")):
+        if driver_class_for(urls[0]).has_priority_lists(urls[0]):
             return 9 - level  # 0 comes first there
         queue = self.queue_spec(definition.queue_name)
         if priority and queue.type == "classic" and queue.max_priority is None and not self._warned:

@@ -89,8 +89,9 @@ class Ledger:
             message = request.message
             self._expected.pop(hash(request.identity), None)
             headers = {"id": message.id, "retries": message.retries}
-            for each in (headers, {**headers, DELAYED_HEADER: []}):
-                self._expected.pop(_hash_of_move(request.delivery, each), None)
+            if RESUMED not in message.headers:  # or it is the copy of a moved one, which may yet be redelivered
+                for each in (headers, {**headers, DELAYED_HEADER: []}):
+                    self._expected.pop(_hash_of_move(request.delivery, each), None)
         self.worked = True
         if self.on_work is not None:
             on_work, self.on_work = self.on_work, None

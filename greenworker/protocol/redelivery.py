@@ -1,7 +1,7 @@
 """Headers that mark a message as a possible redelivery when the broker does not know and delivers it as new.
 
 A worker that has already run such a task, or finds its result, does not run it again. The message may also have crashed
-a process before (see middleware/poison.py).
+a process before (see scheduling/gates/quarantine.py).
 """
 
 from __future__ import annotations
@@ -32,6 +32,11 @@ def as_first_delivery(envelope: Envelope, sent_at: datetime) -> Envelope:
     headers = {name: value for name, value in envelope.headers.items() if name not in (SENT_AGAIN, RETURNED)}
     properties = {**envelope.properties, "timestamp": int(sent_at.timestamp())}
     return replace(envelope, headers=headers, properties=properties)
+
+
+def mark_resumed(envelope: Envelope, now: datetime) -> Envelope:
+    """Mark a copy that goes to the queue of the original, so that it is not taken for a redelivery of that."""
+    return replace(envelope, headers={**envelope.headers, RESUMED: repr(now.timestamp())})
 
 
 def mark_returned(envelope: Envelope) -> Envelope:

@@ -157,7 +157,7 @@ class ReceiverState:
     """State shared by the channels of one connection. Written by the consumer loop and read by the channels.
 
     * ``receive`` is called with each new delivery.
-    * ``on_settled``, if set, is called with the queue of each settled delivery, from any greenlet or thread.
+    * ``on_settled``, if set, is called with the queue of each delivery that frees a window, in any thread.
     * ``requeuing``: incoming messages are requeued immediately. This is permanent once ``stopped`` is set.
     * ``max_bytes``, if set: so are those that take a channel's unsettled messages beyond this size.
     * ``channels``: the open channels.
@@ -210,14 +210,17 @@ class ReceiverState:
 class _QueueSink:
     """One consumer, which turns its messages into Deliveries. With ``requeuing``, it requeues them instead."""
 
-    __slots__ = ("_channel", "_exchange", "_queue", "_receiver", "_route", "_routing_key", "requeuing", "window")
+    __slots__ = (
+        *("_channel", "_exchange", "_receiver", "_route", "_routing_key"),
+        *("is_cancelled", "queue", "requeuing", "window"),
+    )
 
     def __init__(self, channel: TaskChannel, receiver: ReceiverState, queue: str, window: int) -> None:
         self.window = window  # 0 means none
-        self.requeuing = False
+        self.requeuing = self.is_cancelled = False
         self._channel = channel
         self._receiver = receiver
-        self._queue = queue
+        self.queue = queue
         # Cache of the last message's route and its decoded parts: the next message almost always has the same.
         self._route = b""
         self._exchange = ""
@@ -236,7 +239,7 @@ class _QueueSink:
             self._read_route(route)
         delivery = Delivery(
             tag,
-            self._queue,
+            self.queue,
             AmqpRawMessage(receiver.decode, properties, body),
             self._exchange,
             self._routing_key,
@@ -342,8 +345,9 @@ class TaskChannel(_BaseChannel):
             receiver = self._receiver
             self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # AMQP tags are ints
             if receiver.on_settled is not None:
-                receiver.on_settled(delivery.queue)
-                self.holders.pop(delivery.tag, None)
+                consumer = self.holders.pop(delivery.tag, None)
+                if consumer is not None and not consumer.is_cancelled:  # otherwise it frees nothing of any window
+                    receiver.on_settled(delivery.queue)
             receiver.wake()
 
     def consume_shared(self, queues: Sequence[QueueSpec], limit: int) -> None:
@@ -385,6 +389,11 @@ class TaskChannel(_BaseChannel):
     def window(self, queue: str) -> int:
         """Return the sum of the windows of the consumers of ``queue``."""
         return sum(consumer.window for consumer in self._consumers[queue].values())
+
+    def count_held(self, queue: str) -> tuple[int, int]:
+        """Return how many unsettled messages of ``queue`` its consumers have, and how many cancelled ones have left."""
+        holders = [consumer.is_cancelled for consumer in self.holders.copy().values() if consumer.queue == queue]
+        return holders.count(False), holders.count(True)
 
     def idle_consumers(self, queue: str) -> list[str]:
         """Return the tags of the consumers of ``queue`` that hold no message."""
@@ -438,7 +447,8 @@ class TaskChannel(_BaseChannel):
             raise ConsumeRefusedError(queue, exc) from exc
 
     def _cancel_consumer(self, queue: str, tag: str) -> None:
-        self._consumers[queue].pop(tag, None)
+        if (consumer := self._consumers[queue].pop(tag, None)) is not None:
+            consumer.is_cancelled = True
         self._channel.basic_cancel(tag)
         # Not earlier, because deliveries may arrive until the broker has replied.
         self._remove_sink(tag)

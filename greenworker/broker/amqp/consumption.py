@@ -4,7 +4,8 @@ The prefetch is enforced in one of two ways:
 
 * Shared limit: each channel has one limit for all its queues. Used for classic queues before RabbitMQ 4.
 * Windows: each queue has its own limit, and a QueueScheduler limits the total that is dispatched. Used for quorum
-  queues, RabbitMQ 4, queues of unknown type, weighted queues and strict order.
+  queues, RabbitMQ 4, queues of unknown type, weighted queues, strict order, and once one of several queues has had a
+  limit of its own.
 
 A change of prefetch never cancels a consumer of a quorum queue that holds messages: if our node died, the queue would
 not take them back until the node returned. Such a window therefore shrinks only once its queue is empty, and until then
@@ -29,7 +30,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from amqp.exceptions import ChannelError
@@ -87,6 +88,8 @@ class Consumption:
         self._query_channel: Any = None
         self._wanted_prefetch = 0  # written by set_prefetch, applied in the next loop iteration
         self._prefetch = 0
+        self._wanted_limits: Mapping[str, int] = {}  # the same for set_queue_limits
+        self._limits: Mapping[str, int] = {}
         # How many messages fit into prefetch_bytes, judging by the sizes seen so far.
         self._fitting = math.inf if prefetch_bytes >= AMPLE_BYTES else max(1, prefetch_bytes // EXPECTED_BYTES)
         self._binds_delays = False
@@ -243,6 +246,11 @@ class Consumption:
         self._wanted_prefetch = max(1, count)
         self.due_at = 0.0
 
+    def set_queue_limits(self, limits: Mapping[str, int]) -> None:
+        """Change the limits of single queues in the next loop iteration. A shared limit can do that for one."""
+        self._wanted_limits = limits if len(self._queues) > 1 or self.scheduler is not None else {}
+        self.due_at = 0.0
+
     def _effective_prefetch(self) -> int:
         """Return the requested prefetch, capped at the number of messages that fit into memory."""
         self.is_throttled = self._fitting < self._wanted_prefetch
@@ -331,8 +339,11 @@ class Consumption:
     def maintain(self) -> None:
         """Apply a changed prefetch and retry unavailable queues."""
         prefetch = self._effective_prefetch()
-        if prefetch != self._prefetch or time.monotonic() >= self._shrink_at:
+        if prefetch != self._prefetch or self._wanted_limits != self._limits or time.monotonic() >= self._shrink_at:
             self._prefetch = prefetch
+            self._limits = self._wanted_limits
+            if self._limits and self.scheduler is None:
+                self._new_scheduler()
             # Waiting for RabbitMQ's reply reads all messages ahead of it, before ``adapt_to_sizes`` can see any.
             self.receiver.max_bytes = 2 * self.prefetch_bytes
             try:
@@ -372,6 +383,12 @@ class Consumption:
         if self.scheduler is not None:
             self._shrink_at = math.inf
             wanted = [split_windows(share, consumed, strict=self._strict) for share in shares]
+            for name in self._limits.keys() & wanted[0].keys():
+                left = self._limited_window(name)
+                for each in wanted:
+                    each[name] = min(each[name], left)
+                    left -= each[name]
+            self.scheduler.limited = self._limits
             windows = {
                 queue.name: self._plan_windows(queue, [each[queue.name] for each in wanted]) for queue in consumed
             }
@@ -386,6 +403,22 @@ class Consumption:
             channel.cancel_all()
         for channel, share in zip(self._channels, shares, strict=False):
             channel.consume_shared(consumed, share)
+
+    def _limited_window(self, name: str) -> int:
+        """Return the window for a queue that has a limit.
+
+        A window shrinks by replacing its consumers, and the new one starts empty. So it stays small until the messages
+        of the old ones are settled.
+        """
+        limit = self._limits[name]
+        window = sum(channel.window(name) for channel in self._channels)
+        held, left_over = map(sum, zip(*(channel.count_held(name) for channel in self._channels), strict=True))
+        if window > limit and self._classic.get(name):
+            window = 1
+            left_over += held
+        if left_over:
+            self._shrink_at = time.monotonic() + SHRINK_INTERVAL
+        return min(limit, max(1, window, limit - left_over))
 
     def _plan_windows(self, queue: QueueSpec, wanted: list[int]) -> list[int]:
         """Return the queue's window on each channel, as close to ``wanted`` as is safe."""

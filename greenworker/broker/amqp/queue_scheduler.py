@@ -20,7 +20,7 @@ from __future__ import annotations
 import functools
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from greenworker.broker.delivery import Delivery
 
@@ -76,7 +76,7 @@ class QueueScheduler:
     """Orders the deliveries of several queues. Only ``settled`` may be called outside the consumer loop.
 
     ``waiting``: the number of buffered deliveries. ``awaiting``: whether the last ``release`` stopped early to wait for
-    messages in transit from the broker.
+    messages in transit from the broker. It never waits for the ``limited`` queues, whose windows are kept small.
     """
 
     def __init__(
@@ -94,6 +94,7 @@ class QueueScheduler:
         self._buffers: dict[str, deque[Delivery]] = {}
         self._flows: defaultdict[str, _Flow] = defaultdict(_Flow)
         self._settled: deque[str] = deque()  # queues of the deliveries settled since the last release
+        self.limited: Collection[str] = ()
         self.waiting = 0
         self.awaiting = False
 
@@ -119,7 +120,7 @@ class QueueScheduler:
         self.waiting += 1
 
     def settled(self, queue: str) -> None:
-        """Record that a delivery from ``queue`` was settled. Safe to call from any greenlet or thread."""
+        """Record that a delivery in the window of ``queue`` was settled. Safe to call from any greenlet or thread."""
         self._settled.append(queue)
 
     def release(self, capacity: int, prefetch: int, polled_at: float) -> None:
@@ -158,7 +159,8 @@ class QueueScheduler:
         while True:
             name = candidates[0] if self._strict else self._most_credit(candidates)
             buffer = self._buffers[name]
-            if self._flows[name].must_wait(not buffer, polled_at, functools.partial(self._has_backlog, name)):
+            has_backlog = functools.partial(self._has_backlog, name)
+            if name not in self.limited and self._flows[name].must_wait(not buffer, polled_at, has_backlog):
                 return None
             if buffer:
                 break

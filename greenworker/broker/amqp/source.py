@@ -12,7 +12,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from amqp.exceptions import AMQPError, ChannelError
@@ -80,6 +80,10 @@ class AmqpSource(Source):
 
     def set_prefetch(self, count: int) -> None:
         self._consumption.set_prefetch(count)
+        self.wake()
+
+    def set_queue_limits(self, limits: Mapping[str, int]) -> None:
+        self._consumption.set_queue_limits(limits)
         self.wake()
 
     def set_prefetch_bytes(self, size: int) -> None:

@@ -43,6 +43,13 @@ _PROPERTIES |= {"MessageGroupId", "message_attributes"}  # for SQS
 class KombuDriver(Driver):
     """The driver for any other URL, and for URLs that start with ``kombu+``."""
 
+    can_browse = False
+    stores_beat_lease = False
+
+    @staticmethod
+    def has_priority_lists(url: str) -> bool:
+        return any(word in scheme_of(url) for word in ("redis", "valkey", "sentinel"))
+
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:
         return open_kombu(url, lambda: _make_connection(url, connecting))

@@ -34,7 +34,12 @@ class RedisDriver(Driver):
 
     has_hub = True
     uses_url_login = True
+    can_release = True
     events_exchange = "fanout"
+
+    @staticmethod
+    def has_priority_lists(url: str) -> bool:
+        return True
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         super().__init__(urls, connecting)

@@ -143,12 +143,13 @@ class UnackedEntry:
         return queue_key(queue, self.priority, layout)
 
 
-def read_entry(raw: bytes) -> UnackedEntry:
+def read_entry(raw: bytes, *, is_redelivery: bool = True) -> UnackedEntry:
     """Decode an entry of ``unacked``. Raise ValueError if neither kombu nor greenworker wrote it."""
     try:
         parts: Any = decode_message(raw.decode())
         message, exchange, routing_key = parts
-        _mark_redelivered(message)
+        if is_redelivery:
+            _mark_redelivered(message)
         priority = priority_of(message["properties"])
         return UnackedEntry(encode_message(message), exchange or "", routing_key or "", priority)
     except Exception:  # a message must be restorable whatever it contains

@@ -32,6 +32,7 @@ class SqliteDriver(Driver):
     """Implements Driver for a SQLite file."""
 
     is_file = True
+    can_release = True
     has_reply_queues = False
 
     @staticmethod

@@ -38,6 +38,9 @@ SIDE_QUEUE_INTERVAL = 0.05  # seconds between polls of our side queues (projects
 _Settled = tuple[int | str, Settlement, str]
 
 
+_RETURNING = (Settlement.REQUEUE, Settlement.RELEASE)
+
+
 class SqliteStoredMessage(PredecodedMessage):
     """A message kept in its stored form, which takes half the memory of the decoded message."""
 
@@ -127,6 +130,7 @@ class SqliteSource(Source):
         self._sizes: dict[int, int] = {}  # message id -> bytes of its body, for those in _tags
         self._bytes = 0  # their sum
         self._prefetch = 0
+        self._queue_limits: Mapping[str, int] = {}
         self._room = options.room
         self._prefetch_bytes = options.prefetch_bytes
         self._due_at: float | None = None  # Unix time at which the next parked message is due
@@ -207,6 +211,10 @@ class SqliteSource(Source):
         self._prefetch = max(1, count)
         self.wake()
 
+    def set_queue_limits(self, limits: Mapping[str, int]) -> None:
+        self._queue_limits = limits
+        self.wake()
+
     def set_prefetch_bytes(self, size: int) -> None:
         self._prefetch_bytes = size
         self.wake()
@@ -285,7 +293,13 @@ class SqliteSource(Source):
             return {}
         room = None if self._room is None else self._room()
         return capacity_by_queue(
-            self._order.names, self._prefetch, self._unsettled, settling, strict=self._strict, room=room
+            self._order.names,
+            self._prefetch,
+            self._unsettled,
+            settling,
+            strict=self._strict,
+            room=room,
+            limits=self._queue_limits,
         )
 
     def _transact(self) -> list[ClaimedMessage]:
@@ -447,6 +461,9 @@ class SqliteSource(Source):
         requeued = [tag for tag, settlement, _ in settlements if settlement is Settlement.REQUEUE]
         stale = len(acked) - self._store.remove(tx, acked)
         self._store.requeue(tx, requeued)
+        self._store.release_messages(
+            tx, [tag for tag, settlement, _ in settlements if settlement is Settlement.RELEASE]
+        )
         if stale:
             logger.warning("%d message(s) acked after their lease expired; they may have run twice", stale)
 
@@ -458,7 +475,7 @@ class SqliteSource(Source):
                 del self._tags[row]
                 self._bytes -= self._sizes.pop(row)
                 self._unsettled[queue] -= 1
-        if more_is_ready or any(settlement is Settlement.REQUEUE for _, settlement, _ in settlements):
+        if more_is_ready or any(settlement in _RETURNING for _, settlement, _ in settlements):
             self._maintenance.wake_others()
 
     def _declare(self, tx: Transaction, names: Sequence[str]) -> None:

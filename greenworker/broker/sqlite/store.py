@@ -440,6 +440,10 @@ class QueueStore(Database):
         """Make the messages ready again at their old positions, and return their number. Stale tags are ignored."""
         return self._settle(tx, "UPDATE messages SET owner = NULL", tags)
 
+    def release_messages(self, tx: Transaction, tags: Sequence[str | int]) -> int:
+        """Like ``requeue``, but do not count these deliveries."""
+        return self._settle(tx, "UPDATE messages SET owner = NULL, attempt = attempt - 1", tags)
+
     def _settle(self, tx: Transaction, statement: str, tags: Sequence[str | int]) -> int:
         # With parameters, SQLite compiles the statement once. With the ids in its text, it would do so every time.
         return tx.executemany(f"{statement} WHERE id = ? AND attempt = ?", map(parse_tag, tags)).rowcount

@@ -172,13 +172,13 @@ class Restorer:
             "Cannot requeue messages, which stay in unacked, because a queue's key in Redis is unusable: %s"
         )
 
-    def requeue(self, tags: Iterable[str]) -> None:
+    def requeue(self, tags: Iterable[str], *, is_redelivery: bool = True) -> None:
         """Requeue messages of this session in their original order. Settled ones are skipped."""
         latest_first = sorted(tags, key=number_of, reverse=True)  # each is pushed in front of the previous one
         for start in range(0, len(latest_first), CHUNK):
             chunk = latest_first[start : start + CHUNK]
             entries = self._connection.execute(("HMGET", UNACKED, *chunk))
-            self._restore(OWN, self._session.id, dict(zip(chunk, entries, strict=True)))
+            self._restore(OWN, self._session.id, dict(zip(chunk, entries, strict=True)), is_redelivery=is_redelivery)
 
     def sweep(self) -> int:
         """Requeue one chunk of messages whose consumer is dead, and return their number.
@@ -211,7 +211,9 @@ class Restorer:
             )
         return restored
 
-    def _restore(self, which: str, session: str, entries: Mapping[str, bytes | None]) -> int:
+    def _restore(
+        self, which: str, session: str, entries: Mapping[str, bytes | None], *, is_redelivery: bool = True
+    ) -> int:
         """Requeue the messages of ``entries`` (tag -> entry in unacked), and return how many were moved.
 
         ``which`` is OWN, DEAD or STALE. Each message is pushed in front of the previous one, so the last is consumed
@@ -220,7 +222,7 @@ class Restorer:
         lists: list[str] = []
         arguments: list[Argument] = []
         for tag, raw in entries.items():
-            entry = _decode_entry(tag, raw)
+            entry = _decode_entry(tag, raw, is_redelivery)
             targets = [entry.list_of(queue, self._session.layout) for queue in self._queues_of(entry)] if entry else []
             lists += targets
             arguments += [tag, entry.message if entry else "", len(targets)]
@@ -246,10 +248,10 @@ class Restorer:
         return queues or [entry.routing_key]
 
 
-def _decode_entry(tag: str, raw: bytes | None) -> UnackedEntry | None:
+def _decode_entry(tag: str, raw: bytes | None, is_redelivery: bool) -> UnackedEntry | None:
     """Decode an entry of unacked. Return None if it is gone or unreadable; RESTORE then deletes it."""
     try:
-        return None if raw is None else read_entry(raw)
+        return None if raw is None else read_entry(raw, is_redelivery=is_redelivery)
     except ValueError as exc:
         logger.error("Dropping the unreadable entry in %s for tag %s: %s: %r", UNACKED, tag, exc, raw)
         return None

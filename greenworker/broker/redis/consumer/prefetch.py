@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from greenworker.broker.delivery import Channel, Delivery, QueueSpec, Settlement
@@ -30,6 +30,7 @@ class Prefetcher:
         self.prefetch = 1
         self.prefetch_bytes = sys.maxsize
         self.room: Callable[[], int] | None = None  # see SourceOptions.room
+        self.limits: Mapping[str, int] = {}  # see Source.set_queue_limits
         self.stopped = False  # if True, no more messages are taken
         self.more = True  # whether the queues may have messages: there was a wakeup, or the last take was full
         self._strict = strict_order
@@ -109,7 +110,7 @@ class Prefetcher:
         ]
         if not wanted:
             return None
-        capacity = sum(each.limit for each in wanted) if self._separate else wanted[0].limit
+        capacity = sum(each.limit for each in wanted) if self._separate else max(each.limit for each in wanted)
         return session.take(
             wanted,
             min(BATCH, capacity),
@@ -165,7 +166,13 @@ class Prefetcher:
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
         room = None if self.room is None else 0 if self._arrived else self.room()
         return capacity_by_queue(
-            self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._separate, room=room
+            self.names,
+            self.prefetch,
+            self._unsettled_by_queue,
+            settling,
+            strict=self._separate,
+            room=room,
+            limits=self.limits,
         )
 
     # --- unsettled messages
@@ -207,11 +214,17 @@ class Settled:
 
     acked: list[str] = field(default_factory=list)
     requeued: list[str] = field(default_factory=list)
+    released: list[str] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
     in_doubt: bool = False  # whether some of them were sent before, without a reply
 
     def by_settlement(self) -> dict[Settlement, list[str]]:
-        return {Settlement.ACK: self.acked, Settlement.REQUEUE: self.requeued, Settlement.REPLACED: self.replaced}
+        return {
+            Settlement.ACK: self.acked,
+            Settlement.REQUEUE: self.requeued,
+            Settlement.RELEASE: self.released,
+            Settlement.REPLACED: self.replaced,
+        }
 
 
 class Outbox:

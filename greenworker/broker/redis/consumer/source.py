@@ -17,7 +17,7 @@ import json
 import logging
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
 from redis.exceptions import ResponseError
@@ -136,6 +136,10 @@ class RedisSource(Source):
 
     def set_prefetch(self, count: int) -> None:
         self._prefetcher.prefetch = max(1, count)
+        self.wake()
+
+    def set_queue_limits(self, limits: Mapping[str, int]) -> None:
+        self._prefetcher.limits = limits
         self.wake()
 
     def set_prefetch_bytes(self, size: int) -> None:
@@ -325,7 +329,8 @@ class RedisSource(Source):
 
     def _settle_and_take(self, settled: Settled, meanwhile: Callable[[], object], *, idle: bool) -> None:
         """Renew the lease if it is due, send the settlements in ``settled``, and take new messages or wait for them."""
-        self._requeue(settled.requeued)
+        self._requeue(settled.released, is_redelivery=False)
+        self._requeue(settled.requeued, is_redelivery=True)
         self._prefetcher.settled(settled.replaced)
         steps: list[PipelineStep] = []
         statuses: list[LeaseStatus] = []  # this and ``held`` each get one reply if the lease is due
@@ -376,9 +381,9 @@ class RedisSource(Source):
         finally:
             self._prefetcher.stopped = stopped
 
-    def _requeue(self, tags: Sequence[str]) -> None:
+    def _requeue(self, tags: Sequence[str], *, is_redelivery: bool) -> None:
         if tags:
-            self._restorer.requeue(tags)
+            self._restorer.requeue(tags, is_redelivery=is_redelivery)
             self._prefetcher.settled(tags)
             self._prefetcher.more = True
 
