@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from greenworker.green.block_timer import SATURATED
+
 MIN_IN_DATABASE = 2  # one task computes while the other waits
 MIN_SAMPLES, MIN_PERIOD = 4, 0.1  # for a mean time in the database; the second in seconds
-SATURATED = 0.85  # the event loop's busy share above which more tasks in the database cannot help
 SLOWER, MUCH_SLOWER = 1.5, 4.0  # times the earlier mean. Doubling the tasks at a bottleneck doubles their time
 RETRY_PERIODS, MAX_RETRY_DELAY = 20, 30.0  # until a failed doubling is tried again; the second in seconds
 

@@ -13,7 +13,7 @@ from greenworker.base.records import record
 from greenworker.base.units import parse_duration
 from greenworker.errors import SettingsError
 from greenworker.limits.breaker import MAX_PAUSE, BreakerRule
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import (
     LimitKey,
     MaxRunning,
@@ -54,7 +54,7 @@ class LimitOptions:
     """A task's parsed limits, each None if unset. ``shared_...`` is True if the limit applies across all workers.
 
     ``rate_limit`` is a rate without a key, which the task has together with the others of ``rate_budget``, if that is
-    set. ``gates`` has the limits that use side queues, ``max_running`` among them.
+    set. ``keyed`` has the limits that use side queues, ``max_running`` among them.
     """
 
     rate_limit: str | float | None
@@ -64,7 +64,7 @@ class LimitOptions:
     unique: Unique | None
     rate_budget: str = ""
     burst: int = 1
-    gates: tuple[Gate, ...] = ()
+    keyed: tuple[KeyedLimit, ...] = ()
 
     @property
     def needing_store(self) -> list[str]:
@@ -72,8 +72,8 @@ class LimitOptions:
         needed = {
             "max_running": self.max_running,
             "unique": self.unique,
-            "rate_limit": any(gate.rate for gate in self.gates),
-            "pause_after": any(gate.breaker for gate in self.gates),
+            "rate_limit": any(each.rate for each in self.keyed),
+            "pause_after": any(each.breaker for each in self.keyed),
         }
         return [name for name, limit in needed.items() if limit]
 
@@ -125,7 +125,7 @@ def limits_of(task: LimitedTask) -> LimitOptions:
     options, (name, section) = own_options(task), limit_section(task)
     limits = read_limits(f"task {task.name}", options, task.declared_function)
     if section is None:
-        return replace(limits, gates=_gates(task.name, "", limits, {}))
+        return replace(limits, keyed=_keyed_limits(task.name, "", limits, {}))
     timed: dict[str, tuple[LimitKey, dict[str, Any]]] = {}
     for key in (*OPTIONS, "pause_after"):
         if (value := getattr(section, key)) is None:  # one at a time, so that an error has the right line
@@ -149,7 +149,7 @@ def limits_of(task: LimitedTask) -> LimitOptions:
         limits,
         rate_budget=pattern if section.rate_limit else "",
         burst=section.burst or 1,
-        gates=_gates(task.name, pattern, limits, timed, own_running=section.max_running is None),
+        keyed=_keyed_limits(task.name, pattern, limits, timed, own_running=section.max_running is None),
     )
 
 
@@ -165,25 +165,25 @@ def _breaker_rule(task: LimitedTask, name: str, section: LimitSettings, words: l
     return BreakerRule(int(words[0]), parse_duration(words[-1]), exceptions, section.max_pause or MAX_PAUSE)
 
 
-def _gates(
+def _keyed_limits(
     task: str,
     pattern: str,
     limits: LimitOptions,
     timed: Mapping[str, tuple[LimitKey, Mapping[str, Any]]],
     *,
     own_running: bool = True,
-) -> tuple[Gate, ...]:
+) -> tuple[KeyedLimit, ...]:
     """Combine the limits that have the same key and budget. ``pattern`` is the budget of a section with ``shared``."""
     parts = [(pattern, *timed[name]) for name in ("pause_after", "rate_limit") if name in timed]
     if (running := limits.max_running) is not None:
         fields = {"count": running.count, "shared_running": limits.shared_running}
         parts.append(("" if own_running else pattern, running.key, fields))
-    gates: dict[tuple[str, str, str], Gate] = {}
+    keyed: dict[tuple[str, str, str], KeyedLimit] = {}
     for budget, key, given in parts:
         index = budget, key.kind, key.name
-        gate = gates.get(index) or Gate(budget or task, key, bool(budget), shared_rate=limits.shared_rate)
-        gates[index] = replace(gate, **given)
-    return tuple(gates.values())
+        each = keyed.get(index) or KeyedLimit(budget or task, key, bool(budget), shared_rate=limits.shared_rate)
+        keyed[index] = replace(each, **given)
+    return tuple(keyed.values())
 
 
 def exception_classes_named(where: str, names: Iterable[str]) -> tuple[type[BaseException], ...]:

@@ -244,7 +244,9 @@ def _is_task(item: Any) -> bool:
 
 def _since(task: Mapping[str, Any]) -> str:
     started = task.get("time_start")
-    return f"for {format_elapsed(time.time() - started)}" if isinstance(started, (int, float)) else "waiting"
+    if isinstance(started, (int, float)):
+        return f"for {format_elapsed(time.time() - started)}"
+    return f"waiting for {task['waits_for']}" if task.get("waits_for") else "waiting"
 
 
 def _until(eta: Any) -> str:

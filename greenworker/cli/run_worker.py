@@ -38,7 +38,6 @@ from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drive
 from greenworker.green.roots.contexts import install_lazy_roots
 from greenworker.middleware.django_connections import share_connections
 from greenworker.middleware.release import uses_django
-from greenworker.pool.paced import PacedPool
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
@@ -143,8 +142,8 @@ def _run(
             share=settings.worker.share_database_connections,
             reuse_max=controller.engine.connection_reuse(controller.app),
         )
-        if isinstance(controller.pool, PacedPool):
-            database.report_to(controller.pool)
+        if controller.execution.database_gate is not None:
+            controller.execution.database_gate.guard(database)
     finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
         announce(banner(controller))

@@ -149,7 +149,6 @@ class Consumer:
             parts.settings.worker.deferred_limit,
             parts.prefetch_bytes,
         )
-        self.pacing = Pacing(parts, self.intake, self.prefetch)
         self.queues = ConsumedQueues(
             parts.queues,
             lambda: parts.results.full,
@@ -157,6 +156,7 @@ class Consumer:
             strict_order=parts.settings.worker.queue_order == "strict",
             changed_at=parts.changed_at,
         )
+        self.pacing = Pacing(parts, self.intake, self.prefetch, self.queues)
         self.control_state = ControlState(parts.changed_at, self._apply_command)
         self.shared_revokes = SharedRevokes(revoke_store(parts.settings))
         self.closing = threading.Event()
@@ -388,9 +388,7 @@ class Consumer:
                 logger.exception("A scheduled call failed in the consumer loop: %r", call)
         if self.source is not None and not self.closing.is_set():
             services = self.parts.services
-            for_children = 0 if self.parts.settings.worker.disable_prefetch else services.extra_prefetch()
-            waiting = services.dispatcher.deferred + for_children
-            self.prefetch.apply(self.source, waiting, services.ledger.moving)
+            self.prefetch.apply(self.source, services.dispatcher.deferred, services.ledger.moving)
             if services.dispatcher.started:
                 self.prefetch.apply_bytes(self.source, services.crash_count())
             self.queues.apply(self.source)

@@ -135,6 +135,7 @@ class ConsumerNode:
         self.ledger = parts.services.ledger
         self.history = parts.history
         self.dispatcher = parts.services.dispatcher
+        self.scheduler = parts.services.scheduler
         self.pool = parts.pool
         self.pool_size = parts.pool_size
         self.revocations = parts.revocations

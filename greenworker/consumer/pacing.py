@@ -4,7 +4,7 @@ The count covers:
 
 * the messages that do not wait for a slot, such as those of running tasks with late acks;
 * as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD;
-* the jobs that the pool holds back, so that other tasks can pass them.
+* the tasks that the scheduler holds, so that others can pass them: see ``scheduling/look_ahead``.
 
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
 them. It grows at once, with a margin, and shrinks rarely, because a change takes round trips on RabbitMQ.
@@ -13,19 +13,24 @@ them. It grows at once, with a margin, and shrinks rarely, because a change take
 from __future__ import annotations
 
 import math
-from collections import deque
+import sys
+from collections import Counter, deque
 from typing import NamedTuple
 
+from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.source import Source
 from greenworker.consumer.parts import WorkerParts
-from greenworker.consumer.queues import Prefetch
+from greenworker.consumer.queues import ConsumedQueues, Prefetch
 from greenworker.consumer.strategy import Intake
+from greenworker.execution.request import Stage
+from greenworker.scheduling.look_ahead import MIN_KEPT, LookAhead, Returning
 
 HORIZON = 2.0  # seconds of work
 MIN_AHEAD = 64  # enough to keep the acks of a burst of fast tasks batched
 FILL_ROUNDS = 16  # with early acks, this many round trips to the broker fill an idle pool of any size
 INTERVAL = 0.02  # seconds between updates
-SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between increases for held jobs
+SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between reviews of the held tasks
+REVIEW_COST = 1e-5  # seconds added to that interval for each task in the worker, since a review counts them
 MIN_POLL = 0.001  # seconds
 SHRINK_INTERVAL = 5.0  # seconds
 SHRINK_THRESHOLD = 0.8  # shrink only to this fraction or less
@@ -36,21 +41,24 @@ class Load(NamedTuple):
 
     slots: int
     running: int = 0
-    waiting: int = 0  # for a slot
-    held: int = 0  # those of the waiting that other tasks could pass
+    waiting: int = 0  # in the scheduler
     unacked: int = 0  # neither waiting nor covered by the headroom for deferred tasks
-    started: int = 0  # in total; all that were received and do not wait for a slot
+    started: int = 0  # in total; all that were received and do not wait
     finished: int = 0  # in total
 
 
 class Pacer:
-    """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now."""
+    """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now.
 
-    def __init__(self, slots: int, *, looks_ahead: bool = True) -> None:
+    If it ``is_cautious``, only finished tasks make it take more ahead than prefork does.
+    """
+
+    def __init__(self, slots: int, *, looks_ahead: bool = True, is_cautious: bool = False) -> None:
         self._looks_ahead = looks_ahead
+        self._is_cautious = is_cautious
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
-        self._held = self._peak = self._started = 0
-        self._held_at = self._shrink_at = -math.inf
+        self._peak = self._started = 0
+        self._shrink_at = -math.inf
         self.count = self._min_ahead(slots)
 
     def update(self, now: float, load: Load, bound: int) -> float:
@@ -60,12 +68,10 @@ class Pacer:
         """
         free = max(0, load.slots - load.running)
         ahead = max(self._min_ahead(load.slots), self._recently_finished(now, load.finished))
-        if now >= self._held_at + SLOW_INTERVAL:  # slowly, because most jobs are held only for a moment
-            self._held, self._held_at = load.held if free else 0, now
         # Those that have just started may be about to be acked early, so they count from the next update.
         fresh, self._started = max(0, load.started - self._started), load.started
         unacked = max(0, load.unacked - fresh)
-        needed = unacked + min(self._held, load.held) + ahead
+        needed = unacked + ahead
         ample = min(bound, needed + ahead // 2 + (0 if load.waiting else min(unacked, free)))
         self._peak = max(self._peak, ample)
         if needed > self.count:
@@ -80,6 +86,8 @@ class Pacer:
         return INTERVAL if free else SLOW_INTERVAL  # the start of a task with a late ack does not wake the loop
 
     def _min_ahead(self, slots: int) -> int:
+        if self._is_cautious:
+            return MIN_KEPT
         return max(MIN_AHEAD if self._looks_ahead else 1, slots // FILL_ROUNDS)
 
     def _recently_finished(self, now: float, finished: int) -> int:
@@ -95,24 +103,42 @@ class Pacer:
 
 
 class Pacing:
-    """Measures the worker's load for a Pacer. Used only by the consumer's loop."""
+    """Measures the worker's load for a Pacer and a LookAhead, and acts on their answers. Used only by the loop."""
 
-    def __init__(self, parts: WorkerParts, intake: Intake, prefetch: Prefetch) -> None:
+    def __init__(self, parts: WorkerParts, intake: Intake, prefetch: Prefetch, queues: ConsumedQueues) -> None:
         self._intake = intake
         self._parts = parts
         self._prefetch = prefetch
+        self._queues = queues
         self._disabled = parts.settings.worker.disable_prefetch
+        self._returning = Returning.NEVER
+        if driver_class_for(parts.settings.broker.url[0]).can_release:
+            self._returning = Returning.RELEASE
+        elif parts.app.publisher.can_park:
+            self._returning = Returning.REPUBLISH
         self._pacer: Pacer | None = None
-        self._due_at = self._had_room_at = 0.0  # monotonic
+        self._look_ahead: LookAhead | None = None
+        self._limits: dict[str, int] = {}  # of the queues, as the source has them
+        self._needs_review = False
+        self._due_at = self._review_at = self._had_room_at = 0.0  # monotonic
 
     def begin(self) -> None:
         """Start afresh, for a new connection."""
         parts = self._parts
-        paced = self._disabled or parts.settings.origin("worker", "prefetch_multiplier").is_default
+        can_release = self._returning is Returning.RELEASE
+        is_auto = parts.settings.worker.has_auto_concurrency and parts.pool.capabilities.green
+        # With ``auto``, a multiple of the slots is only an upper bound: it has nothing to do with what runs at once.
+        is_fixed = not (self._disabled or is_auto or parts.settings.origin("worker", "prefetch_multiplier").is_default)
         # Each change would pass a single active consumer's turn on. A queue that we do not declare may have one.
-        paced = paced and all(queue.declare and not queue.has_single_consumer for queue in parts.queues.values())
-        self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled) if paced else None
-        self._prefetch.paced = None if self._pacer is None else self._pacer.count
+        may_change = can_release or all(each.declare and not each.has_single_consumer for each in parts.queues.values())
+        self._pacer = self._look_ahead = self._prefetch.paced = None
+        self._limits = {}
+        if may_change and not is_fixed:
+            is_cautious = is_auto and not (can_release or self._disabled)
+            self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
+            self._prefetch.paced = self._pacer.count
+        if may_change and not self._disabled:
+            self._look_ahead = LookAhead(self._returning, parts.prefetch_bytes // 2, is_fixed=is_fixed)
 
     def update(self, source: Source) -> float:
         """Update the prefetch of ``source`` if that is due. Return the seconds that the loop may wait."""
@@ -124,6 +150,10 @@ class Pacing:
             self._due_at = now + INTERVAL
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._prefetch.pace(source, self._pacer.count)
+        if self._parts.pool.pending or self._needs_review:
+            if now >= self._review_at:
+                self._review(source, now)
+            wait = min(wait, self._review_at - now)
         if not self._disabled:
             return wait
         if self.room():
@@ -134,30 +164,58 @@ class Pacing:
 
     def room(self) -> int:
         """Return how many messages could start right now, for ``disable_prefetch``."""
-        pool, services = self._parts.pool, self._parts.services
-        if pool.waiting or services.extra_prefetch() or services.spread_waiting():
+        pool = self._parts.pool
+        if self._waiting():
             return 0
         # No more than are running, because the new ones may turn out to wait for a child or for the CPU.
         return max(0, min(pool.size - self._in_hand(), max(1, pool.busy)))
+
+    def _review(self, source: Source, now: float) -> None:
+        """Look further past the held tasks, or return those that would wait too long."""
+        services = self._parts.services
+        self._review_at = now + SLOW_INTERVAL + REVIEW_COST * len(services.ledger)
+        self._needs_review = bool(self._parts.pool.pending)
+        services.dispatcher.park_rate_backlogs()
+        if self._look_ahead is None:
+            return
+        plan = self._look_ahead.review(now, services.scheduler.backlogs(), self._prefetch.target(), self._unsettled)
+        if plan.limits != self._limits:
+            self._limits = plan.limits
+            source.set_queue_limits(plan.limits)
+        are_all_limited = bool(plan.limits) and plan.limits.keys() >= set(self._queues.names)
+        self._prefetch.ceiling = sum(plan.limits.values()) if are_all_limited else sys.maxsize
+        self._prefetch.look_ahead = plan.extra
+        self._prefetch.pace(source, self._prefetch.paced)
+        for (task, queue), count in plan.returns.items():
+            if self._returning is Returning.RELEASE:
+                services.dispatcher.release(task, queue, count)
+            else:
+                services.dispatcher.republish_last(task, queue, count)
+
+    def _unsettled(self) -> Counter[str]:
+        deliveries = (request.delivery for request in self._parts.services.ledger.at(*Stage))
+        return Counter(each.queue for each in deliveries if each.settled is None)
+
+    def _waiting(self) -> int:
+        """Return the number of tasks that wait in line, without those that the headroom covers."""
+        services = self._parts.services
+        return services.scheduler.in_line - services.dispatcher.waiting_for_rates
 
     def _in_hand(self) -> int:
         services = self._parts.services
         return len(services.ledger) - services.dispatcher.deferred
 
     def _load(self, source: Source) -> Load:
-        pool, services = self._parts.pool, self._parts.services
-        received, waiting = self._intake.received, pool.waiting + services.spread_waiting()
-        elsewhere = services.dispatcher.deferred + services.ledger.moving
-        if self._disabled:
-            waiting += services.extra_prefetch()
-        else:
-            elsewhere += services.extra_prefetch()
+        pool = self._parts.pool
+        services = self._parts.services
+        waiting = self._waiting()
+        elsewhere = min(services.dispatcher.deferred + services.ledger.moving, self._prefetch.headroom)
+        received = self._intake.received - services.dispatcher.release_count
         return Load(
             pool.size,
             pool.busy,
             waiting,
-            held=0 if self._disabled else pool.held,
-            unacked=max(0, source.unsettled - waiting - min(elsewhere, self._prefetch.headroom)),
+            unacked=max(0, source.unsettled - waiting - elsewhere),
             started=received - waiting,
             finished=received - len(services.ledger),
         )

@@ -21,10 +21,10 @@ from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.base import LoopWaiter
 from greenworker.middleware.history import TaskHistory
-from greenworker.middleware.task_controls import TaskControls
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.results.store import PendingResults
+from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.service.handover import Handover
 from greenworker.settings import Settings
 from greenworker.watchdog.loop_monitor import LoopWatch

@@ -15,8 +15,9 @@ Invariants:
 
 The prefetch is the number of unsettled messages this worker may hold: the number of slots times ``[worker]
 prefetch_multiplier``, or less if it is paced (consumer/pacing), plus headroom for messages that need no slot (deferred
-tasks, and messages being moved to another queue). Without the headroom, those would block other deliveries. The
-prefetch changes in a few large steps, because on quorum queues every change requires a new consumer.
+tasks, and messages being moved to another queue), and the look-ahead (scheduling/look_ahead). Without the headroom,
+those would block other deliveries. The prefetch changes in a few large steps, because on quorum queues every change
+requires a new consumer.
 
 The total size of prefetched messages is limited too. The limit is lower while the worker holds tasks that may have been
 running when a process crashed, because their size may have caused the crash. It is also lower until the first task has
@@ -235,6 +236,8 @@ class Prefetch:
     def __init__(self, pool: Pool, multiplier: float, deferred_limit: int, max_bytes: int = sys.maxsize) -> None:
         self.adjustment = 0
         self.paced: int | None = None  # the part of ``base`` that is needed now; None means all of it
+        self.look_ahead = 0  # for the tasks that the scheduler holds
+        self.ceiling = sys.maxsize  # the sum of the queues' own limits, if all have one
         self._max_bytes = self._bytes = max_bytes
         self._tasks_started = False
         self._pool = pool
@@ -258,7 +261,7 @@ class Prefetch:
         count = self.base + self.adjustment
         if self.paced is not None:
             count = min(count, self.paced + max(0, self.adjustment))
-        return max(1, count) + self.headroom
+        return min(max(1, count) + self.headroom + self.look_ahead, self.ceiling)
 
     def begin_bytes(self) -> int:
         """Return the limit on the total size of unsettled messages for a new connection."""
@@ -267,7 +270,7 @@ class Prefetch:
         return self._bytes
 
     def apply_bytes(self, source: Source, crash_count: int) -> None:
-        """Update the byte limit once tasks have started. For ``crash_count``, see middleware/poison."""
+        """Update the byte limit once tasks have started. For ``crash_count``, see scheduling/gates/quarantine."""
         self._tasks_started = True
         size = max(1, self._max_bytes // CAUTION_FACTOR ** min(crash_count, 8))
         if size != self._bytes:
@@ -276,7 +279,8 @@ class Prefetch:
 
     def begin(self) -> int:
         """Return the prefetch count for a new connection, which has no deferred requests yet."""
-        self._deferred_headroom = self._moving_headroom = 0
+        self._deferred_headroom = self._moving_headroom = self.look_ahead = 0
+        self.ceiling = sys.maxsize
         self._applied = self.target()
         return self._applied
 
@@ -286,7 +290,7 @@ class Prefetch:
         self._moving_headroom = headroom_for(moving, self._moving_headroom, MOVING_LIMIT)
         self._set(source)
 
-    def pace(self, source: Source, count: int) -> None:
+    def pace(self, source: Source, count: int | None) -> None:
         """Set ``paced``, and update the prefetch of ``source`` if needed."""
         self.paced = count
         self._set(source)

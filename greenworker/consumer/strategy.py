@@ -20,7 +20,6 @@ from greenworker.base.records import record
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import AppError, MalformedMessage, NotRegistered, UnsignedMessage
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.request import Request, identity_of
@@ -29,6 +28,8 @@ from greenworker.protocol.dead_letters import MALFORMED, UNSIGNED
 from greenworker.protocol.message import Limits, TaskMessage, decode_task, salvage_task
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.signing import check_signature
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.scheduler import Scheduler
 
 logger = logging.getLogger(__name__)
 
@@ -49,20 +50,19 @@ class TaskServices:
     """The services that process incoming messages. They all outlive the connection.
 
     ``set_aside`` is called for each message before it is decoded, and returns True if it has diverted a message that
-    may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see middleware/poison. For
-    ``paused`` and ``set_aside_paused``, see middleware/task_controls.
+    may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see
+    scheduling/gates/quarantine. For ``paused`` and ``set_aside_paused``, see scheduling/gates/task_controls.
     """
 
     ledger: Ledger
     dispatcher: Dispatcher
+    scheduler: Scheduler
     settler: Settler
     dead_letters: DeadLetters
     middleware: MiddlewareStack
     clock: Clock
     set_aside: Callable[[Delivery], bool] | None = None
     crash_count: Callable[[], int] = lambda: 0
-    extra_prefetch: Callable[[], int] = lambda: 0  # for tasks that wait for a child process
-    spread_waiting: Callable[[], int] = lambda: 0  # tasks that do so too, but count as waiting for a slot
     paused: Mapping[str, str] = field(default_factory=dict)
     set_aside_paused: Callable[[str, Delivery], bool] = lambda pattern, delivery: False
 
@@ -164,7 +164,9 @@ class DefaultStrategy:
         services.ledger.add(request)
         try:
             hooks = services.middleware.returned if request.returned else services.middleware.new
-            for hook in hooks.on_received:
+            released = services.dispatcher.released
+            is_back = released and released.pop(request.identity, False)
+            for hook in hooks.on_received_again if is_back else hooks.on_received:
                 hook(request)
             if delivery.redelivered and _delivery_count(delivery) >= MAX_RETURNS:
                 services.dispatcher.republish(request)

@@ -165,12 +165,12 @@ def max_running(
     keeps that limit's key and scope. This needs Redis, as broker or result backend, or the embedded broker. Celery
     nodes do not support this command.
     """
-    gate = node.task_controls.set_max_running(task_name, count)
-    if gate is None:
+    limit = node.task_controls.set_max_running(task_name, count)
+    if limit is None:
         return {"ok": f"{task_name} has no max_running"}
-    key = "" if gate.key.kind == "task" else f" per {gate.key.kind} {gate.key.name}"
-    scope = "in the cluster" if gate.shared_running else "in each worker"
-    return {"ok": f"{gate.budget}: at most {gate.count} at once{key} {scope}"}
+    key = "" if limit.key.kind == "task" else f" per {limit.key.kind} {limit.key.name}"
+    scope = "in the cluster" if limit.shared_running else "in each worker"
+    return {"ok": f"{limit.budget}: at most {limit.count} at once{key} {scope}"}
 
 
 @commands.control

@@ -74,7 +74,10 @@ def reserved(node: Node) -> Any:
 
     This includes tasks that are waiting for their rate limit.
     """
-    return [_describe(request, node.hostname) for request in _requests_in(node, "reserved")]
+    return [
+        {**_describe(request, node.hostname), "waits_for": _waits_for(node, request)}
+        for request in _requests_in(node, "reserved")
+    ]
 
 
 @commands.inspect
@@ -143,7 +146,7 @@ def task_history(
     nodes do not support this command.
     """
     now = time.time()
-    held = (_held(each, now) for each in node.ledger.at(*HELD_STAGES) if matches(search, each.id, each.name))
+    held = (_held(node, each, now) for each in node.ledger.at(*HELD_STAGES) if matches(search, each.id, each.name))
     found = (
         task
         for task in itertools.chain(held, node.history.find(search))
@@ -156,12 +159,18 @@ def task_history(
     return [task.as_json() for task in heapq.nlargest(min(n, MAX_HISTORY), found, key=lambda task: task.at)]
 
 
-def _held(request: Request, now: float) -> PastTask:
+def _held(node: Node, request: Request, now: float) -> PastTask:
     state = {"active": "STARTED", "scheduled": SCHEDULED}.get(_state_of(request), "RECEIVED")
     at = now - (time.monotonic() - (request.started_at or request.received_at))
     eta = request.message.eta
     due = eta.timestamp() if eta and state == SCHEDULED else None
-    return PastTask(request.id, request.name, request.delivery.queue, state, request.message.retries + 1, at, due=due)
+    task = PastTask(request.id, request.name, request.delivery.queue, state, request.message.retries + 1, at, due=due)
+    return task._replace(waits_for=_waits_for(node, request))
+
+
+def _waits_for(node: Node, request: Request) -> str | None:
+    wait = node.scheduler.waits_for(request)
+    return None if wait is None else wait.text
 
 
 @commands.inspect
@@ -215,10 +224,10 @@ def _requests_in(node: Node, state: str) -> Iterator[Request]:
 
 
 def _state_of(request: Request) -> str:
-    """Return ``active`` (running), ``scheduled`` (waiting for its ETA) or ``reserved`` (for a slot or rate limit)."""
+    """Return ``active`` (running), ``scheduled`` (waiting for its ETA) or ``reserved`` (due, but not started)."""
     if request.stage is Stage.RUNNING:
         return "active"
-    if request.stage is Stage.DEFERRED and request.message.eta is not None:
+    if request.stage is Stage.DEFERRED:
         return "scheduled"
     return "reserved" if request.stage in HELD_STAGES else "ready"
 
@@ -319,6 +328,8 @@ def active_queues(node: Node) -> Any:
 def queue_overview(node: Node) -> Any:
     """Report the app's queues, and the tasks that wait here for their ETA or rate limit, for app/remote/survey."""
     delayed = Counter(request.delivery.queue for request in node.ledger.at(Stage.DEFERRED))
+    for (_, queue), count in node.scheduler.rate_backlogs().items():
+        delayed[queue] += count
     return {
         "known_queues": node.app.known_queues(),
         "delayed": dict(delayed),
@@ -434,7 +445,7 @@ def concurrency(node: Node) -> Any:
     The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each name that has run. It is empty unless
     ``[worker] concurrency`` is ``auto``. Celery nodes do not support this command.
     """
-    return node.pool.limits()
+    return node.scheduler.statistics.limits()
 
 
 @commands.inspect
@@ -445,7 +456,7 @@ def services(node: Node) -> Any:
     a recent call, ``calls_per_minute``, ``refusals_per_minute``, all ``refusals`` so far, and the ``limit`` on its
     tasks at once with its ``reason``. Celery nodes do not support this command.
     """
-    return node.pool.services()
+    return node.scheduler.statistics.services()
 
 
 @commands.command("inspect", internal=True)

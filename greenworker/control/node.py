@@ -13,16 +13,17 @@ from greenworker.app.app import App
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.control.cluster import Cluster
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.middleware.history import TaskHistory
-from greenworker.middleware.task_controls import TaskControls
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.protocol.control_state import PersistedCommand
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.gates.task_controls import TaskControls
+from greenworker.scheduling.scheduler import Scheduler
 from greenworker.settings import Settings
 from greenworker.watchdog.loop_monitor import LoopWatch
 
@@ -92,6 +93,7 @@ class Node(Protocol):
     ledger: Ledger
     history: TaskHistory
     dispatcher: Dispatcher
+    scheduler: Scheduler
     pool: Pool
     pool_size: PoolSize
     revocations: Revocations

@@ -31,7 +31,6 @@ from greenworker.execution.request import Request, Stage
 from greenworker.green.block_timer import cpu_wait
 from greenworker.green.stacks import Location
 from greenworker.isolation.children import ChildProcess
-from greenworker.pool.paced import PacedPool
 from greenworker.protocol.results import SUCCESS
 from greenworker.watchdog.loop_monitor import locations
 
@@ -185,7 +184,7 @@ class Vitals:
             "queues": queues,
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
             "leaks": self._leaks(),
-            "swallowed": node.pool.policy.swallowed(now) if isinstance(node.pool, PacedPool) else {},
+            "swallowed": node.scheduler.statistics.policy.swallowed(now),
         }
 
     def _queues(self) -> list[str]:
@@ -194,8 +193,7 @@ class Vitals:
 
     def _waiting(self) -> list[Request]:
         """Return the requests that are due but have not started."""
-        held = self._node.ledger.at(Stage.WAITING, Stage.DEFERRED)
-        return [request for request in held if request.stage is Stage.WAITING or request.message.eta is None]
+        return self._node.ledger.at(Stage.WAITING)
 
     def _tasks(
         self, ended_at: Mapping[str, float], longest: Mapping[str, float], in_children: Mapping[str, str]
@@ -203,12 +201,11 @@ class Vitals:
         """Describe each name. ``age`` is the median of its running tasks, and ``waited`` the longest of the others."""
         node, now = self._node, time.monotonic()
         running, waiting = _by_name(node.ledger.at(Stage.RUNNING)), _by_name(self._waiting())
-        held_by = node.pool.held_by() if isinstance(node.pool, PacedPool) else {}
         names = heapq.nlargest(MAX_TASKS, {*running, *waiting, *ended_at}, key=lambda name: len(running.get(name, ())))
         tasks = {}
         for rank, name in enumerate(names):
             runs, others = sorted(running[name], key=lambda request: request.started_at), waiting[name]
-            is_deferred = any(request.stage is Stage.DEFERRED for request in others)
+            wait = node.scheduler.waits_for(others[0]) if others else None
             tasks[name] = {
                 "running": len(runs),
                 "age": now - runs[len(runs) // 2].started_at if runs else 0.0,
@@ -218,7 +215,7 @@ class Vitals:
                 "in_children": name in in_children,
                 "waiting": Counter(request.delivery.queue for request in others),
                 "waited": now - min((request.received_at for request in others), default=now),
-                "held_by": "rate" if is_deferred else held_by.get(name),
+                "held_by": wait and wait.reason,
                 "ended_ago": time.time() - ended_at[name] if name in ended_at else None,
                 "usual": max(
                     [*self._longest.get(name, ()), *([longest[name]] if name in longest else [])], default=None

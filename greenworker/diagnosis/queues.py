@@ -24,6 +24,12 @@ BOTTLENECKS = {
     "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
     "rate": ("the rate_limit of {task}", "raise it: greenworker control rate_limit {task} RATE"),
     "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
+    "memory": ("the memory budget, which holds back {task}", "raise [worker] memory_budget, or add workers"),
+    "quarantine": (
+        "that runs of {task} take turns, because a worker crashed while they ran",
+        "the workers' logs name the cause once it is found",
+    ),
+    "limit_store": ("the limit store, which does not answer", "restore it; the workers' logs have the error"),
     "pool": (
         "the database pool",
         "shorten the transactions, or raise [worker] database_connections or the pool's size",
@@ -185,5 +191,8 @@ def _cause(found: Deployment, node: Row, queue: str, sample: Mapping[str, int]) 
         "slots": is_full,
         "children": task["in_children"] and node["waiting_for_child"],
         "limit": "limit" in signs,
+        "memory": "memory" in signs,
+        "quarantine": "quarantine" in signs,
+        "limit_store": "limit_store" in signs,
     }
     return next(((key, name, task["line"]) for key, applies in holds.items() if applies), None)

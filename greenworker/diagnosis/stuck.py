@@ -58,7 +58,7 @@ def _exhausted(found: Deployment, node: Row) -> Iterator[tuple[str, Mapping[str,
         yield "All child processes are busy", {name: task for name, task in tasks.items() if task["in_children"]}, 0
     for name, task in tasks.items():
         limited = sum(each.get(name, 0) for each in found.limited.values())
-        if limited or task["held_by"] not in {None, "rate"}:
+        if limited or task["held_by"] in {"limit", "memory", "pool", "database"}:
             yield f"{name} is at its limit", {name: task}, limited
 
 

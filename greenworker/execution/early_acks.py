@@ -43,8 +43,10 @@ class EarlyAcks:
         timer: Timer,
         call_soon: Callable[[Callable[[], None]], None],
         source: Callable[[], Source | None],
+        *,
+        on_acked: Callable[[], None],
     ) -> None:
-        """``directory`` and ``key`` locate the in-flight file."""
+        """``directory`` and ``key`` locate the in-flight file. ``on_acked`` is called when no slot waits any longer."""
         self._directory = directory
         self._key = key
         self._timer = timer
@@ -57,7 +59,7 @@ class EarlyAcks:
         self._sent: list[Request] = []  # acked, but not yet confirmed
         self._scheduled = False
         self._warned = False
-        self.on_acked: Callable[[], None] = lambda: None  # called when no slot waits any longer
+        self._on_acked = on_acked
 
     def pending(self) -> int:
         """Return the number of slots that wait for their acks."""
@@ -138,7 +140,7 @@ class EarlyAcks:
                 request.inflight.mark(ACK_STORED)
             self._wake(request)
         if not self._waiting:
-            self.on_acked()
+            self._on_acked()
         return not (postponed or self._sent)
 
     def _wake(self, request: Request) -> None:

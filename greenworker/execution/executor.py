@@ -69,7 +69,7 @@ _OWN_FILES = BODY_CALLER_FILES | _AROUND_COROUTINES | {coroutines.__file__}
 
 
 class TaskExecutor:
-    """Executes the tasks of a greenworker App. Every method except ``__init__`` runs in a slot.
+    """Executes the tasks of a greenworker App. Its methods run in a slot, unless they say otherwise.
 
     ``started`` counts the runs of each task by name, for remote control and heartbeats. Slots update it without a lock,
     since it is only a statistic.
@@ -92,12 +92,14 @@ class TaskExecutor:
         on_stuck: OnStuck,
         limits: bool,
         ack_early: Callable[[Request], None] = lambda request: request.settle(ACK),
+        postpone: Callable[[Request], None] = lambda request: None,
         start_limits: StartLimits | None = None,
     ) -> None:
         """``on_overdue`` and ``on_stuck`` handle bodies that outlive their hard time limit: see TimeLimits.
 
-        ``limits`` says whether the pool can interrupt a running body. For ``ack_early`` see ``EarlyAcks.ack``. A child
-        process passes ``start_limits``, because its worker keeps the time limits.
+        ``limits`` says whether the pool can interrupt a running body. For ``ack_early`` see ``EarlyAcks.ack``, and
+        for ``postpone`` ``Dispatcher.postpone``. A child process passes ``start_limits``, because its worker keeps the
+        time limits.
         """
         self.started: Counter[str] = Counter()
         self._hostname = hostname
@@ -112,21 +114,22 @@ class TaskExecutor:
         self._on_stuck = on_stuck
         self._limits = limits
         self._ack_early = ack_early
+        self._postpone = postpone
         self._start_limits = start_limits or self._start_own_limits
 
     def perform(self, run: Run) -> None:
         """Run and settle the request that is the subject of ``run``."""
         request: Request = run.subject
         hooks = self._middleware.returned if request.returned else self._middleware.new
-        deferred = False
+        is_postponed = False
         try:
             if not self._may_start(request, hooks):
-                deferred = request.stage is not SETTLED  # with thread slots, it may already be running again
+                is_postponed = request.stage is not SETTLED
                 return
-            request.run = run  # with thread slots, ``submit`` may not have returned yet
+            request.run = run
             request.started_at = self._clock.monotonic()
             request.move(START)
-            outcome = self._reason_to_skip(request)
+            outcome = self.reason_to_skip(request) or self._outcome_of_duplicate(request)
             if outcome is None and not request.acks_late:
                 self._ack_early(request)
                 outcome = request.stopping
@@ -156,12 +159,14 @@ class TaskExecutor:
             # Wait first: an immediate requeue would keep the worker busy with this one message.
             self._timer.call_later(REQUEUE_DELAY, functools.partial(self._requeue, request))
         finally:
-            if not deferred:
+            if is_postponed:
+                self._postpone(request)
+            else:
                 for on_release in hooks.on_release:
                     on_release(request)
 
     def _may_start(self, request: Request, hooks: HookLists) -> bool:
-        """Return False if the request was deferred or requeued. The caller must not settle it then."""
+        """Return False if the request must wait again, or was requeued. The caller must not settle it then."""
         for may_start in hooks.may_start:
             if not may_start(request):
                 return False
@@ -177,8 +182,8 @@ class TaskExecutor:
         request.leave_inflight()
         self._ledger.remove(request)
 
-    def _reason_to_skip(self, request: Request) -> Outcome | None:
-        """Return an outcome if the request must not run: it was revoked or expired while queued, or has a result."""
+    def reason_to_skip(self, request: Request) -> Outcome | None:
+        """Return an outcome if the request must not run: it is revoked or has expired. Never blocks."""
         if request.stopping is not None:
             return request.stopping
         message, revocations = request.message, self._revocations
@@ -186,7 +191,10 @@ class TaskExecutor:
             return Revoked("revoked")
         if message.expires is not None and message.expires <= self._clock.utcnow():
             return Revoked("expired")
-        if SENT_AGAIN in message.headers and self._settler.has_result(request):
+        return None
+
+    def _outcome_of_duplicate(self, request: Request) -> Outcome | None:
+        if SENT_AGAIN in request.message.headers and self._settler.has_result(request):
             return Ignored()
         return None
 

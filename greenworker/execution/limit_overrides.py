@@ -24,19 +24,15 @@ class TaskLimits:
         self,
         tasks: Registry[Task],
         rates: RateLimits,
-        rate_changed: Callable[[str], None],
         changes: StateTable,
         changed_at: StateTable,
     ) -> None:
-        """``rate_changed`` is called with the name of a task whose rate limit has changed.
-
-        ``changes`` persists the overrides: task name -> option -> value. For ``changed_at`` see
+        """``changes`` persists the overrides: task name -> option -> value. For ``changed_at`` see
         ControlState in consumer/consumer.py.
         """
         self.close_breakers: Callable[[str, str | None], list[str]] = lambda pattern, key: []  # see Breakers.close
         self._tasks = tasks
         self._rates = rates
-        self._rate_changed = rate_changed
         self._changes = changes
         self._changed_at = changed_at
         self._originals: dict[str, dict[str, Any]] = {}  # the values in the code of overridden options
@@ -54,7 +50,6 @@ class TaskLimits:
         parse_rate(rate)
         self._changed_at.put({f"{RATE} {name}": now()})
         self._change(task, {"rate_limit": rate}, reset=rate is None)
-        self._rate_changed(name)
 
     def set_time(self, name: str, soft: float | None, hard: float | None) -> None:
         """Set a task's time limits in seconds. None means no limit, but if both are None, restore the code's.

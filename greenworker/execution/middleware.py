@@ -30,6 +30,7 @@ class Middleware:
     """
 
     redeliveries_only = False  # only for redelivered messages, which some worker has held before
+    announces = False  # its ``on_received`` tells the world, so it is not repeated for a message that we have returned
     runs_in_child = False  # for a task in a child process, the child calls ``before_run`` and ``after_run`` on its copy
 
     @property
@@ -65,10 +66,9 @@ class Middleware:
         """Called when a message is republished as ``outgoing``, to another queue or with a delay. Must not block."""
 
     def may_start(self, request: Request) -> bool:
-        """Return whether the request may run now. Runs in its slot.
+        """Prepare the run in its slot. Return False to send the request back to the scheduler.
 
-        A middleware that returns False must settle the request, or resubmit it to the dispatcher later. If
-        ``request.stopping`` is set, the body will not run, and that is its outcome.
+        This is for what may block. A condition for starting belongs into a gate (``scheduling/gates``).
         """
         raise NotImplementedError
 
@@ -97,6 +97,7 @@ class HookLists:
 
     on_refused: Sequence[Callable[[Delivery, TaskMessage | None, MalformedMessage | NotRegistered], None]]
     on_received: Sequence[Callable[[Request], None]]
+    on_received_again: Sequence[Callable[[Request], None]]
     on_moved: Sequence[Callable[[Outgoing], None]]
     may_start: Sequence[Callable[[Request], bool]]
     before_run: Sequence[Callable[[Request], None]]
@@ -140,9 +141,11 @@ class MiddlewareStack:
 def _collect_hooks(middleware: Sequence[Middleware]) -> HookLists:
     inwards, outwards = middleware, middleware[::-1]
     in_worker = [each for each in inwards if not each.runs_in_child]
+    receivers = [each for each in inwards if each.uses_hook(Middleware.on_received)]
     return HookLists(
         on_refused=[each.on_refused for each in inwards if each.uses_hook(Middleware.on_refused)],
-        on_received=[each.on_received for each in inwards if each.uses_hook(Middleware.on_received)],
+        on_received=[each.on_received for each in receivers],
+        on_received_again=[each.on_received for each in receivers if not each.announces],
         on_moved=[each.on_moved for each in inwards if each.uses_hook(Middleware.on_moved)],
         may_start=[each.may_start for each in inwards if each.uses_hook(Middleware.may_start)],
         before_run=[each.before_run for each in inwards if each.uses_hook(Middleware.before_run)],

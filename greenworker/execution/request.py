@@ -33,8 +33,8 @@ class Stage(enum.Enum):
     __hash__ = object.__hash__  # Enum's own is written in Python, and every move hashes two members
 
     RECEIVED = "received"
-    DEFERRED = "deferred"  # waiting in memory for its ETA or rate limit
-    WAITING = "waiting"  # queued in the pool
+    DEFERRED = "deferred"  # waiting in memory for its ETA
+    WAITING = "waiting"  # due, and with the scheduler
     RUNNING = "running"  # in a slot, where its body runs unless it is skipped
     FINISHED = "finished"  # has an outcome that is being settled
     SETTLED = "settled"  # acked, requeued, replaced or dropped
@@ -59,12 +59,11 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
         Move.SETTLE: Stage.SETTLED,  # parked on the broker, or requeued
     },
     Stage.DEFERRED: {
-        Move.DEFER: Stage.DEFERRED,  # its ETA has passed, but its rate limit applies
+        Move.DEFER: Stage.DEFERRED,  # the wall clock has been set back
         Move.SUBMIT: Stage.WAITING,
         Move.SETTLE: Stage.SETTLED,
     },
     Stage.WAITING: {
-        Move.DEFER: Stage.DEFERRED,  # its task has a new rate limit
         Move.START: Stage.RUNNING,  # even if expired or revoked: settling that outcome needs a slot too
         Move.SETTLE: Stage.SETTLED,  # requeued
     },
@@ -127,7 +126,7 @@ class Request:
 
     * Immutable: ``message``, ``identity`` (see ``identity_of``), ``task``, ``received_at``, ``acks_late``.
     * Written by the loop: ``delivery`` (a redelivery replaces it), ``returned`` (the message was redelivered, on this
-      queue or an earlier one), ``timer``, and ``run``, which the slot also sets.
+      queue or an earlier one), and ``timer``. The scheduler writes ``run``.
     * Written by its slot: ``started_at``, ``hostname``, ``limits``, ``child``, and ``runtime`` (seconds) once there is
       an outcome.
     * ``stopping`` is written by whatever interrupts the body (time limit, shutdown, revoke) or drops the request before

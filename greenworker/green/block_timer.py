@@ -23,6 +23,7 @@ from greenlet import getcurrent, gettrace, settrace
 from greenworker.green.base import Backend
 
 MIN_BLOCK = 0.03  # seconds; shorter ones do not count
+SATURATED = 0.8  # the event loop counts as saturated if ``busy_time`` grows by this share of the time
 RECENT_BLOCKS = 100
 
 OnBlock = Callable[[object, float], None]
@@ -175,6 +176,11 @@ def call_uncounted(function: Callable[[], Any]) -> Any:
         return function()
     finally:
         timer.reset()
+
+
+def busy_time() -> float:
+    """Return the seconds for which the calling thread has run or, on a busy machine, has been ready to."""
+    return thread_time() + cpu_wait()
 
 
 def cpu_wait() -> float:

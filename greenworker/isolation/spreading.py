@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from dataclasses import dataclass
 
 from greenworker.base.resources import idle_seconds
-from greenworker.green.block_timer import cpu_wait
+from greenworker.green.block_timer import SATURATED, busy_time
 from greenworker.isolation.profiles import Profile
 
 logger = logging.getLogger(__name__)
@@ -30,7 +29,6 @@ JUDGE_INTERVAL = 2.0  # between looks at a spread name
 RETRY_DELAY = 30.0  # after children did no better with a backlog
 ADVICE_DELAY = 30.0
 
-SATURATED = 0.8  # the share of its time in which the loop runs or waits for a CPU
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 MIN_LOOP_SHARE = 0.25
 MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
@@ -61,7 +59,7 @@ class SpreadName:
 
 def measure() -> tuple[float, float]:
     """Return the seconds that the calling thread has wanted a CPU, and that the CPUs it may use have been idle."""
-    return time.thread_time() + cpu_wait(), idle_seconds(os.sched_getaffinity(0))
+    return busy_time(), idle_seconds(os.sched_getaffinity(0))
 
 
 def _log(text: str, *args: object) -> None:

@@ -1,17 +1,18 @@
 """Rate limits: how long a task's next start must wait, per worker or across the cluster.
 
-The loop never blocks on the shared store. It reserves the starts for the next half second (limits/store.py), and
+The scheduler never blocks on the shared store. It reserves the starts for the next half second (limits/store.py), and
 requests more while it uses them. So a backlog drains at the full rate, however many workers share it.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import random
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Callable
 
-from greenworker.base.clock import Clock, Timer, TimerEntry
+from greenworker.base.clock import Clock
 from greenworker.limits.client import LimitClient
 from greenworker.limits.notation import parse_rate
 from greenworker.limits.store import HORIZON, Starts, StartsClaim
@@ -19,8 +20,9 @@ from greenworker.limits.store import HORIZON, Starts, StartsClaim
 POLL_INTERVAL = HORIZON / 5  # seconds between calls to the store while requests are waiting
 RETRY_DELAY = 1.0  # the same, after a failed call
 SMOOTHING = 0.95  # the weight of history in the pace estimate: roughly the last twenty replies count
-
-OnStart = Callable[[float], None]  # called with the seconds until the start
+CATCH_UP = 0.2  # seconds by which starts may be late, as in a busy event loop, without lowering the rate
+LATE_SHARE = 0.1  # of the interval, for which a start of a slow cluster-wide rate can still be taken
+ROUNDING = 1e-6  # seconds
 
 
 class RateLimits:
@@ -28,7 +30,6 @@ class RateLimits:
 
     def __init__(
         self,
-        clock: Clock,
         make_shared: Callable[[str, float], SharedRate] | None = None,
         live_nodes: Callable[[], int] = lambda: 1,
         processes: int = 1,
@@ -37,14 +38,13 @@ class RateLimits:
 
         Without it, such a rate is divided evenly among ``live_nodes``. Every other rate is divided among ``processes``.
         """
-        self.by_task: dict[str, TokenBucket | SharedRate] = {}
-        self._clock = clock
+        self.by_task: dict[str, Rate] = {}
         self._make_shared = make_shared
         self._live_nodes = live_nodes
         self._processes = processes
         self._shared: set[str] = set()  # tasks with a cluster-wide rate
         self._configured: dict[str, tuple[float | None, str, int]] = {}  # task -> starts per second, budget, burst
-        self._budgets: dict[str, TokenBucket | SharedRate] = {}  # the limits that several tasks have together
+        self._budgets: dict[str, Rate] = {}  # the limits that several tasks have together
 
     def configure(self, task_name: str, rate: str | float | None, budget: str, burst: int) -> None:
         """While this task has ``rate``, give it one limit with the others of ``budget``. Call this before ``limit``."""
@@ -84,64 +84,49 @@ class RateLimits:
         for limit in self.by_task.values():
             limit.forget_parked()
 
-    def _make(self, task_name: str, starts: float, stored_name: str) -> TokenBucket | SharedRate:
-        limit: TokenBucket | SharedRate
+    def _make(self, task_name: str, starts: float, stored_name: str) -> Rate:
+        limit: Rate
         if task_name not in self._shared:
-            limit = TokenBucket(starts, self._clock, lambda: self._processes)
+            limit = TokenBucket(starts, lambda: self._processes)
         elif self._make_shared is None:
-            limit = TokenBucket(starts, self._clock, self._live_nodes)
+            limit = TokenBucket(starts, self._live_nodes)
         else:
             limit = self._make_shared(stored_name, starts)
         _, _, limit.burst = self._configured.get(task_name, (None, "", 1))
         return limit
 
 
-class TokenBucket:
-    """Allows ``rate`` evenly spaced starts per second. Each caller gets the next free start, possibly in the future.
+class Rate:
+    """Allows ``rate`` evenly spaced starts per second, and a ``burst`` of them after a quiet time.
 
-    ``worker_count`` returns the number of workers that currently divide the rate, and the ``burst`` of starts
-    that are free at once after a quiet time. Used only by the loop.
+    Times are monotonic. The scheduler calls ``delay`` and ``take`` with its lock, and the loop the other methods.
     """
 
-    def __init__(self, rate: float, clock: Clock, worker_count: Callable[[], int] = lambda: 1) -> None:
+    def __init__(self, rate: float) -> None:
         self.rate = rate
         self.burst = 1
-        self.since = clock.monotonic()  # requests received earlier have not passed this rate
-        self._clock = clock
-        self._worker_count = worker_count
-        self._next = clock.monotonic()
-        self._next_parked = self._next
+        self._next_parked = 0.0
 
     @property
     def interval(self) -> float:
-        """Seconds between starts."""
-        return max(1, self._worker_count()) / self.rate
+        """The seconds between starts in this worker."""
+        raise NotImplementedError
 
-    def reserve(self) -> float:
-        """Reserve the next free start, and return the seconds until then (0 for now)."""
-        now = self._clock.monotonic()
-        due = max(self._next, now)
-        self._next = due + self.interval
-        return max(0.0, due - now - self._credit)
+    def delay(self, now: float, waiting: int) -> float:
+        """Return the seconds until the next of ``waiting`` tasks may start, or 0 or less if it may now."""
+        raise NotImplementedError
 
-    @property
-    def _credit(self) -> float:
-        """The seconds by which a start may be early. The microsecond makes up for rounding."""
-        return 0.0 if self.burst == 1 else max(0.0, self.burst / self.rate - self.interval) + 1e-6
+    def take(self, now: float, received_at: float) -> None:
+        """Count the start of a task for which ``delay`` has just returned no delay."""
+        raise NotImplementedError
 
-    def cancel_reservation(self) -> None:
-        """Cancel one reservation."""
-        self._next -= self.interval
-
-    def park(self) -> float:
-        """Cancel the reservation of a task that will be parked on the broker, and return the seconds to park it.
+    def park(self, now: float, waiting: int) -> float:
+        """Return the seconds to park a task on the broker, so that it is back when ``waiting`` others have started.
 
         Each parked task waits longer than the previous one. With equal delays they would all return together, and most
         would have to be parked again.
         """
-        self.cancel_reservation()
-        now = self._clock.monotonic()
-        due = max(self._next - self._credit, self._next_parked, now)
+        due = max(now + waiting * self.interval, self._next_parked)
         self._next_parked = due + self.interval
         return due - now
 
@@ -150,11 +135,33 @@ class TokenBucket:
         self._next_parked = 0.0
 
 
-class SharedRate:
-    """A task's cluster-wide rate limit. Requests queue here for starts, which the limit store hands out.
+class TokenBucket(Rate):
+    """A rate of this worker. ``worker_count`` returns the number of workers that currently divide it."""
 
-    Used only by the loop.
-    """
+    def __init__(self, rate: float, worker_count: Callable[[], int] = lambda: 1) -> None:
+        super().__init__(rate)
+        self._worker_count = worker_count
+        self._next = self._delayed_until = -math.inf
+
+    @property
+    def interval(self) -> float:
+        return max(1, self._worker_count()) / self.rate
+
+    def delay(self, now: float, waiting: int) -> float:
+        credit = max(0.0, self.burst / self.rate - self.interval)
+        delay = self._next - credit - now - ROUNDING
+        if delay > 0:
+            self._delayed_until = now + delay
+        return delay
+
+    def take(self, now: float, received_at: float) -> None:
+        has_waited_for_rate = now < self._delayed_until + 2 * CATCH_UP
+        earliest = max(now - CATCH_UP, received_at) if has_waited_for_rate else now
+        self._next = max(self._next, earliest) + self.interval
+
+
+class SharedRate(Rate):
+    """A cluster-wide rate, whose starts the limit store hands out. ``on_granted`` is called when some have arrived."""
 
     def __init__(
         self,
@@ -162,106 +169,77 @@ class SharedRate:
         rate: float,
         *,
         calls: LimitClient,
-        timer: Timer,
         clock: Clock,
         call_soon: Callable[[Callable[[], None]], None],
+        on_granted: Callable[[], None],
     ) -> None:
-        self.rate = rate
-        self.burst = 1
-        self.since = clock.monotonic()  # as in TokenBucket
+        super().__init__(rate)
         self._name = name
         self._client = calls
-        self._timer = timer
         self._clock = clock
         self._call_soon = call_soon
-        self._waiting: OrderedDict[object, OnStart] = OrderedDict()  # by ticket
-        self._polling = False
-        self._next_poll: TimerEntry | None = None  # None if none is scheduled, or one is in progress
-        self._seconds, self._starts = 1.0 / rate, 1.0  # recent waiting time, and the starts granted in it
+        self._on_granted = on_granted
+        self._starts: deque[float] = deque()  # granted and not yet taken
+        self._taken = 0  # since one was last left unused, which is lost to all workers
+        self._ask_at = 0.0  # infinite while a question is on its way
+        self._seconds = 1.0 / rate  # recent waiting time
+        self._granted = 1.0  # the starts granted in it
         self._last_at: float | None = None  # when the last reply arrived, if requests were still waiting afterwards
-        self._next_parked = 0.0
 
     def change(self, rate: float) -> None:
         """Change the rate, also for the requests that are already waiting."""
         if rate != self.rate:
-            self.rate, self.since = rate, self._clock.monotonic()
-            self._seconds, self._starts = 1.0 / rate, 1.0
+            self.rate = rate
+            self._seconds = 1.0 / rate
+            self._granted = 1.0
+            if self._ask_at < math.inf:
+                self._ask_at = 0.0
 
     @property
-    def _pace(self) -> float:
-        """The estimated seconds between starts in this worker, given that others use part of the rate."""
-        return self._seconds / self._starts
+    def interval(self) -> float:
+        """That is an estimate, because other workers use part of the rate."""
+        return self._seconds / self._granted
 
-    @property
-    def delay(self) -> float:
-        """The estimated seconds that a new request would wait."""
-        return len(self._waiting) * self._pace
+    def delay(self, now: float, waiting: int) -> float:
+        starts = self._starts
+        while starts and starts[0] < now - max(HORIZON, LATE_SHARE / self.rate):
+            starts.popleft()
+            self._taken = 0
+        missing = waiting - len(starts)
+        runs_out = not starts or starts[-1] < now + POLL_INTERVAL
+        if missing > 0 and runs_out and now >= self._ask_at:
+            if now > self._ask_at + RETRY_DELAY:  # the tasks have been waiting for something else
+                self._last_at = None
+            self._ask_at = math.inf
+            ask = functools.partial(self._ask, min(missing, self.burst + self._taken), missing)
+            self._call_soon(functools.partial(self._client.call, ask))
+        return starts[0] - now - ROUNDING if starts else self._ask_at - now
 
-    def park(self) -> float:
-        """Return the seconds to park a request on the broker, so that it returns after those parked before it."""
-        now = self._clock.monotonic()
-        due = max(now + self.delay, self._next_parked)
-        self._next_parked = due + self._pace
-        return due - now
+    def take(self, now: float, received_at: float) -> None:
+        self._starts.popleft()
+        self._taken += 1
 
-    def forget_parked(self) -> None:
-        """See RateLimits.forget_parked."""
-        self._next_parked = 0.0
-
-    def wait(self, start: OnStart) -> Callable[[], None]:
-        """Queue for a start, and call ``start`` when one is granted. Return a function that cancels the wait."""
-        ticket = object()
-        self._waiting[ticket] = start
-        if not self._polling:
-            self._poll()
-        return functools.partial(self._cancel_wait, ticket)
-
-    def _cancel_wait(self, ticket: object) -> None:
-        self._waiting.pop(ticket, None)
-        if not self._waiting:
-            self._last_at = None
-            if self._next_poll is not None:  # the next request should not have to wait for this poll
-                self._next_poll.cancel()
-                self._next_poll, self._polling = None, False
-
-    def _poll(self) -> None:
-        self._next_poll = None
-        self._polling = bool(self._waiting)
-        if self._polling:
-            self._client.call(functools.partial(self._call, len(self._waiting)))
-
-    def _call(self, wanted: int) -> None:
+    def _ask(self, wanted: int, missing: int) -> None:
         """Call the store. Runs in the LimitClient thread."""
         starts: Starts | None = None
         try:
             [starts] = self._client.store.reserve_all([StartsClaim(self._name, self.rate, wanted, self.burst)])
         finally:
-            self._call_soon(functools.partial(self._on_reply, starts, wanted))
+            self._call_soon(functools.partial(self._on_reply, starts, wanted, missing))
 
-    def _on_reply(self, starts: Starts | None, wanted: int) -> None:
+    def _on_reply(self, starts: Starts | None, wanted: int, missing: int) -> None:
+        now = self._clock.monotonic()
         if starts is None:
             self._last_at = None
-            delay = RETRY_DELAY
+            pause = RETRY_DELAY
         else:
-            self._grant(starts)
-            if starts.count == wanted:  # more may be available, for requests that arrived in the meantime
-                self._poll()
-                return
-            delay = max(POLL_INTERVAL, starts.delay + starts.count / self.rate - HORIZON)
-        # Add jitter, or one worker could always poll right after another that has taken all the starts.
-        self._next_poll = self._timer.call_later(
-            delay * random.uniform(0.5, 1.0), functools.partial(self._call_soon, self._poll)
-        )
-
-    def _grant(self, starts: Starts) -> None:
-        self._update_pace(starts.count)
-        for number in range(min(starts.count, len(self._waiting))):
-            _, start = self._waiting.popitem(last=False)
-            start(starts.delay + number / self.rate)
-
-    def _update_pace(self, count: int) -> None:
-        now = self._clock.monotonic()
-        if self._last_at is not None:
-            self._seconds = self._seconds * SMOOTHING + now - self._last_at
-            self._starts = self._starts * SMOOTHING + count
-        self._last_at = now if len(self._waiting) > count else None
+            self._starts.extend([now + starts.delay + number / self.rate for number in range(starts.count)])
+            if self._last_at is not None:
+                self._seconds = self._seconds * SMOOTHING + now - self._last_at
+                self._granted = self._granted * SMOOTHING + starts.count
+            self._last_at = now if missing > starts.count else None
+            free_in = starts.delay + starts.count / self.rate - HORIZON
+            pause = 0.0 if starts.count == wanted else max(POLL_INTERVAL, free_in)
+        # Add jitter, or one worker could always ask right after another that has taken all the starts.
+        self._ask_at = now + pause * random.uniform(0.5, 1.0)
+        self._on_granted()

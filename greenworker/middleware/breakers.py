@@ -19,7 +19,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
 from greenworker.limits.breaker import Breaker, BreakerRule
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.store import LimitStore
 from greenworker.limits.verdict import MAX_TEXT, Verdict, describe, judge
 from greenworker.protocol.display import bounded_repr
@@ -39,7 +39,7 @@ class RunReport:
     """
 
     name: str
-    gate: Gate
+    limit: KeyedLimit
     seen: Breaker
     key: str = ""
     error: str = ""
@@ -48,29 +48,29 @@ class RunReport:
     is_start: bool = False
 
 
-def report_of(name: str, gate: Gate, seen: Breaker, request: Request, outcome: Outcome) -> RunReport | None:
+def report_of(name: str, limit: KeyedLimit, seen: Breaker, request: Request, outcome: Outcome) -> RunReport | None:
     """Judge an outcome. An exception that does not count shows that the service answers, like a success."""
     if isinstance(outcome, Succeeded):
-        return RunReport(name, gate, seen)
+        return RunReport(name, limit, seen)
     if not isinstance(outcome, Failed | Retried | TimedOut):
         return None
-    assert gate.breaker is not None
-    verdict = _verdict_of(gate.breaker, outcome)
+    assert limit.breaker is not None
+    verdict = _verdict_of(limit.breaker, outcome)
     if not verdict.error:
-        return RunReport(name, gate, seen)
+        return RunReport(name, limit, seen)
     message = request.message
-    value = gate.key.value(message.args, message.kwargs, message.headers)
-    key = "" if gate.key.kind == "task" else value if isinstance(value, str) else bounded_repr(value)
+    value = limit.key.value(message.args, message.kwargs, message.headers)
+    key = "" if limit.key.kind == "task" else value if isinstance(value, str) else bounded_repr(value)
     runtime = time.monotonic() - request.started_at if request.started_at else 0.0
-    return RunReport(name, gate, seen, key[:MAX_TEXT], verdict.error, verdict.retry_after, runtime)
+    return RunReport(name, limit, seen, key[:MAX_TEXT], verdict.error, verdict.retry_after, runtime)
 
 
 def with_verdict(request: Request, outcome: Outcome) -> Outcome:
     """Return the outcome with its verdict, if the task has a breaker. A child process sends that to its worker."""
     if isinstance(outcome, Failed | Retried):
-        for gate in limits_of(request.task).gates:
-            if gate.breaker is not None:
-                return replace(outcome, verdict=_verdict_of(gate.breaker, outcome))
+        for limit in limits_of(request.task).keyed:
+            if limit.breaker is not None:
+                return replace(outcome, verdict=_verdict_of(limit.breaker, outcome))
     return outcome
 
 
@@ -104,7 +104,7 @@ class Breakers:
         """Apply the reports in order."""
         stored = self.read([report.name for report in reports])
         for report in reports:
-            rule = report.gate.breaker
+            rule = report.limit.breaker
             assert rule is not None
             for _ in range(MAX_SWAPS):
                 old = Breaker.of(stored[report.name])
@@ -124,9 +124,9 @@ class Breakers:
         if report.is_start:
             return old.after_start(report.seen, now)
         if not report.error:
-            return old.after_success(report.seen, report.gate.count, now)
+            return old.after_success(report.seen, report.limit.count, now)
         new = old.after_failure(rule, report.seen, now, report.retry_after, report.runtime)
-        return old if new is old else replace(new, budget=report.gate.budget, key=report.key, error=report.error)
+        return old if new is old else replace(new, budget=report.limit.budget, key=report.key, error=report.error)
 
     def close(self, pattern: str, key: str | None) -> list[str]:
         """Close the breakers whose budget matches ``pattern``, for one key or all. Return their titles."""

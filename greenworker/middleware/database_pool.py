@@ -30,12 +30,11 @@ import traceback
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 from weakref import ref
 
 from greenworker.base.current import current_run
 from greenworker.green.base import Backend
-from greenworker.pool.paced import PacedPool
 
 logger = logging.getLogger(__name__)
 
@@ -112,6 +111,14 @@ class Borrower:
     released_at: float = 0.0
 
 
+class TaskListener(Protocol):
+    """See DatabaseGate in scheduling/gates/database."""
+
+    def on_database_entered(self, run: object) -> None: ...
+
+    def on_database_left(self, run: object) -> None: ...
+
+
 class DatabasePool:
     """Grants permits, and keeps idle sessions. All methods may be called from any thread."""
 
@@ -136,7 +143,7 @@ class DatabasePool:
 
     def _reset(self) -> None:
         self._is_maintaining = False
-        self._tasks: PacedPool | None = None
+        self._tasks: TaskListener | None = None
         self._acquired: set[Permit] = set()
         self._borrowers: dict[Any, Borrower] = {}  # those with permits or waiters, by key
         self._admitted: set[Borrower] = set()
@@ -144,10 +151,16 @@ class DatabasePool:
         self._queue: list[Waiter] = []  # a heap, for admission; entries that no longer wait for that are skipped
         self._idle: dict[Hashable, deque[Session]] = defaultdict(deque)  # by server, the longest idle first
 
-    def report_to(self, tasks: PacedPool) -> None:
-        """Let ``tasks`` put off starting those that would wait for a connection, or for each other in the database."""
-        self._tasks = tasks
-        tasks.free_connections = self.free_permits
+    def report_to(self, listener: TaskListener) -> None:
+        """Tell the scheduler which tasks use the database, so that it holds back those that would wait."""
+        self._tasks = listener
+
+    def has_waiters(self) -> bool:
+        return self._waiting() > 0
+
+    def has_overflow(self) -> bool:
+        """Return whether one more task would be admitted if the others stall."""
+        return len(self._admitted) < self._task_limit() + self._overflow
 
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""

@@ -52,6 +52,7 @@ class PastTask(NamedTuple):
     error: str | None = None
     traceback: str | None = None
     group: str | None = None  # the id of the chord whose body this is
+    waits_for: str | None = None  # in words, if it is due and has not started
 
     def as_json(self) -> dict[str, Any]:
         result = f"<{self.result.__name__}>" if isinstance(self.result, type) else repr(self.result)

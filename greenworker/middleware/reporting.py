@@ -44,6 +44,8 @@ class TaskLog(Middleware):
     that tasks run faster when it is not.
     """
 
+    announces = True
+
     received_logger = logger
 
     def __init__(self, level: int) -> None:
@@ -124,6 +126,8 @@ def _describe_revoked(request: Request, reason: str) -> str:
 
 class TaskEvents(Middleware):
     """Sends ``task-received``, ``task-succeeded`` etc. for every task that has ``send_events`` on."""
+
+    announces = True
 
     def __init__(self, events: EventDispatcher) -> None:
         self._events = events

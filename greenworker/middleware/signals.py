@@ -57,6 +57,7 @@ SIGNALS_BY_HOOK: Mapping[Hook, Sequence[Signal]] = {
 class Signals(Middleware):
     """Sends the task signals that have receivers."""
 
+    announces = True
     runs_in_child = True
 
     def __init__(self, clock: Clock, consumer: Callable[[], Any]) -> None:

@@ -1,7 +1,7 @@
 """The pool interface, and the capabilities of each kind of pool.
 
-Pools are created in ``worker/steps.py``. A job is a callable that receives its own Run; only ``pool/paced`` knows about
-tasks.
+Pools are created in ``worker/steps.py``. A job is a callable that receives its own Run. Pools know nothing of tasks:
+``scheduling/scheduler`` decides when those are submitted.
 """
 
 from __future__ import annotations
@@ -93,10 +93,12 @@ Job = Callable[[Run], None]
 class Pool(Protocol):
     """Runs at most ``size`` jobs at once. A green pool must be used from one hub; others are thread-safe.
 
-    Pools inherit from it. The defaults suit one that is not paced.
+    ``pending`` is for the scheduler, which writes there how many jobs it has yet to submit.
     """
 
     capabilities: Capabilities
+    pending: int
+    is_open: bool  # from ``start`` until ``close``
 
     @property
     def size(self) -> int:
@@ -108,27 +110,11 @@ class Pool(Protocol):
 
     @property
     def waiting(self) -> int:
-        """The number of jobs that have not started."""
+        """The number of jobs that have not started, including the pending ones."""
 
     @property
-    def held(self) -> int:
-        """The number of waiting jobs that those of other task names may pass: see ``pool/paced``."""
-        return 0
-
-    def limits(self) -> dict[str, dict[str, Any]]:
-        """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
-        return {}
-
-    def services(self) -> dict[str, dict[str, Any]]:
-        """Return what has been observed of the busiest hosts that tasks call."""
-        return {}
-
-    def on_cpu_sample(self, run: object, seconds: float) -> int:
-        """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
-
-        Return how many tasks of its name are running, or 0 if the pool does not count them.
-        """
-        return 0
+    def free_slots(self) -> int:
+        """How many more jobs could start now. That is 0 or less once the pool is draining or closed."""
 
     def start(self) -> None: ...
 
@@ -139,6 +125,9 @@ class Pool(Protocol):
         ``functools.partial``, which would cost each running task 1 KB of stack. Raise PoolClosedError before ``start``
         and after ``close``.
         """
+
+    def submit_run(self, run: Any) -> None:
+        """Like ``submit``, for a ``slots.JobRun`` that the caller has made. The pool must have a free slot."""
 
     def run_waiting(self) -> bool:
         """Run one waiting job in the calling thread, and return whether there was one.
@@ -158,6 +147,12 @@ class Pool(Protocol):
 
         Return False, and do nothing, if ``size`` slots have already been replaced or the pool cannot do this.
         """
+
+    def cancel_run(self, run: Any) -> bool:
+        """See ``Run.cancel``."""
+
+    def frame_of(self, run: Any) -> FrameType | None:
+        """See ``Run.frame``."""
 
     def drain(self) -> None:
         """Stop starting jobs that have a subject; they wait until they are cancelled. Thread-safe."""

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextvars import Context
 from functools import partial
 from types import FrameType
-from typing import Any, Protocol
+from typing import Any
 
 from greenworker.green.base import SlotHandle, SlotRunner
 from greenworker.pool.base import Capabilities, Job, Pool, PoolClosedError, Run, RunState
@@ -31,24 +31,19 @@ WAITING, RUNNING, ENDED, CANCELLED = RunState.WAITING, RunState.RUNNING, RunStat
 STOP_TIMEOUT = 5.0  # seconds that `stop` waits for jobs that are still running
 
 
-class RunOwner(Protocol):
-    """The part of a pool that its runs use."""
-
-    def cancel_run(self, run: JobRun) -> bool:
-        """Cancel a run. Return False if it has already started."""
-
-
 class JobRun:
     """Implements ``pool.base.Run``.
 
     The pool writes ``state``, under its lock. The job writes ``interruptible``, in its slot. ``handle`` is its slot
-    while it runs, and None before and after.
+    while it runs, and None before and after. ``on_end`` is called, without the pool's lock, once that slot is free or
+    abandoned. It must not block or raise, and may be called twice.
     """
 
-    __slots__ = ("_owner", "handle", "interrupted", "interruptible", "job", "state", "subject")
+    __slots__ = ("_owner", "handle", "interrupted", "interruptible", "job", "on_end", "state", "subject")
 
-    def __init__(self, owner: RunOwner, job: Job, subject: Any) -> None:
+    def __init__(self, owner: Pool, job: Job, subject: Any, on_end: Callable[[Any], None] | None = None) -> None:
         self._owner = owner
+        self.on_end = on_end
         self.job = job
         self.subject = subject
         self.state = WAITING
@@ -69,8 +64,7 @@ class JobRun:
         raise exc
 
     def frame(self) -> FrameType | None:
-        handle = self.handle
-        return None if handle is None else handle.frame()
+        return self._owner.frame_of(self)
 
     def cancel(self) -> bool:
         return self._owner.cancel_run(self)
@@ -103,7 +97,8 @@ class SlotPool(Pool):
         self._runner = runner
         self._size = size
         self._reuse = reuse
-        self._open = False
+        self.pending = 0
+        self.is_open = False
         self._draining = False
         self._slots: set[SlotHandle] = set()
         self._abandoned: set[SlotHandle] = set()
@@ -121,19 +116,25 @@ class SlotPool(Pool):
 
     @property
     def waiting(self) -> int:
-        return len(self._queue)
+        return len(self._queue) + self.pending
+
+    @property
+    def free_slots(self) -> int:
+        if self._draining or not self.is_open:
+            return 0
+        return self._size - len(self._slots) + len(self._parked) - len(self._queue)
 
     def start(self) -> None:
-        self._open = True
+        self.is_open = True
 
     def submit(self, job: Job, subject: Any = None) -> JobRun:
-        if not self._open:
+        if not self.is_open:
             raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
         run = JobRun(self, job, subject)
-        self._hand_over(run)
+        self.submit_run(run)
         return run
 
-    def _hand_over(self, run: JobRun) -> None:
+    def submit_run(self, run: JobRun) -> None:
         if self._parked:
             slot = self._parked.pop()
             slot.run = run
@@ -159,6 +160,10 @@ class SlotPool(Pool):
         runs = [slot.run for slot in self._slots]
         return [run for run in runs if run is not None and run.state is RUNNING]
 
+    def frame_of(self, run: JobRun) -> FrameType | None:
+        handle = run.handle
+        return None if handle is None else handle.frame()
+
     def cancel_run(self, run: JobRun) -> bool:
         """See ``Run.cancel``. A run that was already handed to a slot stays there, and is skipped."""
         if run.state is not WAITING:
@@ -177,13 +182,15 @@ class SlotPool(Pool):
         self._slots.discard(slot)
         self._fill()
         self._notify_if_drained()
+        if isinstance(run, JobRun) and run.on_end is not None:
+            run.on_end(run)
         return True
 
     def drain(self) -> None:
         self._draining = True
 
     def close(self) -> None:
-        self._open = False
+        self.is_open = False
         self._stop_parked(len(self._parked))
 
     def join(self, timeout: float) -> bool:
@@ -209,7 +216,10 @@ class SlotPool(Pool):
                     self._run_job(run)
                 else:
                     Context().run(self._run_job, run)
-            if not (self._finish(slot, run) and self._wait(slot)):
+            stays = self._finish(slot, run)
+            if run.on_end is not None:
+                run.on_end(run)
+            if not (stays and self._wait(slot)):
                 return
 
     def _begin(self, run: JobRun, slot: SlotHandle) -> bool:
@@ -244,7 +254,7 @@ class SlotPool(Pool):
             and not abandoned
             and run.interrupted is None
             and len(self._slots) <= self._size
-            and (self._open or bool(self._queue))
+            and (self.is_open or bool(self._queue))
             and clean
         )
         if abandoned:
@@ -340,6 +350,10 @@ class ThreadPool(SlotPool):
     def submit(self, job: Job, subject: Any = None) -> JobRun:
         with self._lock:
             return super().submit(job, subject)
+
+    def submit_run(self, run: JobRun) -> None:
+        with self._lock:
+            super().submit_run(run)
 
     def grow(self, n: int) -> None:
         with self._lock:

@@ -21,17 +21,6 @@ KEEP_ALIVE_INTERVAL = 0.25  # seconds between calls of ``keep_alive``, which sen
 STOP_TIMEOUT = 1.0
 
 
-class SoloRun(JobRun):
-    """A run without a slot. ``thread`` is the identifier of the thread that runs it."""
-
-    __slots__ = ("thread",)
-
-    thread: int
-
-    def frame(self) -> FrameType | None:
-        return without_gc(sys._current_frames).get(self.thread) if self.state is RunState.RUNNING else None
-
-
 class SoloPool(Pool):
     """A pool without slots.
 
@@ -50,9 +39,11 @@ class SoloPool(Pool):
         self._wake = wake
         self._keep_alive = keep_alive
         self._heartbeats = LoopThread("heartbeats", self._send_heartbeats)
-        self._open = False
-        self._queue: deque[SoloRun] = deque()
-        self._current: SoloRun | None = None
+        self.pending = 0
+        self.is_open = False
+        self._thread = 0  # the identifier of the one that runs the jobs
+        self._queue: deque[JobRun] = deque()
+        self._current: JobRun | None = None
 
     @property
     def busy(self) -> int:
@@ -60,19 +51,29 @@ class SoloPool(Pool):
 
     @property
     def waiting(self) -> int:
-        return len(self._queue)
+        return len(self._queue) + self.pending
+
+    @property
+    def free_slots(self) -> int:
+        return self.is_open - self.busy - len(self._queue)
 
     def start(self) -> None:
-        self._open = True
+        self.is_open = True
         self._heartbeats.start()
 
-    def submit(self, job: Job, subject: Any = None) -> SoloRun:
-        if not self._open:
+    def submit(self, job: Job, subject: Any = None) -> JobRun:
+        if not self.is_open:
             raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
-        run = SoloRun(self, job, subject)
+        run = JobRun(self, job, subject)
+        self.submit_run(run)
+        return run
+
+    def submit_run(self, run: JobRun) -> None:
         self._queue.append(run)
         self._wake()
-        return run
+
+    def frame_of(self, run: JobRun) -> FrameType | None:
+        return without_gc(sys._current_frames).get(self._thread) if run.state is RunState.RUNNING else None
 
     def run_waiting(self) -> bool:
         if self._current is not None:  # called from within a job
@@ -81,7 +82,7 @@ class SoloPool(Pool):
             run = self._queue.popleft()
         except IndexError:
             return False
-        run.thread = threading.get_ident()
+        self._thread = threading.get_ident()
         run.state = RunState.RUNNING
         self._current = run
         try:
@@ -93,6 +94,8 @@ class SoloPool(Pool):
             run.subject = None  # break the reference cycle, as in slots.py
             run.state = RunState.ENDED
             self._current = None
+        if run.on_end is not None:
+            run.on_end(run)
         return True
 
     def grow(self, n: int) -> None:
@@ -107,7 +110,7 @@ class SoloPool(Pool):
     def cancel_run(self, run: JobRun) -> bool:
         """See ``Run.cancel``."""
         try:
-            self._queue.remove(run)  # type: ignore[arg-type]  # compared by identity
+            self._queue.remove(run)
         except ValueError:
             return False
         run.state = RunState.CANCELLED
@@ -117,7 +120,7 @@ class SoloPool(Pool):
         """Do nothing: the consumer loop, which runs the jobs, stops before the next one."""
 
     def close(self) -> None:
-        self._open = False
+        self.is_open = False
 
     def terminate(self, exc: BaseException) -> int:
         self._cancel_queued()

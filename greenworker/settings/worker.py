@@ -178,9 +178,9 @@ class WorkerSettings:
     prefetch_multiplier: float = setting(
         2.0,
         Number(1, 1_000),
-        "Number of messages to prefetch, as a multiple of concurrency.",
+        "Number of messages to prefetch, as a multiple of concurrency. With concurrency = auto, it is an upper bound.",
         flags=("--prefetch-multiplier",),
-        default_note="about two seconds of work or 64 messages, whichever is more, but at most twice the concurrency",
+        default_note="about two seconds of work, but at most twice the concurrency",
     )
     disable_prefetch: bool = setting(
         False,

@@ -33,6 +33,7 @@ from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
+from greenworker.scheduling.gates.database import DatabaseGate
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
@@ -72,12 +73,11 @@ class TaskExecution(Protocol):
     """What the controller and the pool step use of ``worker/execution``, which imports this module."""
 
     running: RunningTasks
+    database_gate: DatabaseGate | None  # None unless the pool is green
 
     def prepare_project(self) -> None: ...
 
     def recover(self) -> None: ...
-
-    def has_max_running(self, name: str) -> bool: ...
 
     def blame(self, task_id: str) -> None: ...
 

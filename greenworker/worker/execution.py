@@ -9,7 +9,9 @@ from __future__ import annotations
 import logging
 import os
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kombu.clocks import LamportClock
@@ -28,7 +30,6 @@ from greenworker.broker.source import Source
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.consumer.strategy import TaskServices, resolve
 from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, InflightEntry, InflightFile
@@ -41,31 +42,38 @@ from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
-from greenworker.execution.subprocesses import count_computing, track_subprocesses
+from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.isolation.profiles import SHARED_STATE
-from greenworker.limits.rate_limits import RateLimits
 from greenworker.middleware.django_caches import reuse_cache_connections
-from greenworker.middleware.failures import MarkFailures
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
-from greenworker.middleware.poison import PoisonDetector
 from greenworker.middleware.project import ProjectMiddleware, project_middleware
 from greenworker.middleware.release import Releases, uses_django, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
-from greenworker.middleware.task_controls import TaskControls
 from greenworker.middleware.time_limits import FixedTimeLimits
 from greenworker.middleware.unique import UniqueLocks
-from greenworker.pool.base import Run
-from greenworker.pool.paced import PacedPool
+from greenworker.pool.base import PoolClosedError, Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.gates.base import Divert, Gate
+from greenworker.scheduling.gates.concurrency import ConcurrencyGate
+from greenworker.scheduling.gates.database import DatabaseGate
+from greenworker.scheduling.gates.max_running import LastCheck
+from greenworker.scheduling.gates.quarantine import PoisonDetector
+from greenworker.scheduling.gates.rate import RateGate
+from greenworker.scheduling.gates.task_controls import TaskControls
+from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.stats import Statistics
 from greenworker.settings import Settings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
+from greenworker.worker.isolation import has_prefork_concurrency
 from greenworker.worker.limits import WorkerLimits
+from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
 from greenworker.worker.service_file import ServiceFile
 from greenworker.worker.state_db import StateDB
 
@@ -118,7 +126,7 @@ class Execution:
         if self._keeper is not None:
             self._settler.keep_failed = self._keeper.keep
         self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
-        self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.dispatcher)
+        self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
         self._limit_calls = self._limits.calls
         self.task_controls = TaskControls(
             app,
@@ -135,51 +143,56 @@ class Execution:
             worker.timer,
             worker.settings.task.max_crashes,
             self._resume,
+            run_in_slot=self._run_in_slot,
             on_deaths=self._refresh_prefetch,
         )
-        self._children = worker.isolation.make_scheduler(
+        self._statistics = make_statistics(worker, self._is_limited)
+        self.database_gate: DatabaseGate | None = None
+        if worker.capabilities.green:
+            takes_turns = not has_prefork_concurrency(worker.settings)  # the project ran that many at once in prefork
+            self.database_gate = DatabaseGate(
+                self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns
+            )
+        self._children = worker.isolation.make_gate(
             engine=worker.engine,
             pool=worker.pool,
+            statistics=self._statistics,
             timer=worker.timer,
             key=inflight_key(worker),
-            queues=worker.queues,
-            prefetch_bytes=self.prefetch_bytes,
             send_event=self.events.send,
-            restart=worker.restart,
         )
         runner = HookRunner(worker.timer, self._coroutines, limits=worker.capabilities.limits)
         self._middleware.use(
             ordered_middleware(worker, self.start_context, runner, self._releases, self._worker_middleware())
         )
 
-        rates = self._limits.rates
         directory = state_directory(worker.settings)
         self._early_acks = EarlyAcks(
-            directory, inflight_key(worker), worker.timer, worker.call_soon, lambda: worker.consumer.source
+            directory,
+            inflight_key(worker),
+            worker.timer,
+            worker.call_soon,
+            lambda: worker.consumer.source,
+            on_acked=self._on_acked,
         )
-        self._service_file = _service_file(worker)
-        if isinstance(worker.pool, PacedPool):
-            worker.pool.pending_acks, self._early_acks.on_acked = self._early_acks.pending, worker.pool.on_acked
-            worker.pool.count_computing = count_computing
+        self._service_file = _service_file(worker, self._statistics)
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self._settler, self._replacer)
-        dispatcher = self._make_dispatcher(executor, rates)
-        if self._children is not None:
-            self._children.dispatcher = dispatcher
-        self.task_limits = TaskLimits(app.tasks, rates, dispatcher.rate_changed, state.changed_limits, state.changed_at)
+        scheduler = self._make_scheduler(executor)
+        dispatcher = self._make_dispatcher(executor, scheduler)
+        self.task_limits = TaskLimits(app.tasks, self._limits.rates, state.changed_limits, state.changed_at)
         if self._limits.breakers is not None:
             self.task_limits.close_breakers = self._limits.breakers.close
         self.tasks = TaskServices(
             ledger=worker.ledger,
             dispatcher=dispatcher,
+            scheduler=scheduler,
             settler=self._settler,
             dead_letters=dead_letters,
             middleware=self._middleware,
             clock=worker.clock,
             set_aside=self._limits.set_aside,
             crash_count=lambda: self._poison_detector.deaths,
-            extra_prefetch=(lambda: 0) if self._children is None else self._children.extra_prefetch,
-            spread_waiting=(lambda: 0) if self._children is None else self._children.spread_waiting,
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
         )
@@ -242,33 +255,46 @@ class Execution:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""
         self._poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
 
-    def has_max_running(self, name: str) -> bool:
+    def _is_limited(self, name: str) -> bool:
         """Return whether a task has a ``max_running``, from its code, the settings or remote control."""
         if name not in self._has_max_running:
             tasks = self._app.tasks
             self._has_max_running[name] = name in tasks and limits_of(tasks[name]).max_running is not None
         return self._has_max_running[name] or name in self.task_controls.max_running
 
+    def _gates(self) -> Iterator[Gate]:
+        """Yield the conditions for starting a task, in the order in which they are asked. Add new ones here."""
+        worker = self._worker
+        yield self.task_controls
+        yield self._poison_detector  # a quarantined task may wait long, and must hold nothing
+        if worker.settings.worker.has_auto_concurrency and worker.capabilities.green:
+            yield ConcurrencyGate(self._statistics, partial(worker.ledger.at, Stage.RUNNING))
+        if self.database_gate is not None:
+            yield self.database_gate
+        yield from self._limits.limiters
+        if self._children is not None:
+            yield self._children  # after the permits, or one tenant's backlog would never be set aside
+        yield RateGate(self._limits.rates)
+        yield from map(LastCheck, self._limits.limiters)
+
     def _worker_middleware(self) -> Iterator[Middleware]:
         """Yield the middleware that stays in the worker, outermost first. Add new middleware here.
 
-        Middleware that can prevent a task from starting comes before middleware that reports the start. Middleware that
-        holds a contended resource comes before the user code that needs it: a permit is released only after the task's
-        connections are.
+        Middleware that holds a contended resource comes before the user code that needs it: a permit is released only
+        after the task's connections are.
         """
         worker, app = self._worker, self._app
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
-        yield self.task_controls
-        yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
+        yield self._poison_detector
         yield from self._limits.limiters
         if self._children is not None:
-            yield self._children  # after the limits, or one tenant's backlog would fill the queue for children
+            yield self._children
             yield self._children.placement
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
         if worker.capabilities.green:
-            yield MarkFailures()
+            yield self._statistics
         yield TaskEvents(self.events)
         yield self.history
         if worker.measures is not None:
@@ -304,18 +330,37 @@ class Execution:
             on_stuck=self._release_permit,
             limits=worker.capabilities.limits,
             ack_early=self._early_acks.ack if self._children is None else self._ack_early,
+            postpone=self._postpone,
         )
 
-    def _make_dispatcher(self, executor: TaskExecutor, rates: RateLimits) -> Dispatcher:
+    def _make_scheduler(self, executor: TaskExecutor) -> Scheduler:
+        worker = self._worker
+        return Scheduler(
+            pool=worker.pool,
+            perform=executor.perform,
+            gates=tuple(self._gates()),
+            statistics=self._statistics,
+            order=queue_order(worker),
+            make_pacer=partial(make_pacer, worker, self._early_acks.pending),
+            reason_to_skip=executor.reason_to_skip,
+            divert=self._divert,
+            timer=worker.timer,
+            clock=worker.clock,
+            call_soon=worker.call_soon,
+            lock=worker.backend.original("_thread", "RLock")(),
+        )
+
+    def _make_dispatcher(self, executor: TaskExecutor, scheduler: Scheduler) -> Dispatcher:
         worker = self._worker
         return Dispatcher(
             pool=worker.pool,
+            scheduler=scheduler,
             executor=executor,
             running=self.running,
             settler=self._settler,
             ledger=worker.ledger,
             revocations=self._revocations,
-            rates=rates,
+            rates=self._limits.rates,
             middleware=self._middleware,
             timer=worker.timer,
             clock=worker.clock,
@@ -327,7 +372,23 @@ class Execution:
         )
 
     def _resume(self, request: Request) -> None:
-        self.tasks.dispatcher.resume(request)
+        self.tasks.scheduler.resume(request)
+
+    def _postpone(self, request: Request) -> None:
+        self.tasks.dispatcher.postpone(request)
+
+    def _divert(self, request: Request, answer: Divert) -> None:
+        self.tasks.dispatcher.divert(request, answer)
+
+    def _run_in_slot(self, job: Callable[[], None]) -> None:
+        with suppress(PoolClosedError):  # the shutdown requeues the request that the job was for
+            self._worker.pool.submit(lambda run: job())
+
+    def _wake_scheduler(self) -> None:
+        self.tasks.scheduler.wake()
+
+    def _on_acked(self) -> None:
+        self.tasks.scheduler.on_acked()
 
     def _ack_early(self, request: Request) -> None:
         assert self._children is not None
@@ -382,12 +443,12 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
         )
 
 
-def _service_file(worker: WorkController) -> ServiceFile | None:
+def _service_file(worker: WorkController, statistics: Statistics) -> ServiceFile | None:
     settings = worker.settings.worker
-    if not (isinstance(worker.pool, PacedPool) and settings.has_auto_concurrency and settings.observe_calls):
+    if not (worker.capabilities.green and settings.has_auto_concurrency and settings.observe_calls):
         return None
     path = state_directory(worker.settings) / f"services-{inflight_key(worker)}.json"
-    return ServiceFile(path, worker.pool.policy, worker.timer)
+    return ServiceFile(path, statistics.policy, worker.timer)
 
 
 def _prefetch_bytes(settings: Settings) -> int:

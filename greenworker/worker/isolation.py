@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,15 +22,14 @@ from greenworker.isolation.fork_server import ForkServer
 from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.placement import ChildLimits, Placement
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
-from greenworker.isolation.scheduler import ChildScheduler
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
-from greenworker.pool.held import QueueOrder
+from greenworker.scheduling.gates.child import ChildGate
+from greenworker.scheduling.stats import Statistics
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
-from greenworker.settings.urls import scheme_of
 from greenworker.worker.engine import Engine
 
 CHILDREN_PER_CPU = 4
@@ -63,53 +62,35 @@ class Isolation:
         self._ledger = ledger
         self._restart = restart
         self._prefork_children = _prefork_children(settings)
-        self._scheduler: ChildScheduler | None = None
+        self._gate: ChildGate | None = None
 
-    def make_scheduler(
+    def make_gate(
         self,
         *,
         engine: Engine,
         pool: Pool,
+        statistics: Statistics,
         timer: Timer,
         key: str,
-        queues: Collection[str],
-        prefetch_bytes: int,
         send_event: Callable[[str, Mapping[str, Any]], object],
-        restart: Callable[[], None],
-    ) -> ChildScheduler | None:
-        """Create the middleware, or return None if all tasks are green. Workers with one ``key`` share profiles."""
+    ) -> ChildGate | None:
+        """Create the gate, or return None if all tasks are green. Workers with one ``key`` share profiles."""
         if self.server is None:
             return None
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
-        self._scheduler = ChildScheduler(
+        placement = self._make_placement(pool, timer, key)
+        self._gate = ChildGate(
             pool=ChildPool(services, first_index=int(self.in_worker)),
-            placement=self._make_placement(pool, timer, key, self._on_placement_changed),
-            order=self.queue_order(queues),
-            shared=self.in_worker,
-            waiting_bytes=prefetch_bytes // 4,
-            backend=get_backend(self.settings.worker.pool),
+            placement=placement,
+            statistics=statistics,
+            may_spread=placement.limits.may_spread and get_backend(self.settings.worker.pool).green,
             timer=timer,
-            restart=restart,
-            on_cpu_sample=pool.on_cpu_sample,
+            restart=self._restart,
         )
-        return self._scheduler
+        return self._gate
 
-    def _on_placement_changed(self) -> None:
-        assert self._scheduler is not None
-        self._scheduler.on_placement_changed()
-
-    def queue_order(self, queues: Collection[str]) -> QueueOrder:
-        """Return the order in which the broker delivers the messages of these queues."""
-        order, scheme = self.settings.worker.queue_order, scheme_of(self.settings.broker.url[0])
-        is_redis = any(word in scheme for word in ("redis", "valkey", "sentinel"))
-        return QueueOrder(
-            strict=queues if order == "strict" else (),
-            lowest_first=is_redis,
-            across_queues=is_redis and (order == "shared" or self._app.engine is not None),
-        )
-
-    def _make_placement(self, pool: Pool, timer: Timer, key: str, on_change: Callable[[], None]) -> Placement:
+    def _make_placement(self, pool: Pool, timer: Timer, key: str) -> Placement:
         file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
         profiles = file.load(self.modes, process_uses(self._app, self.modes))
         worker = self.settings.worker
@@ -123,7 +104,7 @@ class Isolation:
             file=file,
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
-            on_change=on_change,
+            on_change=lambda: None,
             running=partial(self._ledger.at, Stage.RUNNING),
             leaks=leaks,
         )
@@ -154,13 +135,13 @@ class Isolation:
 
     def child_count(self) -> int:
         """Return the number of child processes."""
-        return 0 if self._scheduler is None else self._scheduler.child_count()
+        return 0 if self._gate is None else self._gate.child_count()
 
     def info(self) -> dict[str, Any]:
-        """See ChildScheduler.info. If all tasks are green, there are no children."""
-        if self._scheduler is None:
+        """See ChildGate.info. If all tasks are green, there are no children."""
+        if self._gate is None:
             return {"children": [], "max_children": 0, "busy": 0, "waiting": 0, "tasks": {}, "cpu_seconds": {}}
-        return self._scheduler.info()
+        return self._gate.info()
 
     def advice(self, task: str) -> str:
         """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
@@ -176,6 +157,12 @@ class Isolation:
         uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: "tasks that block (isolation = auto)"}
         tasks = " and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
         return f"up to {self._prefork_children or self.info()['max_children']}, for {tasks}"
+
+
+def has_prefork_concurrency(settings: Settings) -> bool:
+    """Return whether the concurrency is a number that prefork could have had too."""
+    total = settings.worker.slots.maximum * (settings.worker.processes or 1)
+    return _has_concurrency(settings) and total <= MAX_PREFORK_CONCURRENCY
 
 
 def _has_concurrency(settings: Settings) -> bool:
@@ -194,11 +181,9 @@ def _max_children(settings: Settings) -> int:
 def _prefork_children(settings: Settings) -> int:
     """Return the number of children that a prefork-sized ``-c`` allows, or 0 if that does not raise the default."""
     worker = settings.worker
-    if worker.children is not None or settings.task.isolation == PROCESS or not _has_concurrency(settings):
+    if worker.children is not None or settings.task.isolation == PROCESS or not has_prefork_concurrency(settings):
         return 0
     children = worker.slots.maximum
-    if children * (worker.processes or 1) > MAX_PREFORK_CONCURRENCY:
-        return 0
     if uses_django() and not settings.origin("worker", "database_connections").is_default:
         children = min(children, _share(_connection_share(settings), settings))
     return children if children > _max_children(settings) else 0

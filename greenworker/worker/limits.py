@@ -1,4 +1,4 @@
-"""Builds what enforces the tasks' limits: the limit store's client, the rates, and the middleware for side queues."""
+"""Builds what enforces the tasks' limits: the limit store's client, the rates, and the gates with side queues."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 from greenworker.app.limits import limits_of
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.broker.delivery import Delivery
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.settlement import Settler
 from greenworker.limits.client import LimitClient
-from greenworker.limits.gates import UNLIMITED, Gate
+from greenworker.limits.keyed import UNLIMITED, KeyedLimit
 from greenworker.limits.notation import WHOLE_TASK
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.limits.store import SideQueue
-from greenworker.middleware.max_running import MaxRunningLimiter
-from greenworker.middleware.side_queues import SideQueueKeeper
+from greenworker.scheduling.gates.max_running import MaxRunningLimiter
+from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.side_queues import SideQueueKeeper
 
 if TYPE_CHECKING:
     from greenworker.middleware.breakers import Breakers
@@ -28,20 +28,20 @@ logger = logging.getLogger(__name__)
 
 
 class WorkerLimits:
-    """``calls`` is None if no task needs the store, and ``breakers`` if none has a timed gate.
+    """``calls`` is None if no task needs the store, and ``breakers`` if none has a timed limit.
 
-    A limiter handles one gate of each task, so there are several only if a task has limits with different keys.
+    A limiter handles one limit of each task, so there are several only if a task has limits with different keys.
     If there is a store, the last one is for limits that only remote control sets, and is disabled until then.
     """
 
-    def __init__(self, worker: WorkController, settler: Settler, dispatcher: Callable[[], Dispatcher]) -> None:
-        """``dispatcher`` returns the dispatcher, which is created later."""
+    def __init__(self, worker: WorkController, settler: Settler, scheduler: Callable[[], Scheduler]) -> None:
+        """``scheduler`` returns the scheduler, which is created later."""
         self._worker = worker
         self._settler = settler
-        self._dispatcher = dispatcher
+        self._scheduler = scheduler
         self._limits = {task.name: limits_of(task) for task in worker.app.tasks.values()}
-        # The names of the gates whose side queues more workers would drain faster
-        self.per_worker = [gate.name for each in self._limits.values() for gate in each.gates if gate.is_per_worker]
+        # The names of the limits whose side queues more workers would drain faster
+        self.per_worker = [limit.name for each in self._limits.values() for limit in each.keyed if limit.is_per_worker]
         self.calls = self._make_client()
         self.breakers: Breakers | None = None
         store = None if self.calls else limit_store(worker.settings, create=True)
@@ -66,7 +66,7 @@ class WorkerLimits:
         if self._client is not None and self._is_started:
             self._client.stop()
 
-    def set_max_running(self, task: str, count: int) -> Gate | None:
+    def set_max_running(self, task: str, count: int) -> KeyedLimit | None:
         """Change a task's ``max_running``, or restore its own with 0. Return the limit that now applies.
 
         A limit of its own keeps its key and scope. Any other is cluster-wide. Raise NotRegistered, ValueError,
@@ -75,10 +75,10 @@ class WorkerLimits:
         task = self._worker.app.tasks[task].name
         if not 0 <= count < UNLIMITED:
             raise ValueError(f"max_running: expected a number of tasks, or 0 to undo the change, got {count}")
-        if (own := self._own_gate(task)) is not None:
-            gate = replace(own, count=count or own.count)
-            next(each for each in self.limiters if each.name_of(task) == own.name).limit(task, gate)
-            return gate
+        if (own := self._own_limit(task)) is not None:
+            limit = replace(own, count=count or own.count)
+            next(each for each in self.limiters if each.name_of(task) == own.name).limit(task, limit)
+            return limit
         if self._client is None:
             raise no_limit_store(self._worker.settings)
         if not count:
@@ -87,18 +87,18 @@ class WorkerLimits:
         if not self._is_started:
             self._client.start()
             self._is_started = True
-        gate = Gate(task, WHOLE_TASK, count=count)
-        self.limiters[-1].limit(task, gate)
+        limit = KeyedLimit(task, WHOLE_TASK, count=count)
+        self.limiters[-1].limit(task, limit)
         self.limiters[-1].start()
-        return gate
+        return limit
 
     def removed_side_queue(self, task: str, queue: str) -> SideQueue | None:
         """Return the side queue that is no longer used after ``set_max_running(task, 0)``, if there is one."""
-        return None if self._own_gate(task) else Gate(task, WHOLE_TASK).side(queue, (), {}, {})
+        return None if self._own_limit(task) else KeyedLimit(task, WHOLE_TASK).side(queue, (), {}, {})
 
-    def _own_gate(self, task: str) -> Gate | None:
-        gates = self._limits[task].gates if task in self._limits else ()
-        return next((gate for gate in gates if gate.count != UNLIMITED), None)
+    def _own_limit(self, task: str) -> KeyedLimit | None:
+        limits = self._limits[task].keyed if task in self._limits else ()
+        return next((limit for limit in limits if limit.count != UNLIMITED), None)
 
     def _make_client(self) -> LimitClient | None:
         """Without a store, rate limits of scope cluster are divided among the live workers."""
@@ -124,7 +124,7 @@ class WorkerLimits:
             worker.settings,
             store,
             queues=worker.queues,
-            gate_names=lambda: {name for each in self.limiters for name in each.gate_names},
+            limit_names=lambda: {name for each in self.limiters for name in each.limit_names},
             call_soon=worker.call_soon,
             consumer=lambda: worker.consumer,
         )
@@ -133,16 +133,16 @@ class WorkerLimits:
         """Return the timed limiters first, so that no task holds another permit while it waits for those."""
         found: dict[tuple[bool, int], MaxRunningLimiter] = {}
         for task, limits in self._limits.items():
-            for number, gate in enumerate(limits.gates):
-                position = (False, number) if gate.is_timed else (True, 0)
+            for number, limit in enumerate(limits.keyed):
+                position = (False, number) if limit.is_timed else (True, 0)
                 if position not in found:
-                    found[position] = self._make_limiter(timed=gate.is_timed)
-                found[position].limit(task, gate)
+                    found[position] = self._make_limiter(timed=limit.is_timed)
+                found[position].limit(task, limit)
         spare = [] if self._client is None else [self._make_limiter(timed=False)]
         return [*(found[position] for position in sorted(found)), *spare]
 
     def _make_limiter(self, *, timed: bool) -> MaxRunningLimiter:
-        worker, dispatcher = self._worker, self._dispatcher
+        worker = self._worker
         assert self._client is not None
         assert self.keeper is not None
         services: dict[str, Any] = {
@@ -153,7 +153,7 @@ class WorkerLimits:
             "timer": worker.timer,
             "clock": worker.clock,
             "call_soon": worker.call_soon,
-            "resume": lambda request: dispatcher().resume(request),
+            "resume": lambda request: self._scheduler().resume(request),
             "family": worker.family,
             "on_full": self.keeper.note,
         }
@@ -161,12 +161,10 @@ class WorkerLimits:
             return MaxRunningLimiter(**services)
         # Imported lazily: most workers have no such limits
         from greenworker.middleware.breakers import Breakers
-        from greenworker.middleware.timed_limits import TimedLimiter
+        from greenworker.scheduling.gates.timed_limits import TimedLimiter
 
         self.breakers = self.breakers or Breakers(self._client.store, worker.settings, worker.timer)
-        return TimedLimiter(
-            breakers=self.breakers, resume_in=lambda request, delay: dispatcher().resume_in(request, delay), **services
-        )
+        return TimedLimiter(breakers=self.breakers, **services)
 
     def _make_rates(self) -> RateLimits:
         """Create the rates that have no key. Those set by remote control are applied later, and override these."""
@@ -175,11 +173,15 @@ class WorkerLimits:
         def make_shared(name: str, rate: float) -> SharedRate:
             assert calls is not None
             return SharedRate(
-                name, rate, calls=calls, timer=worker.timer, clock=worker.clock, call_soon=worker.call_soon
+                name,
+                rate,
+                calls=calls,
+                clock=worker.clock,
+                call_soon=worker.call_soon,
+                on_granted=lambda: self._scheduler().wake(),
             )
 
         rates = RateLimits(
-            worker.clock,
             None if calls is None else make_shared,
             lambda: worker.consumer.cluster.members.count,
             worker.settings.worker.processes or 1,

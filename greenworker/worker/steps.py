@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import logging
-import os
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.app.app import App
 from greenworker.app.task_sections import prepare_tasks
-from greenworker.base.resources import cpu_count, default_memory_budget
-from greenworker.base.tree_memory import TreeMemory
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.broker.task_stores import this_process
@@ -26,7 +20,6 @@ from greenworker.execution.request import Request
 from greenworker.green.base import Backend
 from greenworker.middleware.project import find_middleware
 from greenworker.pool.base import CAPABILITIES, Pool
-from greenworker.pool.paced import PacedPool
 from greenworker.pool.size import PoolSize
 from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.pool.solo import SoloPool
@@ -88,36 +81,6 @@ def make_pool(
     return pool_class(backend.make_runner(), size, capabilities, reuse=reuse)
 
 
-def make_paced_pool(parent: WorkController) -> Pool:
-    """Create the green pool of a worker. With several processes, each begins with its share of the cores."""
-    worker = parent.settings.worker
-
-    def log(text: str) -> None:  # later, because a handler may yield
-        parent.timer.call_later(0, partial(logging.getLogger(PacedPool.__module__).info, "%s", text))
-
-    def has_max_running(task: str) -> bool:
-        return parent.execution.has_max_running(task)  # the consumer step creates that later
-
-    policy = ConcurrencyPolicy(
-        floor=max(1, cpu_count() // (worker.processes or 1)) if worker.has_auto_concurrency else None,
-        memory_budget=worker.memory_budget or default_memory_budget(),
-        clock_offset=parent.clock.utcnow().timestamp() - parent.clock.monotonic(),
-        has_max_running=has_max_running,
-        log=log,
-    )
-    return PacedPool(
-        parent.backend.make_runner(),
-        worker.slots.minimum,
-        parent.capabilities,
-        reuse=worker.reuse_greenlets,
-        timer=parent.timer,
-        clock=parent.clock,
-        order=parent.isolation.queue_order(worker.consumed_queues),
-        policy=policy,
-        measure_memory=TreeMemory(os.getppid() if worker.processes else os.getpid()).measure,
-    )
-
-
 class PoolStep(Step[WorkController]):
     """Provides the slots that tasks run in: ``worker.pool``, ``worker.pool_size`` and ``worker.loop_watch``."""
 
@@ -129,17 +92,13 @@ class PoolStep(Step[WorkController]):
         worker = parent.settings.worker
         parent.backend.install_context_inheritance()
         parent.backend.track_timeouts()
-        self.pool = (
-            make_paced_pool(parent)
-            if parent.capabilities.green
-            else make_pool(
-                worker.pool,
-                parent.backend,
-                worker.slots.minimum,
-                reuse=worker.reuse_greenlets,
-                wake=parent.wake,
-                keep_alive=parent.keep_alive,
-            )
+        self.pool = make_pool(
+            worker.pool,
+            parent.backend,
+            worker.slots.minimum,
+            reuse=worker.reuse_greenlets,
+            wake=parent.wake,
+            keep_alive=parent.keep_alive,
         )
         self.pool_size = PoolSize(self.pool, worker.autoscale, parent.wake)
         hang_after = parent.settings.guardian.hang_after

@@ -146,12 +146,14 @@ def test_a_backlog_for_children_takes_no_slots_or_prefetch_from_green_tasks(
 ) -> None:
     scene, gate = open_scene(broker, results="redis"), tmp_path / "gate"
     sections = {
-        "worker": {"concurrency": 3, "children": 2, "deferred_limit": 30},
+        "worker": {"concurrency": 3, "children": 2, "queues": "celery, exports"},
         "task tests.h*": {"isolation": "process"},
     }
     with shop(scene, "app", **sections) as worker:
-        ids = scene.send("hold", str(gate), count=150)
-        assert scene.run("where") == worker.pid
+        queue = "exports" if broker == "rabbitmq" else "celery"  # there, a worker looks only a minute ahead in a queue
+        ids = scene.send("hold", str(gate), count=150, queue=queue)
         assert len(scene.wait_notes(2, *ids)) == 2
-        wait_until(scene.parked, 20, "parked messages")
+        assert scene.run("where") == worker.pid
+        wait_until(lambda: scene.waiting(queue) >= 50, 20, "the backlog on the broker")
+        assert not scene.parked()
         gate.touch()

@@ -11,8 +11,8 @@ from greenworker.app.services import driver_for, limit_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.limits.store import ANY_AGE, SideQueue
-from greenworker.middleware import side_queues
 from greenworker.protocol.message import TaskMessage, encode_task
+from greenworker.scheduling import side_queues
 from tests.support.limits import open_limit_scene
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, waiting_on
@@ -42,7 +42,7 @@ def test_side_queues_of_removed_limits_are_drained_into_original_queue(
             scene.client.settings,
             store,
             queues={"celery": QueueSpec("celery")},
-            gate_names=lambda: [limited.task],
+            limit_names=lambda: [limited.task],
             call_soon=lambda call: call(),
             consumer=lambda: consumer,
         )

@@ -12,7 +12,7 @@ from tests.support.scene import OpenScene, Scene
 from tests.support.worker import REPOSITORY
 
 MESSAGES = 12
-MAX_FILES = 15
+MAX_FILES = 18
 ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",

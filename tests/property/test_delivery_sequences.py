@@ -23,19 +23,19 @@ from greenworker.broker.replacer import Replacer
 from greenworker.consumer.handlers import make_strategy
 from greenworker.consumer.strategy import Intake, TaskServices
 from greenworker.errors import Retry
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.outcome import Outcome, Rejected, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import SideQueue
-from greenworker.middleware.max_running import MaxRunningLimiter
-from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.message import TaskMessage, encode_task
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.dispatch_bench import HeldPool, make_scheduler
 from tests.support.execution import make_executor
 from tests.support.settling import SettlerBench
 
@@ -126,23 +126,6 @@ class Broker:
         self.ready.appendleft(dataclasses.replace(self.unacked.pop(tag), redelivered=True))
 
 
-@dataclasses.dataclass(eq=False)
-class Job:
-    """Implements the parts of Run that are used here."""
-
-    pool: Slots
-    job: Any
-    subject: Any
-
-    ended = False  # no request here has to leave its slot before it starts
-
-    def cancel(self) -> bool:
-        waits = self in self.pool.waiting
-        if waits:
-            self.pool.waiting.remove(self)
-        return waits
-
-
 class Line:
     """Fakes the replacer's thread, which only runs when the sequence says so."""
 
@@ -155,19 +138,6 @@ class Line:
     def take(self) -> list[Any]:
         taken, self.waiting = self.waiting[:2], self.waiting[2:]
         return taken
-
-
-class Slots:
-    """A pool whose jobs only start when the sequence says so."""
-
-    capabilities = CAPABILITIES["gevent"]
-
-    def __init__(self) -> None:
-        self.waiting: list[Job] = []
-
-    def submit(self, job: Any, subject: Any = None) -> Job:
-        self.waiting.append(Job(self, job, subject))
-        return self.waiting[-1]
 
 
 class Bodies(TaskExecutor):
@@ -197,7 +167,7 @@ class Sequence:
         self.bench = SettlerBench(self.replacer, self.clock)
         self.bench.app.task(name=EARLY, acks_late=False)(lambda: None)
         self.connection = Connection()
-        self.slots = Slots()
+        self.slots = HeldPool()
         self.bodies: list[greenlet.greenlet] = []
         self.publishing: greenlet.greenlet | None = None
         self.calls: deque[Callable[[], None]] = deque()
@@ -215,12 +185,14 @@ class Sequence:
             revocations=revocations,
         )
         executor.sequence = self  # type: ignore[attr-defined]
+        self.scheduler = make_scheduler(self.slots, executor, self.timer, self.clock, self.calls.append)
         self.dispatcher = Dispatcher(
             pool=self.slots,  # type: ignore[arg-type]
+            scheduler=self.scheduler,
             executor=executor,
             running=NOBODY,
             revocations=revocations,
-            rates=RateLimits(self.clock),
+            rates=RateLimits(),
             middleware=self.bench.middleware,
             settler=self.bench.settler,
             ledger=self.bench.ledger,
@@ -234,6 +206,7 @@ class Sequence:
         services = TaskServices(
             ledger=self.bench.ledger,
             dispatcher=self.dispatcher,
+            scheduler=self.scheduler,
             settler=self.bench.settler,
             dead_letters=NOBODY,
             middleware=self.bench.middleware,
@@ -258,7 +231,7 @@ class Sequence:
             family="node",
         )
         limit = parse_max_running(LATE, "1 per header tenant", lambda: None)
-        places.limit(LATE, Gate(LATE, limit.key, count=limit.count))
+        places.limit(LATE, KeyedLimit(LATE, limit.key, count=limit.count))
         places._mark_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
         return places
 
@@ -286,8 +259,8 @@ class Sequence:
         yield from (self.wait, self.results_store)
         if len(self.sent) < 6:
             yield self.send
-        if self.slots.waiting:
-            yield from (self.begin, self.begin, self.give_back)
+        if self.slots.runs:
+            yield from (self.begin, self.begin, self.give_back, self.republish)
         if self.bodies:
             yield from (self.end, self.end)
         if self.publishing or self.line.waiting:
@@ -322,7 +295,7 @@ class Sequence:
             self.intake.on_delivery(delivery)
 
     def begin(self) -> None:
-        job = self.slots.waiting.pop(0)
+        job = self.slots.runs.popleft()
         body = greenlet.greenlet(job.job)
         body.switch(job)
         if not body.dead:
@@ -364,6 +337,17 @@ class Sequence:
     def give_back(self) -> None:
         self.dispatcher.requeue_pending()
 
+    def republish(self) -> None:
+        """Move a waiting message to the end of its own queue, where its copy has the same id and routing key."""
+        request = self.slots.runs[-1].subject
+        self.scheduler.remove(request)
+        self.slots.free_slots = 0
+        self.scheduler.add(request)
+        self.clock.advance(0.001)
+        self.dispatcher.republish_last(request.name, QUEUE, 1)
+        self.slots.free_slots = 100
+        self.scheduler.wake()
+
     def wait(self) -> None:
         self.clock.advance(5.0)
         self.timer.run_due()
@@ -385,7 +369,7 @@ class Sequence:
             self.wait()
             for _ in range(len(self.broker.ready)):
                 self.deliver()
-            while self.slots.waiting:
+            while self.slots.runs:
                 self.begin()
             while self.bodies:
                 self.end()

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from greenworker.errors import LimitStoreError
 from greenworker.limits.rate_limits import RETRY_DELAY, SharedRate
 from greenworker.limits.store import HORIZON, Starts, StartsClaim, next_starts
-from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.clocks import FakeClock
 
 STEP = 0.01  # seconds that the clock moves at a time
 
@@ -46,12 +46,13 @@ class Cluster:
 
     def __init__(self, rate: float, workers: int) -> None:
         self.clock = FakeClock()
-        self.timer = FakeTimer(self.clock)
         self.away = False
         self.free: float | None = None
         self.started: list[float] = []
         self.calls: deque[Callable[[], None]] = deque()
         self.rates = [self._worker(rate) for _ in range(workers)]
+        self.waiting = [0] * workers
+        self.is_stalled = [False] * workers  # another gate holds its tasks
 
     def _worker(self, rate: float) -> SharedRate:
         calls: Any = self  # the parts of LimitClient that SharedRate uses: store, call
@@ -59,9 +60,9 @@ class Cluster:
             "name",
             rate,
             calls=calls,
-            timer=self.timer,
             clock=self.clock,
             call_soon=self.calls.append,
+            on_granted=lambda: self.calls.append(self.start),
         )
 
     @property
@@ -77,13 +78,18 @@ class Cluster:
         self.free, starts = next_starts(self.free, self.clock.monotonic(), 1 / claims[0].rate, claims[0].wanted)
         return [starts]
 
-    def start(self, delay: float) -> None:
-        self.started.append(self.clock.monotonic() + delay)
+    def start(self) -> None:
+        now = self.clock.monotonic()
+        for number, rate in enumerate(self.rates):
+            while self.waiting[number] and not self.is_stalled[number] and rate.delay(now, self.waiting[number]) <= 0:
+                rate.take(now, 0.0)
+                self.waiting[number] -= 1
+                self.started.append(now)
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / STEP)):
             self.clock.advance(STEP)
-            self.timer.run_due()
+            self.start()
             while self.calls:
                 try:
                     self.calls.popleft()()
@@ -97,71 +103,62 @@ class Cluster:
 @pytest.mark.parametrize("rate", [3, 100, 1_000])
 def test_four_workers_with_a_backlog_reach_the_full_rate(rate: int) -> None:
     cluster = Cluster(rate, 4)
-    for shared in cluster.rates:
-        for _ in range(rate * 12):
-            shared.wait(cluster.start)
+    cluster.waiting = [rate * 12] * 4
     cluster.run(11)
-    assert cluster.between(0.5, 10.5) == pytest.approx(rate * 10, abs=1)
+    assert cluster.between(0.505, 10.505) == pytest.approx(rate * 10, abs=1)
 
 
 def test_lone_task_starts_immediately() -> None:
     cluster = Cluster(100, 2)
     for number in range(5):
-        cluster.rates[number % 2].wait(cluster.start)
+        cluster.waiting[number % 2] += 1
         asked_at = cluster.clock.monotonic()
         cluster.run(1.0)
-        assert cluster.started[-1] - asked_at <= 2 * STEP
+        assert 0 < cluster.started[-1] - asked_at <= 2 * STEP
 
 
-def test_starts_reserved_for_removed_tasks_go_to_the_next() -> None:
-    cluster = Cluster(10, 1)
-    for leave in [cluster.rates[0].wait(cluster.start) for _ in range(5)]:
-        leave()
-    cluster.rates[0].wait(cluster.start)
-    cluster.run(0.05)
-    assert cluster.between(0, 0.1) == 1
+def test_a_stalled_worker_leaves_the_rate_to_others_and_saves_no_starts() -> None:
+    cluster = Cluster(10, 2)
+    cluster.waiting = [1_000, 1_000]
+    cluster.run(2)
+    cluster.is_stalled[0] = True
+    cluster.run(10)
+    cluster.is_stalled[0] = False
+    cluster.run(2)
+    assert cluster.between(3.005, 11.005) == pytest.approx(80, abs=1)
+    assert cluster.between(12.005, 13.005) <= 11
 
 
-def test_new_task_does_not_wait_for_removed_tasks_or_an_old_rate() -> None:
-    """After a lost connection, and when the rate is changed."""
+def test_new_task_does_not_wait_for_an_old_rate() -> None:
     cluster = Cluster(1 / 60, 1)
-    shared = cluster.rates[0]
-    line = [shared.wait(cluster.start) for _ in range(80)]
+    cluster.waiting = [6]
     cluster.run(1)
-    for leave in line:
-        leave()
-    assert shared.delay == 0
-    shared.change(10)
-    for _ in range(5):
-        shared.wait(cluster.start)
-    assert shared.delay == pytest.approx(0.5)
+    cluster.rates[0].change(10)
+    assert cluster.rates[0].interval == pytest.approx(0.1)
     cluster.run(1)
     assert cluster.between(1, 2) == 5
 
 
-def test_store_or_connection_outage_does_not_count_as_waiting() -> None:
+def test_store_outage_or_idle_time_does_not_count_as_waiting() -> None:
     cluster = Cluster(10, 1)
-    shared = cluster.rates[0]
-    line = [shared.wait(cluster.start) for _ in range(100)]
+    cluster.waiting = [100]
     cluster.run(1)
     cluster.away = True
     cluster.run(60)
     cluster.away = False
     cluster.run(2)
-    assert shared.park() < 15
-    for leave in line:
-        leave()
+    assert cluster.rates[0].interval < 0.15
+    cluster.waiting = [0]
     cluster.run(60)
-    for _ in range(100):
-        shared.wait(cluster.start)
+    cluster.waiting = [100]
     cluster.run(1)
-    assert shared.delay < 15
+    assert cluster.rates[0].interval < 0.15
 
 
 def test_rate_retries_when_the_store_is_back() -> None:
     cluster = Cluster(100, 1)
     cluster.away = True
-    cluster.rates[0].wait(cluster.start)
+    cluster.waiting = [1]
     cluster.run(3 * RETRY_DELAY)
     assert not cluster.started
     cluster.away = False
@@ -171,10 +168,6 @@ def test_rate_retries_when_the_store_is_back() -> None:
 
 def test_parked_tasks_return_at_this_workers_share_of_the_rate() -> None:
     cluster = Cluster(100, 4)
-    for shared in cluster.rates:
-        for _ in range(1_000):
-            shared.wait(cluster.start)
-    cluster.run(5)
-    paces = [-(shared.park() - shared.park()) for shared in cluster.rates]
-    # A quarter of the rate. Each worker estimates it from its recent starts, which vary randomly.
-    assert fmean(paces) == pytest.approx(0.04, rel=0.25)
+    cluster.waiting = [1_000] * 4
+    cluster.run(20)
+    assert fmean(each.interval for each in cluster.rates) == pytest.approx(4 / 100, rel=0.25)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
+from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
-from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import HookLists, Middleware
@@ -19,66 +20,79 @@ from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Move, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
-from greenworker.limits.rate_limits import RateLimits, SharedRate
-from greenworker.middleware.poison import PoisonDetector
-from greenworker.pool.base import CAPABILITIES, PoolClosedError
+from greenworker.limits.rate_limits import RateLimits
+from greenworker.pool.base import CAPABILITIES, RunState
+from greenworker.pool.slots import JobRun
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.gates.base import Answer, Divert, Gate
+from greenworker.scheduling.gates.quarantine import PoisonDetector
+from greenworker.scheduling.gates.rate import RateGate
+from greenworker.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer
+from greenworker.scheduling.queue import QueueOrder
+from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.stats import Statistics, TaskStats
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import RecordingSource, in_force, make_app, make_executor, make_request
 
 
-class HeldRun:
-    """A run that the test starts."""
-
-    def __init__(self, job: Any, subject: Any) -> None:
-        self.job = job
-        self.subject = subject
-        self.begun = self.over = False
-        self.cancelled = False
-        self.thrown: list[BaseException] = []
-        self.interrupted: BaseException | None = None
-
-    @property
-    def ended(self) -> bool:
-        return self.begun and self.over
-
-    def cancel(self) -> bool:
-        self.cancelled = not self.begun
-        return self.cancelled
-
-    def throw(self, exc: BaseException, before: object = None) -> bool:
-        self.thrown.append(exc)
-        return True
-
-
 class HeldPool:
-    """A pool that queues jobs until the test runs them."""
+    """A pool that queues jobs until the test runs them. ``thrown`` has the exceptions that were sent to each."""
+
+    free_slots = 100
 
     def __init__(self) -> None:
-        self.runs: deque[HeldRun] = deque()
-        self.given_up: list[HeldRun] = []
-        self.open = True
+        self.runs: deque[JobRun] = deque()
+        self.given_up: list[JobRun] = []
+        self.thrown: list[JobRun] = []
+        self.is_open = True
+        self.pending = 0
         self.capabilities = CAPABILITIES["gevent"]
 
-    def submit(self, job: Any, subject: Any = None, **options: Any) -> HeldRun:
-        if not self.open:
-            raise PoolClosedError("closed")
-        run = HeldRun(job, subject)
+    def submit_run(self, run: JobRun) -> None:
         self.runs.append(run)
-        return run
 
-    def abandon(self, run: HeldRun) -> bool:
+    def cancel_run(self, run: JobRun) -> bool:
+        is_waiting = run in self.runs
+        if is_waiting:
+            self.runs.remove(run)
+        return is_waiting
+
+    def abandon(self, run: JobRun) -> bool:
         self.given_up.append(run)
         return True
 
     def run_one(self) -> None:
         run = self.runs.popleft()
-        run.begun = True
+        run.state = RunState.RUNNING
+        run.handle = SimpleNamespace(throw=lambda exc, admit: self.thrown.append(run) or True)
         run.job(run)
-        run.over = True
+        run.state = RunState.ENDED
+        run.on_end(run)
 
 
-class Limits(Middleware):
-    """Fake middleware for a cluster-wide limit, which defers every request while ``full`` is set.
+def make_scheduler(
+    pool: Any, executor: TaskExecutor, timer: Any, clock: Any, call_soon: Any, *gates: Gate, divert=None
+):
+    """Return a scheduler that is not paced."""
+    policy = ConcurrencyPolicy(floor=None, memory_budget=1, log=print)
+    return Scheduler(
+        pool=pool,
+        perform=executor.perform,
+        gates=gates,
+        statistics=Statistics(policy, lambda: 0, clock, 100, is_green=False),
+        order=QueueOrder(),
+        make_pacer=Pacer,
+        reason_to_skip=executor.reason_to_skip,
+        divert=divert,
+        timer=timer,
+        clock=clock,
+        call_soon=call_soon,
+        lock=threading.RLock(),
+    )
+
+
+class Limits(Gate, Middleware):
+    """A fake cluster-wide limit, which diverts every request while ``full`` is set.
 
     ``outcomes`` records the outcomes that were settled, and ``gone`` the requests that left the worker.
     """
@@ -88,10 +102,8 @@ class Limits(Middleware):
         self.gone: list[Request] = []
         self.full = False
 
-    def may_start(self, request: Request) -> bool:
-        if self.full:
-            request.move(Move.SETTLE)
-        return not self.full
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
+        return Divert(QueueSpec("side")) if self.full else None
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         assert request.delivery.settled is None, "a client that sees the result may send a duplicate"
@@ -129,13 +141,17 @@ class DispatcherBench:
         self.pool = HeldPool()
         self.source = RecordingSource()
         self.ledger = Ledger()
-        self.rates = RateLimits(self.clock, self.make_rate)
+        self.rates = RateLimits()
         self.limits = Limits()
         self.settled: list[Outcome] = []
         self.parked: list[Outgoing] = []
         self.queues: dict[str, QueueSpec] = {}
         self.calls: deque[Callable[[], None]] = deque()
-        crashes = [] if starts is None else [PoisonDetector(starts, self.timer, 3, self._resume)]
+        crashes = (
+            []
+            if starts is None
+            else [PoisonDetector(starts, self.timer, 3, self._resume, run_in_slot=self.calls.append)]
+        )
         self.middleware = in_force(*crashes, self.limits)
         revocations = Revocations()
         self.executor = make_executor(
@@ -146,10 +162,17 @@ class DispatcherBench:
             settler=self,
             ledger=self.ledger,
             revocations=revocations,
+            postpone=self._postpone,
         )
         self.outcome = lambda request: Succeeded(None)
         self.running = RunningTasks(self.ledger, self.pool, self)  # type: ignore[arg-type]
+        self.scheduler = make_scheduler(
+            *(self.pool, self.executor, self.timer, self.clock, self.calls.append),
+            *(*crashes, self.limits, RateGate(self.rates)),
+            divert=self._divert,
+        )
         self.dispatcher = Dispatcher(
+            scheduler=self.scheduler,
             pool=self.pool,  # type: ignore[arg-type]
             executor=self.executor,
             running=self.running,
@@ -167,8 +190,14 @@ class DispatcherBench:
             queues=self.queues,
         )
 
+    def _postpone(self, request: Request) -> None:
+        self.dispatcher.postpone(request)
+
+    def _divert(self, request: Request, answer: Divert) -> None:
+        self.dispatcher.divert(request, answer)
+
     def _resume(self, request: Request) -> None:
-        self.dispatcher.resume(request)
+        self.scheduler.resume(request)
 
     @property
     def outcome(self) -> Callable[[Request], Outcome]:
@@ -188,15 +217,9 @@ class DispatcherBench:
         request.move(Move.SETTLE)
         self.ledger.remove(request)
 
-    def move_request(self, request: Request, outgoing: Outgoing) -> None:
+    def move_request(self, request: Request, outgoing: Outgoing, published: object = None) -> None:
         self.parked.append(outgoing)
         self.ledger.remove(request)
-
-    def make_rate(self, name: str, rate: float) -> SharedRate:
-        """Create a cluster-wide rate limit whose store never responds."""
-        calls: Any = SimpleNamespace(call=lambda job: None)
-        self.rate = SharedRate(name, rate, calls=calls, timer=self.timer, clock=self.clock, call_soon=self.calls.append)
-        return self.rate
 
     # Actions for tests
     def receive(self, **fields: Any) -> Request:
@@ -208,6 +231,12 @@ class DispatcherBench:
 
     def later(self, seconds: float) -> Any:
         return self.clock.utcnow() + timedelta(seconds=seconds)
+
+    def find_rate_backlog(self) -> None:
+        """Let half a second pass, in which the scheduler learns that tasks wait for their rate, and review them."""
+        for _ in range(10):
+            self.advance(CHECK_INTERVAL)
+        self.dispatcher.park_rate_backlogs()
 
     def advance(self, seconds: float) -> None:
         self.clock.advance(seconds)

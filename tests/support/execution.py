@@ -15,10 +15,12 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
+from greenworker.limits.rate_limits import RateLimits
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.protocol.results import ResultMeta, encode_meta
 from greenworker.protocol.serialization import encode
 from greenworker.settings import Settings
+from tests.support.clocks import FakeClock
 
 
 @dataclass
@@ -188,3 +190,16 @@ def raising(exc: BaseException) -> Callable[[], None]:
         raise exc
 
     return body
+
+
+def start_delays(rates: RateLimits, clock: FakeClock, count: int = 3) -> list[float]:
+    """Return the seconds after which ``count`` tasks start that arrive now. The clock stays where it is."""
+    rate = rates.by_task.get("tests.add")
+    now = at = clock.monotonic()
+    delays = []
+    for _ in range(count):
+        if rate is not None:
+            at += max(0.0, rate.delay(at, 1))
+            rate.take(at, now)
+        delays.append(round(at - now, 3))
+    return delays

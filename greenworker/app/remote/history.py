@@ -11,7 +11,9 @@ from greenworker.app.remote.control import Control
 from greenworker.app.remote.survey import NodeReport, ask_some
 
 _CELERY_STATES = {"active": "STARTED", "reserved": "RECEIVED", "scheduled": "SCHEDULED"}
-_UNKNOWN = dict.fromkeys(("attempt", "runtime", "result", "due", "exception", "error", "traceback", "group"))
+_UNKNOWN = dict.fromkeys(
+    ("attempt", "runtime", "result", "due", "exception", "error", "traceback", "group", "waits_for")
+)
 
 
 def find_tasks(
@@ -33,7 +35,12 @@ def find_tasks(
     replies = ask_some(
         control, "task_history", {"search": search, "n": n, "state": state, "exact": exact}, ours, timeout
     )
-    found = [{**entry, "node": node} for node, reply in replies.items() if isinstance(reply, list) for entry in reply]
+    found = [
+        {**_UNKNOWN, **entry, "node": node}
+        for node, reply in replies.items()
+        if isinstance(reply, list)
+        for entry in reply
+    ]
     others = [name for name in nodes if name not in ours] if search else []
     for node, reply in ask_some(control, "query_task", {"ids": [search]}, others, timeout).items():
         if isinstance(reply, Mapping) and isinstance(reply.get(search), list):

@@ -16,6 +16,7 @@ from greenworker.app.remote.dead_letters import find_dead_letters
 from greenworker.app.remote.history import find_tasks
 from greenworker.app.remote.survey import Survey, reply_timeout
 from greenworker.app.services import driver_for, publisher_options
+from greenworker.broker.drivers import driver_class_for
 from greenworker.cli import deployment
 from greenworker.cli.commands.queues import queue_table
 from greenworker.cli.output import escape_control_chars, warn
@@ -38,7 +39,6 @@ from greenworker.protocol.results import (
 )
 from greenworker.results.progress import Progress, progress_of
 from greenworker.settings.command_line import WORDS
-from greenworker.settings.urls import broker_of
 
 SUMMARY = "Show where a task is, or how it ended."
 EXIT_NOT_FOUND = 1
@@ -47,7 +47,20 @@ MAX_SCANNED = 2_000  # dead letters, and messages that are delayed on the broker
 MAX_SIDE_QUEUES = 100  # each takes a connection
 FOLLOW_INTERVAL = 0.5  # seconds between two looks, which take another second each
 BAR_WIDTH = 20  # characters
-FIELDS = ("name", "queue", "node", "attempt", "at", "runtime", "due", "result", "exception", "error", "traceback")
+FIELDS = (
+    "name",
+    "queue",
+    "node",
+    "attempt",
+    "at",
+    "runtime",
+    "due",
+    "result",
+    "exception",
+    "error",
+    "traceback",
+    "waits_for",
+)
 
 DESCRIPTION = """\
 Show a task's state, progress, worker, attempts, last error and result. This asks the workers, which remember their
@@ -169,7 +182,7 @@ class TaskSearch:
 
     def _set_aside(self, found: Survey) -> dict[str, Any]:
         settings, left = self._app.settings, MAX_SCANNED
-        if broker_of(settings.broker.url[0]).driver == "kombu":  # its queues cannot be browsed
+        if not driver_class_for(settings.broker.url[0]).can_browse:
             return {}
         for side in found.side_queues[:MAX_SIDE_QUEUES]:
             with contextlib.closing(driver_for(settings).dead_queue(side.name, publisher_options(settings))) as queue:
@@ -194,7 +207,7 @@ class TaskSearch:
         if counts == self._dead_counts:
             return {}
         self._dead_counts = counts
-        if broker_of(self._app.settings.broker.url[0]).driver == "kombu":
+        if not driver_class_for(self._app.settings.broker.url[0]).can_browse:
             self._warn("The dead letters were not searched, because this broker's queues cannot be browsed")
             return {}
         with contextlib.ExitStack() as cleanup:
@@ -305,7 +318,8 @@ def _summary(task: Mapping[str, Any]) -> str:
         return f"{state}: {detail}" if detail else str(state)
     age = format_elapsed(now - task["at"])
     if state in {STARTED, RECEIVED, SCHEDULED}:
-        doing = {STARTED: "running", RECEIVED: "waiting for a slot or a limit", SCHEDULED: "waiting for its ETA"}[state]
+        reason = task["waits_for"] or "a slot or a limit"  # Celery's workers do not say
+        doing = {STARTED: "running", RECEIVED: f"waiting for {reason}", SCHEDULED: "waiting for its ETA"}[state]
         return f"{state}: {doing} on {task['node']}" + (f" for {age}" if state == STARTED or task["attempt"] else "")
     took = "" if task["runtime"] is None else f", after running for {task['runtime']:,.3f}s"
     return f"{state}: {age} ago on {task['node']}{took}"

@@ -68,7 +68,8 @@ class WorkerInspector:
         by_task = Counter(request.message.task for request in running)
         paused, isolation = worker.consumer.queues.paused, worker.isolation.info()
         del isolation["cpu_seconds"]  # only for the doctor
-        limits = heapq.nlargest(MAX_SERIES, worker.pool.limits().items(), key=lambda item: item[1]["waiting"])
+        statistics = worker.consumer.parts.services.scheduler.statistics
+        limits = heapq.nlargest(MAX_SERIES, statistics.limits().items(), key=lambda item: item[1]["waiting"])
         return {
             "node": worker.consumer.node.hostname,
             "idle_because": self._idle_reason(),
@@ -81,7 +82,7 @@ class WorkerInspector:
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
             "isolation": {**isolation, "tasks": dict(itertools.islice(isolation["tasks"].items(), MAX_SERIES))},
             "concurrency": dict(limits),
-            "services": worker.pool.services(),
+            "services": statistics.services(),
             "added": self._added(),
             **self._measures.take(),
         }

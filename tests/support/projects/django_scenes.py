@@ -378,7 +378,7 @@ def a_refusal_is_an_error_if_no_connection_is_ours() -> None:
 @contextmanager
 def running_task() -> Iterator[None]:
     """Make the threads that start within the block belong to one task."""
-    run = JobRun(None, None, None)
+    run = JobRun(SimpleNamespace(frame_of=lambda run: None), None, None)
     token = CURRENT.set(SimpleNamespace(run=run))
     try:
         yield

@@ -24,7 +24,6 @@ class Simulation:
         self.pacer = Pacer(slots)
         self.queued = 10**9
         self.starts_per_step = slots
-        self.name_limit = slots  # jobs beyond it are held
         self.now = self.wake_at = self.due_at = 0.0
         self.waiting = self.finished = self.changes = 0
         self.ends: list[float] = []
@@ -46,18 +45,15 @@ class Simulation:
         taken = max(0, min(self.queued, self.pacer.count - self.waiting - self.late * self.running))
         self.queued -= taken
         self.waiting += taken
-        starts = min(self.waiting, self.name_limit - self.running, self.starts_per_step)
+        starts = min(self.waiting, self.slots - self.running, self.starts_per_step)
         self.waiting -= starts
         for _ in range(starts):
             heapq.heappush(self.ends, self.now + self.seconds())
         if taken or (self.finished > before if self.late else starts):
             self.wake_at = self.due_at
         if self.now >= self.wake_at:
-            held = self.waiting if self.name_limit < self.slots else 0
             unacked = self.running if self.late else starts
-            load = Load(
-                self.slots, self.running, self.waiting, held, unacked, self.finished + self.running, self.finished
-            )
+            load = Load(self.slots, self.running, self.waiting, unacked, self.finished + self.running, self.finished)
             count = self.pacer.count
             self.wake_at = self.now + self.pacer.update(self.now, load, 2 * self.slots)
             self.due_at = self.now + INTERVAL
@@ -117,14 +113,12 @@ def test_pool_fills_when_task_starts_do_not_wake_the_loop() -> None:
     assert worker.running == worker.slots
 
 
-@each_ack
-def test_prefetch_grows_past_held_tasks_only_after_long_hold(late: bool) -> None:
-    worker = Simulation(late, lambda: math.inf)
-    worker.name_limit = 2
-    worker.run(0.4)
-    assert worker.waiting < 300
-    worker.run(7.0)
-    assert worker.pacer.count == 2_000
+def test_a_cautious_pacer_takes_more_only_as_tasks_finish() -> None:
+    pacer = Pacer(1_000, is_cautious=True)
+    pacer.update(0, Load(1_000, running=2, waiting=6, started=2), 2_000)
+    assert pacer.count == 8
+    pacer.update(1, Load(1_000, running=2, waiting=6, started=102, finished=100), 2_000)
+    assert pacer.count == 150
 
 
 def test_without_look_ahead_prefetch_covers_only_the_slots() -> None:

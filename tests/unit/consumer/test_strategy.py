@@ -22,7 +22,8 @@ def test_request_is_removed_from_ledger_if_admission_fails() -> None:
 
     services: Any = TaskServices(
         ledger=Ledger(),
-        dispatcher=SimpleNamespace(admit=fail),  # type: ignore[arg-type]
+        scheduler=None,
+        dispatcher=SimpleNamespace(admit=fail, released={}),  # type: ignore[arg-type]
         dead_letters=SimpleNamespace(),  # type: ignore[arg-type]
         settler=SimpleNamespace(),  # type: ignore[arg-type]
         middleware=MiddlewareStack(),

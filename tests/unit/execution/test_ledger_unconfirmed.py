@@ -148,7 +148,8 @@ class Recorder:
 def make_intake(ledger: Ledger, recorder: Recorder) -> Intake:
     """Return an Intake that handles messages for tests.add."""
     nobody: Any = None
-    services = TaskServices(ledger, recorder, nobody, nobody, MiddlewareStack(), recorder)  # type: ignore[arg-type]
+    recorder.released = {}
+    services = TaskServices(ledger, recorder, nobody, nobody, nobody, MiddlewareStack(), recorder)  # type: ignore[arg-type]
     app = make_app()
     intake = Intake(app, services)
     intake.strategies["tests.add"] = DefaultStrategy(app.tasks["tests.add"], services)

@@ -7,9 +7,9 @@ import pytest
 from greenworker.errors import NotRegistered
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.state_table import StateTable
-from greenworker.limits.rate_limits import RateLimits, TokenBucket
+from greenworker.limits.rate_limits import RateLimits
 from tests.support.clocks import FakeClock
-from tests.support.execution import make_app
+from tests.support.execution import make_app, start_delays
 
 
 class Node:
@@ -18,15 +18,13 @@ class Node:
     def __init__(self, kept: StateTable) -> None:
         self.task = make_app().tasks["tests.add"]
         self.task.time_limit = 30.0
-        self.rates = RateLimits(FakeClock())
-        self.told: list[str] = []
-        self.limits = TaskLimits(self.task.app.tasks, self.rates, self.told.append, kept, StateTable("told"))
+        self.rates = RateLimits()
+        self.limits = TaskLimits(self.task.app.tasks, self.rates, kept, StateTable("told"))
         self.limits.apply()
 
     def delays(self) -> list[float]:
         """Return the rate limit delays of three tasks that arrive together."""
-        limit = self.rates.by_task.get("tests.add")
-        return [limit.reserve() if isinstance(limit, TokenBucket) else 0.0 for _ in range(3)]
+        return start_delays(self.rates, FakeClock())
 
 
 @pytest.fixture
@@ -39,7 +37,7 @@ def test_rate_override_applies_immediately_and_after_restart(
 ) -> None:
     node = Node(kept)
     node.limits.set_rate("tests.add", "2/s")
-    assert (node.delays(), node.task.rate_limit, node.told) == ([0.0, 0.5, 1.0], "2/s", ["tests.add"])
+    assert (node.delays(), node.task.rate_limit) == ([0.0, 0.5, 1.0], "2/s")
     assert not caplog.records
     node = Node(kept)
     assert node.delays() == [0.0, 0.5, 1.0]

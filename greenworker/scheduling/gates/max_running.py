@@ -10,15 +10,18 @@ Rules:
 * No message is forgotten in a side queue. A worker that sets one aside then checks for a free permit. The store refuses
   to release a permit if messages were set aside since the side queue was last seen empty (limits/store.py). And all
   workers periodically sweep the list of side queues for messages left by a killed worker. For the side queues of
-  limits that no worker has any longer, see middleware/side_queues.py.
+  limits that no worker has any longer, see scheduling/side_queues.py.
 * While a key is known to have no free permit, its messages are set aside without asking the store each time. If that
   cached knowledge is stale, the message only takes a detour, thanks to the previous rule.
+* A task that has not started within HOLD_TIMEOUT gives its permit up, since another worker may be able to use it. It
+  asks again once it has passed all other gates (``LastCheck``). Until then, this worker fetches no more of its key.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -30,15 +33,14 @@ from uuid import uuid4
 from greenworker.base.clock import Clock, Timer
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, QueueSpec
-from greenworker.broker.publisher import Outgoing
-from greenworker.errors import EncodeError, LimitStoreError
+from greenworker.errors import EncodeError
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed
-from greenworker.execution.request import Move, Request
+from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
 from greenworker.limits.breaker import CLOSED, Breaker
 from greenworker.limits.client import LimitClient
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.store import (
     ANY_AGE,
     NO_MARK,
@@ -48,6 +50,10 @@ from greenworker.limits.store import (
     SideQueue,
     forget_after,
 )
+from greenworker.scheduling.gates.base import Answer, Divert, Gate, Suspend
+from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.stats import TaskStats
+from greenworker.scheduling.waits import LIMIT_STORE, PERMIT
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +62,8 @@ logger = logging.getLogger(__name__)
 LEASE = 1 / 2
 SWEEP_INTERVAL = 1.0  # seconds
 STORE_RETRY_DELAY = 5.0  # seconds before retrying when the store is unreachable
+ANSWER_TIMEOUT = 0.5  # seconds without an answer from the store, after which no more requests ask it
+HOLD_TIMEOUT = 2.0  # seconds
 CHECK_DELAY = 0.05  # seconds after a message is set aside; they come in bursts, and one check covers them all
 MAX_CLAIMS = 20  # permits claimed per check
 FULL_TTL = 1.0  # seconds for which a key is assumed to stay full
@@ -78,7 +86,7 @@ class SideConsumer(Protocol):
 class Permit:
     """A permit that this worker holds. ``mark`` is its side queue's mark at the time of the claim.
 
-    Only a timed gate sets ``due``, the monotonic time of its start, and the state of its ``breaker``.
+    Only a timed limit sets ``due``, the monotonic time of its start, and the state of its ``breaker``.
     """
 
     claim: PermitClaim
@@ -102,16 +110,16 @@ class FullKeys:
 
     def __init__(self) -> None:
         self._keys: dict[str, FullKey] = {}  # by side queue name
-        self._by_header: dict[str, Gate] = {}  # task name -> its gate, if that has a header as its key
+        self._by_header: dict[str, KeyedLimit] = {}  # task name -> its limit, if that has a header as its key
         self._side_of: Callable[[str, str, str], str] = functools.lru_cache(NAME_CACHE_SIZE)(self._side_queue_name)
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
-    def limit(self, task: str, gate: Gate) -> None:
-        """Register that ``task`` is limited by ``gate``."""
-        if gate.key.kind == "header":
-            self._by_header[task] = gate
+    def limit(self, task: str, limit: KeyedLimit) -> None:
+        """Register that ``task`` is limited by ``limit``."""
+        if limit.key.kind == "header":
+            self._by_header[task] = limit
 
     def get(self, side: SideQueue) -> FullKey | None:
         """Return the full key of a side queue, or None if a permit may be free."""
@@ -138,25 +146,25 @@ class FullKeys:
         """
         headers = delivery.envelope.headers
         task = headers.get("task")
-        gate = self._by_header.get(task) if isinstance(task, str) else None
-        if gate is None or headers.get("eta") is not None or delivery.is_from_side_queue:
+        limit = self._by_header.get(task) if isinstance(task, str) else None
+        if limit is None or headers.get("eta") is not None or delivery.is_from_side_queue:
             return None
-        value = headers.get(gate.key.name)
+        value = headers.get(limit.key.name)
         if not isinstance(value, str):
             return None
         side = self._side_of(delivery.queue, task, value)  # type: ignore[arg-type]  # a key was found for it
         return self._keys.get(side)
 
     def _side_queue_name(self, queue: str, task: str, value: str) -> str:
-        gate = self._by_header[task]
-        return gate.side(queue, (), {}, {gate.key.name: value}).name
+        limit = self._by_header[task]
+        return limit.side(queue, (), {}, {limit.key.name: value}).name
 
 
-class MaxRunningLimiter(Middleware):
+class MaxRunningLimiter(Gate, Middleware):
     """Manages the permits of all tasks that have ``max_running``.
 
-    ``set_aside``, ``on_received`` and ``_fetch_for`` run in the loop, ``may_start`` and ``on_release`` in slots, and
-    the methods that call the store in the thread of LimitClient.
+    ``set_aside``, ``on_received``, ``_ask`` and ``_fetch_for`` run in the loop, ``on_release`` in slots, and the
+    methods that call the store in the thread of LimitClient.
     """
 
     def __init__(
@@ -175,7 +183,7 @@ class MaxRunningLimiter(Middleware):
     ) -> None:
         """``family`` names who shares permits of scope "worker": this worker, or all workers of one supervisor.
 
-        ``consumer`` returns the consumer, which is created later. ``resume`` resubmits a request to the pool.
+        ``consumer`` returns the consumer, which is created later. ``resume`` is the scheduler's.
         ``on_full`` is called before messages are moved to a side queue.
         """
         self._client = calls
@@ -189,9 +197,15 @@ class MaxRunningLimiter(Middleware):
         self._family = family
         self._on_full = on_full
         self._started_at = clock.monotonic()
-        self._gates: dict[str, Gate] = {}  # by task name
-        self._by_name: dict[str, Gate] = {}  # by the name that their side queues have as ``task``
+        self._limits: dict[str, KeyedLimit] = {}  # by task name
+        self.names = self._limits
+        self._by_name: dict[str, KeyedLimit] = {}  # by the name that their side queues have as ``task``
         self._permits: dict[Request, Permit] = {}
+        self._unused_since: dict[Request, float] = {}  # those of them that have not started; monotonic, like the next
+        self._asked_at: dict[Request, float] = {}  # requests that wait for the store's answer, the oldest first
+        self._denied: dict[Request, FullKey] = {}
+        self._given_up: dict[Request, SideQueue] = {}  # requests that have waited too long with a permit
+        self._retry_at = 0.0  # monotonic; after the store has failed
         self._reserved: deque[Permit] = deque()  # permits for the messages being fetched from a side queue
         self._checks_due: set[str] = set()  # side queues with a check scheduled
         self._unacked: deque[tuple[Delivery, SideQueue]] = deque()  # of tasks that have released their permit
@@ -210,25 +224,25 @@ class MaxRunningLimiter(Middleware):
     def watch(self, refresh: Callable[[], None]) -> None:
         self._refresh = refresh
 
-    def limit(self, task: str, gate: Gate) -> None:
+    def limit(self, task: str, limit: KeyedLimit) -> None:
         """Limit the named task, or change its limit. Tasks that are running without a permit are not counted."""
-        self._by_name[gate.name] = self._gates[task] = gate
-        self._full.limit(task, gate)
+        self._by_name[limit.name] = self._limits[task] = limit
+        self._full.limit(task, limit)
         self._sweep_all_at = 0.0
         self._refresh()
 
     def unlimit(self, task: str) -> None:
         """Let the named task run without a permit. The caller must empty its side queues."""
-        self._gates.pop(task, None)
+        self._limits.pop(task, None)
 
     @property
-    def gate_names(self) -> set[str]:
-        """The names of the gates that apply now."""
-        return {gate.name for gate in list(self._gates.values())}
+    def limit_names(self) -> set[str]:
+        """The names of the limits that apply now."""
+        return {limit.name for limit in list(self._limits.values())}
 
     def name_of(self, task: str) -> str | None:
-        """Return the name of the task's gate, or None if it has none here."""
-        return self._gates[task].name if task in self._gates else None
+        """Return the name of the task's limit, or None if it has none here."""
+        return self._limits[task].name if task in self._limits else None
 
     # --- messages and requests ----------------------------------------------------------------------------------
 
@@ -244,44 +258,97 @@ class MaxRunningLimiter(Middleware):
     def on_received(self, request: Request) -> None:
         """Give a request fetched from a side queue the permit that was reserved for it."""
         if self._reserved and request.delivery.routing_key == self._reserved[0].side.name:
-            self._permits[request] = self._reserved.popleft()
+            self._keep(request, self._reserved.popleft())
 
-    def may_start(self, request: Request) -> bool:
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         """Claim a permit. If none is free, set the request aside."""
-        if request.message.task not in self._gates or request in self._permits or request.stopping is not None:
-            return True
-        side = self._side(request)
-        if side is None:
-            return True
-        full = self._full.get(side)  # if full, it queues behind the messages already waiting
-        if full is None:
-            claim = self._claim(side, puts_aside=True)
-            try:
-                answer = self._client.wait(self._client.acquire(claim))
-            except LimitStoreError as exc:
-                self._wait_for_store(request, exc)
-                return False
-            permit = self._granted(side, claim, answer)
-            if permit is not None:
-                self._permits[request] = permit
-                return True
-            full = self._mark_full(side)
-        self._move(request, full)
-        return False
+        if request in self._permits:
+            return None
+        if (full := self._denied.get(request)) is not None:
+            return self._divert(full)
+        if request in self._given_up or (side := self._side(request)) is None:
+            return None
+        if (full := self._full.get(side)) is not None:  # it queues behind the messages already waiting
+            return self._divert(full)
+        return self._suspend_to_ask(side, batch.now)
 
-    def _wait_for_store(self, request: Request, exc: LimitStoreError) -> None:
-        """Try again later. Do not requeue it: the broker may drop a message that is redelivered too often."""
-        logger.debug("Task %s is waiting for the limit store: %s", request, exc)
-        self._timer.call_later(STORE_RETRY_DELAY, functools.partial(self._resume, request))
+    def acquire_last(self, request: Request, now: float) -> Answer:
+        """See LastCheck."""
+        side = self._given_up.get(request)
+        return None if side is None else self._suspend_to_ask(side, now)
+
+    def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
+        self._unused_since.pop(request, None)
+
+    def check(self, now: float) -> None:
+        for request, since in list(self._unused_since.items()):
+            is_overdue = now > since + HOLD_TIMEOUT and request not in self._asked_at and not request.started_at
+            if is_overdue and (permit := self._pop_permit(request)) is not None:
+                self._given_up[request] = permit.side
+                self._give_up(permit)
+
+    def _suspend_to_ask(self, side: SideQueue, now: float) -> Answer:
+        oldest = min(list(itertools.islice(self._asked_at.values(), 1)), default=now)
+        if now < self._retry_at or now > oldest + ANSWER_TIMEOUT:
+            return LIMIT_STORE  # it is not requeued: the broker may drop a message that is redelivered too often
+        return Suspend(PERMIT, functools.partial(self._ask, side), is_brief=True)
+
+    def _ask(self, side: SideQueue, request: Request) -> None:
+        self._asked_at[request] = self._clock.monotonic()
+        on_answer = functools.partial(self._on_answer, side, request, request in self._permits)
+        answer = self._request_permit(side, request)
+        answer.add_done_callback(lambda _: self._call_soon(functools.partial(on_answer, answer)))
+
+    def _request_permit(self, side: SideQueue, request: Request) -> Future[Permit | None]:
+        claim = self._claim(side, puts_aside=True)
+        permit: Future[Permit | None] = Future()
+
+        def on_result(result: Future[ClaimResult]) -> None:
+            if (exc := result.exception()) is not None:
+                permit.set_exception(exc)
+            else:
+                permit.set_result(self._granted(side, claim, result.result()))
+
+        self._client.acquire(claim).add_done_callback(on_result)
+        return permit
+
+    def _on_answer(self, side: SideQueue, request: Request, had_permit: bool, answer: Future[Permit | None]) -> None:
+        is_waiting = self._asked_at.pop(request, None) is not None
+        if answer.exception() is not None:
+            logger.debug("Task %s is waiting for the limit store: %s", request, answer.exception())
+            self._retry_at = self._clock.monotonic() + STORE_RETRY_DELAY
+        elif (permit := answer.result()) is not None:
+            if is_waiting:
+                self._keep(request, permit)
+            elif not had_permit:
+                self._release(permit)
+        elif is_waiting:
+            if (held := self._pop_permit(request)) is not None:
+                self._release(held)
+            self._denied[request] = self._mark_full(side)
+        self._resume(request)
+
+    def _keep(self, request: Request, permit: Permit) -> None:
+        self._permits[request] = permit
+        self._unused_since.setdefault(request, max(permit.due, self._clock.monotonic()))
+        self._given_up.pop(request, None)
+
+    def _pop_permit(self, request: Request) -> Permit | None:
+        self._unused_since.pop(request, None)
+        return self._permits.pop(request, None)
+
+    def _divert(self, full: FullKey) -> Divert:
+        self._check_soon(full.side)
+        return Divert(full.queue, functools.partial(self._check_soon, full.side))
 
     def _side(self, request: Request) -> SideQueue | None:
         """Return the side queue of the request's key, or fail the request and return None if it has no valid key."""
         message = request.message
-        gate = self._gates.get(message.task)  # remote control may just have removed it
-        if gate is None:
+        limit = self._limits.get(message.task)  # remote control may just have removed it
+        if limit is None:
             return None
         try:
-            return gate.side(request.delivery.queue, message.args, message.kwargs, message.headers)
+            return limit.side(request.delivery.queue, message.args, message.kwargs, message.headers)
         except EncodeError as exc:
             request.stopping = Failed(exc, "")  # settled in its slot, without running
             return None
@@ -293,15 +360,14 @@ class MaxRunningLimiter(Middleware):
         self._on_full(side)
         return full
 
-    def _move(self, request: Request, full: FullKey) -> None:
-        self._check_soon(full.side)
-        request.move(Move.SETTLE)
-        outgoing = Outgoing(request.moved(), full.queue.name, queue=full.queue)
-        self._settler.move_request(request, outgoing, functools.partial(self._check_soon, full.side))
-
     def on_release(self, request: Request) -> None:
         """Hand over the request's permit, if it has one."""
-        permit = self._permits.pop(request, None)
+        if self._asked_at or self._denied or self._given_up:
+            self._asked_at.pop(request, None)
+            self._denied.pop(request, None)
+            if (side := self._given_up.pop(request, None)) is not None:
+                self._check_soon(side)
+        permit = self._pop_permit(request)
         if permit is None:
             return
         if request.delivery.settled is None and request.delivery.routing_key == permit.side.name:
@@ -311,23 +377,32 @@ class MaxRunningLimiter(Middleware):
     def _pass_on(self, permit: Permit) -> None:
         if not self._client.holds(permit.claim):  # the lease was lost, and another worker hands the permit over
             return
-        if permit.claim.permits > self._by_name[permit.side.task].count:  # the limit was lowered: claim it again
-            self._client.stop_renewing(permit.claim)
-            released = self._client.release(dataclasses.replace(permit.claim, side=""))
-            released.add_done_callback(lambda _: self._check_soon(permit.side))
+        was_lowered = permit.claim.permits > self._by_name[permit.side.task].count
+        if was_lowered or permit.side.name in self._stalled_sides():
+            self._give_up(permit)
         elif permit.mark == NO_MARK:
             self._release(permit)
         else:
             self._hand_over([permit])
 
+    def _give_up(self, permit: Permit) -> None:
+        """Release a permit although messages may wait for it, and then look for a new one."""
+        self._client.stop_renewing(permit.claim)
+        released = self._client.release(dataclasses.replace(permit.claim, side=""))
+        released.add_done_callback(lambda _: self._check_soon(permit.side))
+
+    def _stalled_sides(self) -> set[str]:
+        """Return the names of the side queues whose next message would only wait in this worker."""
+        return {side.name for side in list(self._given_up.values())}
+
     # --- permits ------------------------------------------------------------------------------------------------
 
     def _claim(self, side: SideQueue, *, puts_aside: bool = False, at_most: int | None = None) -> PermitClaim:
-        gate = self._by_name[side.task]
-        name = side.key if gate.pooled else side.name  # one budget, even if its tasks are on several queues
-        name = name if gate.shared_running else f"{name}@{self._family}"
+        limit = self._by_name[side.task]
+        name = side.key if limit.pooled else side.name  # one budget, even if its tasks are on several queues
+        name = name if limit.shared_running else f"{name}@{self._family}"
         lease = self._client.lease_timeout * LEASE
-        return PermitClaim(name, uuid4().hex, lease, min(gate.count, at_most or gate.count), side.entry, puts_aside)
+        return PermitClaim(name, uuid4().hex, lease, min(limit.count, at_most or limit.count), side.entry, puts_aside)
 
     def _granted(self, side: SideQueue, claim: PermitClaim, answer: ClaimResult) -> Permit | None:
         """Return the permit that ``answer`` grants, or None if none was free."""
@@ -442,6 +517,10 @@ class MaxRunningLimiter(Middleware):
 
     def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
         """Claim a permit for each of ``sides``, and hand over those granted. Return whether there were any."""
+        stalled = self._stalled_sides()
+        sides = [side for side in sides if side.name not in stalled]
+        if not sides:
+            return False
         claims = [self._claim(side) for side in sides]
         permits: defaultdict[str, list[Permit]] = defaultdict(list)
         for side, claim, answer in zip(sides, claims, self._client.store.acquire(claims), strict=True):
@@ -488,3 +567,14 @@ class MaxRunningLimiter(Middleware):
         unacked = [each for each in entries if each[0].settled is None and not each[0].channel.closed]
         self._unacked.extend(unacked)
         return {side for _, side in unacked}
+
+
+class LastCheck(Gate):
+    """Stands after all other gates. It has a limiter renew what has lapsed while a request waited for those."""
+
+    def __init__(self, limiter: MaxRunningLimiter) -> None:
+        self.names = limiter.names
+        self._limiter = limiter
+
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
+        return self._limiter.acquire_last(request, batch.now)

@@ -1,4 +1,4 @@
-"""Gate: the limits of a task that have one key, and therefore one side queue for each of its values."""
+"""KeyedLimit: the limits of a task that have one key, and therefore one side queue for each of its values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNMETERED_BATCH = 20  # the same without a rate
 
 
 @record
-class Gate:
+class KeyedLimit:
     """``budget`` is the task's name, or the section's pattern if its tasks are ``pooled``.
 
     ``count`` is ``max_running``, and ``rate`` is in starts per second. ``shared_...`` is True for the scope "cluster".
@@ -45,7 +45,7 @@ class Gate:
 
     @property
     def name(self) -> str:
-        """What its side queues have as their ``task``. Older workers must not take a timed gate for ``max_running``."""
+        """What its side queues have as their ``task``. Older workers must not take a timed one for ``max_running``."""
         return f"{self.budget} per {self.key.kind} {self.key.name}".rstrip() if self.is_timed else self.budget
 
     @property

@@ -24,17 +24,18 @@ from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import backoff
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery, QueueSpec
-from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Purger, QueueUnavailableError
 from greenworker.errors import GreenworkerError, UsageError
-from greenworker.execution.dispatch import Dispatcher
-from greenworker.execution.middleware import Middleware
-from greenworker.execution.request import Move, Request
+from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
 from greenworker.execution.state_table import StateTable
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.store import SideQueue, paused_queue
 from greenworker.protocol.control_state import PAUSE, RUNNING, now
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.gates.base import Answer, Divert, Gate
+from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.stats import TaskStats
 
 logger = logging.getLogger(__name__)
 
@@ -49,12 +50,12 @@ class RunningLimits(Protocol):
 
     per_worker: list[str]
 
-    def set_max_running(self, task: str, count: int) -> Gate | None: ...
+    def set_max_running(self, task: str, count: int) -> KeyedLimit | None: ...
 
     def removed_side_queue(self, task: str, queue: str) -> SideQueue | None: ...
 
 
-class TaskControls(Middleware):
+class TaskControls(Gate):
     """Applies and persists the commands. ``paused`` maps the name of each paused task to its pattern. Thread-safe."""
 
     def __init__(
@@ -71,6 +72,7 @@ class TaskControls(Middleware):
     ) -> None:
         """``changes`` maps subjects (protocol/control_state.py) to their values, which are 0 once they are undone."""
         self.paused: dict[str, str] = {}
+        self.names = self.paused
         self.worker_limits = limits.per_worker
         self._app = app
         self._settler = settler
@@ -84,13 +86,6 @@ class TaskControls(Middleware):
         self._thread = LoopThread("paused tasks", self._run)
         self._return_until = 0.0  # monotonic
         self._delays = backoff(RETURN_DELAY, RETURN_DELAY_MAX)
-
-    @property
-    def enabled(self) -> bool:
-        return bool(self.paused)
-
-    def watch(self, refresh: Callable[[], None]) -> None:
-        self._refresh = refresh
 
     def start(self) -> None:
         """Apply the changes from before this worker started, and log them, since the code does not show them."""
@@ -126,11 +121,11 @@ class TaskControls(Middleware):
         if paused:
             self._call_soon(self._move_prefetched)
 
-    def set_max_running(self, task: str, count: int) -> Gate | None:
+    def set_max_running(self, task: str, count: int) -> KeyedLimit | None:
         """See WorkerLimits.set_max_running."""
-        gate = self._limits.set_max_running(task, count)
+        limit = self._limits.set_max_running(task, count)
         self._record(f"{RUNNING} {task}", count)
-        return gate
+        return limit
 
     def _record(self, subject: str, value: int) -> None:
         self._changed_at.put({subject: now()})
@@ -154,7 +149,6 @@ class TaskControls(Middleware):
         self.paused.update(paused)  # in place: the consumer refers to it
         for name in self.paused.keys() - paused.keys():
             self.paused.pop(name, None)
-        self._refresh()
 
     # --- messages of paused tasks -------------------------------------------------------------------------------
 
@@ -165,22 +159,16 @@ class TaskControls(Middleware):
         self._settler.move(delivery, self._side_queue(delivery.queue, pattern), self._dispatcher().refresh_prefetch)
         return True
 
-    def may_start(self, request: Request) -> bool:
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         pattern = self.paused.get(request.message.task)
-        if pattern is None or request.stopping is not None:
-            return True
-        self._move(request, pattern)
-        return False
+        return None if pattern is None else Divert(self._side_queue(request.delivery.queue, pattern))
 
     def _move_prefetched(self) -> None:
         paused = dict(self.paused)
-        for request in self._dispatcher().withdraw(lambda each: each.name in paused and each.stopping is None):
-            self._move(request, paused[request.name])
-
-    def _move(self, request: Request, pattern: str) -> None:
-        queue = self._side_queue(request.delivery.queue, pattern)
-        request.move(Move.SETTLE)
-        self._settler.move_request(request, Outgoing(request.moved(), queue.name, queue=queue))
+        self._dispatcher().withdraw(
+            lambda request: request.name in paused and request.stopping is None,
+            lambda request: Divert(self._side_queue(request.delivery.queue, paused[request.name])),
+        )
 
     def _declare_side_queue(self, origin: str, pattern: str) -> QueueSpec:
         return (self._queues.get(origin) or QueueSpec(origin)).auxiliary_queue(paused_queue(origin, pattern).name)

@@ -6,9 +6,10 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.errors import EncodeError
-from greenworker.execution.dispatch import MAX_DEFERRAL
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
-from greenworker.execution.request import Request, Stage
+from greenworker.execution.request import Stage
+from greenworker.scheduling.dispatch import MAX_DEFERRAL
 from tests.support.dispatch_bench import DispatcherBench
 from tests.support.execution import make_request
 
@@ -26,15 +27,10 @@ def test_plain_request_runs_and_is_settled(bench: DispatcherBench) -> None:
     assert (request.stage, len(bench.ledger)) == (Stage.SETTLED, 0)
 
 
-def test_request_failed_by_middleware_is_settled_without_running(bench: DispatcherBench) -> None:
+def test_request_failed_by_a_gate_is_settled_without_running(bench: DispatcherBench) -> None:
     request, failed = bench.receive(), Failed(EncodeError("no key"), "")
 
-    def enter(request: Request) -> bool:
-        request.stopping = failed
-        return True
-
-    bench.limits.may_start = enter  # type: ignore[method-assign]
-    bench.middleware.refresh()
+    request.stopping = failed
     bench.pool.run_one()
     assert (bench.settled, bench.executor.started[request.name]) == ([failed], 0)
 
@@ -97,7 +93,7 @@ def test_republish_parks_message_or_runs_it_if_broker_cannot_park(can_park: bool
     assert len(bench.pool.runs) == (not can_park)
 
 
-def test_rate_limited_request_reserves_one_start(bench: DispatcherBench) -> None:
+def test_rate_limited_request_uses_one_start(bench: DispatcherBench) -> None:
     bench.rates.limit("tests.add", "1/s")
     for _ in range(3):
         bench.receive()
@@ -112,19 +108,32 @@ def test_rate_limited_requests_beyond_deferred_limit_are_parked_with_staggered_d
     bench.rates.limit("tests.add", "1/s")
     for _ in range(6):
         bench.receive()
+    bench.find_rate_backlog()
     assert (len(bench.pool.runs), bench.dispatcher.deferred) == (1, 2)
-    assert [outgoing.delay for outgoing in bench.parked] == pytest.approx([3.0, 4.0, 5.0])
+    assert [outgoing.delay for outgoing in bench.parked] == pytest.approx([2.0, 3.0, 4.0])
+    bench.receive(task_id="urgent", priority=9)
+    assert [outgoing.envelope.headers["id"] for outgoing in bench.parked[3:]] == ["id-1"]
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, MAX_DEFERRAL / 60), ({"deferred_bytes": 1}, 0)])
+def test_rate_limited_requests_are_parked_if_they_are_large_or_would_wait_long(options: dict, kept: int) -> None:
+    bench = DispatcherBench(deferred_limit=100, **options)
+    bench.rates.limit("tests.add", "1/m")
+    for _ in range(31):
+        bench.receive()
+    bench.find_rate_backlog()
+    assert (bench.dispatcher.deferred, len(bench.parked)) == (kept, 30 - kept)
 
 
 def test_task_that_finishes_during_cancellation_is_not_requeued(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = DispatcherBench()
     request = bench.receive()
-    monkeypatch.setattr(request.run, "cancel", lambda: bool(bench.pool.run_one()))
+    monkeypatch.setattr(bench.pool, "cancel_run", lambda run: bool(bench.pool.run_one()))
     bench.dispatcher.requeue_pending()
     assert request.delivery.settled is Settlement.ACK
 
 
-def test_requeue_releases_rate_limit_reservations() -> None:
+def test_requeued_requests_use_no_starts_of_their_rate() -> None:
     """Otherwise every lost connection would delay a backlog by that backlog's whole duration."""
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/s")
@@ -137,10 +146,10 @@ def test_requeue_releases_rate_limit_reservations() -> None:
         bench.receive()
     bench.advance(1)
     bench.advance(1)
-    assert (len(bench.pool.runs), bench.dispatcher.deferred) == (2, 3)
+    assert (len(bench.pool.runs), bench.pool.pending) == (2, 3)
 
 
-def test_revoke_releases_rate_limit_reservations() -> None:
+def test_revoked_requests_use_no_starts_of_their_rate() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/s")
     for number in range(6):
@@ -153,30 +162,12 @@ def test_revoke_releases_rate_limit_reservations() -> None:
     assert (len(bench.pool.runs), bench.dispatcher.deferred) == (1, 0)
 
 
-def test_requeue_revoke_and_rate_change_release_shared_rate_reservations() -> None:
-    bench = DispatcherBench(deferred_limit=10)
-    bench.rates.share("tests.add")
-    bench.rates.limit("tests.add", "1/s")
-    for number in range(6):
-        bench.receive(task_id=f"id-{number}")
-    bench.dispatcher.rate_changed("tests.add")
-    bench.advance(0)
-    assert bench.rate.delay == 6
-    bench.dispatcher.revoke(["id-0", "id-1"])
-    bench.advance(0)
-    assert bench.rate.delay == 4
-    bench.dispatcher.requeue_pending()
-    assert bench.rate.delay == 0
-
-
 def test_setting_same_rate_limit_again_adds_no_delay() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/s")
     for _ in range(4):
         bench.receive()
     bench.rates.limit("tests.add", "1/s")
-    bench.dispatcher.rate_changed("tests.add")
-    bench.advance(0)
     started = []
     for _ in range(3):
         bench.advance(1)
@@ -184,18 +175,16 @@ def test_setting_same_rate_limit_again_adds_no_delay() -> None:
     assert started == [2, 3, 4]
 
 
-def test_changed_rate_limit_applies_to_deferred_requests() -> None:
+def test_changed_rate_limit_applies_to_waiting_requests() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/m")
     for _ in range(4):
         bench.receive()
     later = bench.receive(eta=bench.later(30))
     bench.rates.limit("tests.add", "1/s")
-    bench.dispatcher.rate_changed("tests.add")
-    bench.advance(0)
-    assert (len(bench.pool.runs), bench.dispatcher.deferred) == (2, 3)
-    bench.advance(2)
-    assert (len(bench.pool.runs), bench.dispatcher.deferred) == (4, 1)
+    for started in (2, 3, 4):
+        bench.advance(1)
+        assert len(bench.pool.runs) == started
     assert later.stage is Stage.DEFERRED
 
 
@@ -220,18 +209,27 @@ def test_expired_on_receipt_is_settled_in_a_slot_and_never_run(bench: Dispatcher
     assert bench.settled == [Revoked("expired")]
 
 
-def test_new_rate_limit_applies_to_requests_waiting_for_slot_or_middleware() -> None:
-    bench = DispatcherBench(deferred_limit=10)
-    held, *queued = [bench.receive() for _ in range(4)]
-    bench.limits.may_start = lambda request: False  # type: ignore[method-assign]
-    bench.middleware.refresh()
-    bench.pool.run_one()
-    bench.advance(1)
+def test_new_rate_limit_applies_to_requests_waiting_for_slot(bench: DispatcherBench) -> None:
+    bench.pool.free_slots = 0
+    for _ in range(4):
+        bench.receive()
     bench.rates.limit("tests.add", "1/s")
-    bench.dispatcher.rate_changed("tests.add")
-    bench.dispatcher.resume(held)
+    bench.pool.free_slots = 100
+    for started in (1, 2, 3, 4):
+        bench.advance(1)
+        assert len(bench.pool.runs) == started
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_postponed_request_goes_back_to_the_front_or_to_the_broker(bench: DispatcherBench, is_open: bool) -> None:
+    bench.middleware.use([type("Postpones", (Middleware,), {"may_start": lambda self, request: False})()])
+    first = bench.receive()
+    bench.pool.free_slots = 0
+    second = bench.receive()
+    bench.pool.run_one()
+    bench.pool.is_open = is_open
     bench.advance(0)
-    assert [each.stage for each in (*queued, held)] == [Stage.WAITING, *[Stage.DEFERRED] * 3]
-    bench.advance(3)
-    assert {each.stage for each in (*queued, held)} == {Stage.WAITING}
-    assert bench.dispatcher.deferred == 0
+    bench.pool.free_slots = 100
+    bench.advance(1)
+    assert [run.subject for run in bench.pool.runs] == ([first, second] if is_open else [second])
+    assert first.delivery.settled is (None if is_open else Settlement.REQUEUE)

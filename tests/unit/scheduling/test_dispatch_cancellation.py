@@ -32,13 +32,13 @@ def test_revoked_deferred_request_is_settled_immediately(bench: DispatcherBench)
     bench.receive(task_id="limited")
     bench.receive(task_id="later", eta=bench.later(500))
     bench.receive(task_id="stamped", eta=bench.later(500), stamps={"tenant": ["a", 7]}, stamped_headers=["tenant"])
-    assert (bench.dispatcher.deferred, len(bench.parked)) == (2, 1)
+    assert (bench.dispatcher.deferred, bench.pool.pending) == (2, 1)
     bench.dispatcher.revoke(["first", "limited", "later"], ["tenant=7"])
     bench.advance(0)
     assert bench.dispatcher.deferred == 0
     while bench.pool.runs:
         bench.pool.run_one()
-    assert bench.settled == [Revoked("revoked")] * 3
+    assert bench.settled == [Revoked("revoked")] * 4
     bench.advance(5_000)
     assert not bench.pool.runs, "a timer starts what was settled"
 
@@ -70,7 +70,7 @@ def test_terminate_interrupts_running_tasks_by_id_and_stamp(bench: DispatcherBen
 
     bench.outcome = interrupted
     bench.pool.run_one()
-    assert [len(run.thrown) for run in runs] == [1, 1, 0]
+    assert [bench.pool.thrown.count(run) for run in runs] == [1, 1, 0]
     assert bench.settled == [Succeeded("c"), Revoked("terminated"), Revoked("terminated")]
 
 
@@ -94,13 +94,14 @@ def test_terminate_raises_if_pool_cannot_interrupt(bench: DispatcherBench) -> No
 def test_requeue_pending_requeues_all_unstarted_requests(bench: DispatcherBench) -> None:
     waiting, deferred = bench.receive(tag=1), bench.receive(tag=2, eta=bench.later(5))
     running = bench.receive(tag=3)
+    bench.pool.runs.pop()
     running.move(Move.START)
     bench.dispatcher.requeue_pending()
     assert sorted(bench.source.settled) == [(1, Settlement.REQUEUE), (2, Settlement.REQUEUE)]
     assert (waiting.stage, deferred.stage, running.stage) == (Stage.SETTLED, Stage.SETTLED, Stage.RUNNING)
     assert bench.dispatcher.deferred == 0
     bench.advance(10)
-    assert len(bench.pool.runs) == 2  # the requeued request's timer starts nothing
+    assert not bench.pool.runs  # the requeued request's timer starts nothing
 
 
 def test_request_does_not_start_after_its_connection_is_lost(bench: DispatcherBench) -> None:
@@ -122,7 +123,7 @@ def test_eta_callback_after_requeue_does_nothing(bench: DispatcherBench) -> None
 
 
 def test_closed_pool_requeues_message(bench: DispatcherBench) -> None:
-    bench.pool.open = False
+    bench.pool.is_open = False
     assert bench.receive().stage is Stage.SETTLED
     assert bench.source.settled == [(1, Settlement.REQUEUE)]
 
@@ -150,7 +151,7 @@ def test_requeue_of_running_tasks_interrupts_them(bench: DispatcherBench) -> Non
 
     bench.outcome = interrupted
     bench.pool.run_one()
-    assert len(run.thrown) == 1
+    assert bench.pool.thrown == [run]
     assert (bench.settled, request.stage) == ([Requeued()], Stage.SETTLED)
 
 
@@ -181,14 +182,14 @@ def test_quarantined_requests_wait_without_slot_and_are_requeued_with_others(tmp
     for request in requests:
         bench.ledger.add(request)
         bench.dispatcher.admit(request)
-        bench.pool.run_one()
-    assert not bench.pool.runs and not bench.settled
     bench.advance(0.0)
     assert len(bench.pool.runs) == 1, "one has its turn"
+    bench.pool.free_slots = 0
     bench.pool.run_one()
     assert bench.settled == [Succeeded(None)] and starts.find("one:0") is None
     bench.dispatcher.requeue_pending()
     assert requests[1].delivery.settled is Settlement.REQUEUE and len(bench.ledger) == 0
+    bench.pool.free_slots = 100
     bench.advance(1.0)
     assert not bench.pool.runs, "it does not come back by itself"
     assert starts.find("two:0") == StartRecord(1, False, "elsewhere boot 1 1")
@@ -204,14 +205,12 @@ def test_moved_task_keeps_start_record_and_redelivered_mark(tmp_path: Path) -> N
     first = make_request(app=bench.app, source=bench.source, redelivered=True)
     bench.ledger.add(first)
     bench.dispatcher.admit(first)
-    bench.pool.run_one()
-    assert starts.find("id-1:0") == record
-    bench.ledger.remove(first)
+    bench.advance(0.0)
+    assert starts.find("id-1:0") == record and len(bench.parked) == 1
 
     bench.limits.full = False
     bench.receive(headers={RETURNED: first.moved().headers[RETURNED]})
     bench.outcome = lambda request: Succeeded(starts.find("id-1:0"))
-    bench.pool.run_one()
     bench.advance(0.0)
     bench.pool.run_one()
     assert bench.settled == [Succeeded(StartRecord(2, True, this_process()))]

@@ -25,7 +25,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.purger import QueueUnavailableError
 from greenworker.errors import GreenworkerError, StateFolderError
 from greenworker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue, all_side_queues, forget_after
-from greenworker.middleware.max_running import SideConsumer
+from greenworker.scheduling.gates.max_running import SideConsumer
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
@@ -53,15 +53,15 @@ class SideQueueKeeper:
         store: LimitStore,
         *,
         queues: Mapping[str, QueueSpec],
-        gate_names: Callable[[], Collection[str]],
+        limit_names: Callable[[], Collection[str]],
         call_soon: Callable[[Callable[[], None]], None],
         consumer: Callable[[], SideConsumer],
     ) -> None:
-        """``gate_names`` returns the limits that this worker has now. The consumer is created later."""
+        """``limit_names`` returns the limits that this worker has now. The consumer is created later."""
         self._settings = settings
         self._store = store
         self._queues = queues
-        self._gate_names = gate_names
+        self._limit_names = limit_names
         self._call_soon = call_soon
         self._consumer = consumer
         self._index = driver_for(settings).side_queue_index()
@@ -77,7 +77,7 @@ class SideQueueKeeper:
 
     def start(self) -> None:
         """Start the thread."""
-        if not self._gate_names():
+        if not self._limit_names():
             self._full_scan_at = time.monotonic() + FIRST_SCAN_DELAY
         self._thread.start()
 
@@ -114,7 +114,7 @@ class SideQueueKeeper:
             self._failing.add(what)
 
     def _is_needed(self) -> bool:
-        return bool(self._served_at or self._gate_names())
+        return bool(self._served_at or self._limit_names())
 
     def _is_scan_due(self) -> bool:
         due_at = self._scanned_at + SCAN_INTERVAL if self._is_needed() else self._full_scan_at
@@ -149,7 +149,7 @@ class SideQueueKeeper:
         self._find_owners()
         while self._deleted:
             self._store.forget(*self._deleted.popleft())
-        ours = self._gate_names()
+        ours = self._limit_names()
         claims = []
         for origin, task in self._served_at:
             name = f"serving {origin} {task}"

@@ -6,7 +6,7 @@ asks the store about all wanted side queues and all new requests together.
 
 Rules:
 
-* A key with a backlog costs a worker one timer, and at most ``Gate.batch`` messages in memory.
+* A key with a backlog costs a worker one timer, and at most ``KeyedLimit.batch`` messages in memory.
 * A start that was reserved for a message that does not exist, or does not run, is returned to the store.
 * Outcomes reach the breakers before later requests are admitted.
 """
@@ -18,20 +18,23 @@ import itertools
 import random
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from greenworker.base.clock import TimerEntry
-from greenworker.errors import LimitStoreError
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.limits.breaker import CLOSED, Breaker
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.store import HORIZON, NO_MARK, PermitClaim, SideQueue, StartsClaim
 from greenworker.middleware.breakers import Breakers, RunReport, report_of
-from greenworker.middleware.max_running import CHECK_DELAY, MaxRunningLimiter, Permit
+from greenworker.scheduling.gates.base import Answer, Suspend
+from greenworker.scheduling.gates.max_running import CHECK_DELAY, MaxRunningLimiter, Permit
+from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.stats import TaskStats
+from greenworker.scheduling.waits import RATE
 
 Item = TypeVar("Item")
 
@@ -50,7 +53,7 @@ class Question:
     """
 
     side: SideQueue
-    gate: Gate
+    limit: KeyedLimit
     wanted: int
     answer: Future[Permit | None] | None = None
     held: Permit | None = None
@@ -69,13 +72,12 @@ class Question:
 
 
 class TimedLimiter(MaxRunningLimiter):
-    """Manages the permits of timed gates. It changes its collections by single operations, and needs no lock."""
+    """Manages the permits of timed limits. It changes its collections by single operations, and needs no lock."""
 
-    def __init__(self, *, breakers: Breakers, resume_in: Callable[[Request, float], None], **services: Any) -> None:
-        """``resume_in`` resubmits a request to the pool after some seconds."""
+    def __init__(self, *, breakers: Breakers, **services: Any) -> None:
         super().__init__(**services)
         self._breakers = breakers
-        self._resume_in = resume_in
+        self._confirmed: set[Request] = set()  # their breaker has agreed, and they have not waited since
         self._arrivals: deque[Question] = deque()
         self._reports: deque[RunReport] = deque()
         self._returned: deque[StartsClaim] = deque()
@@ -89,64 +91,74 @@ class TimedLimiter(MaxRunningLimiter):
 
     # --- requests -----------------------------------------------------------------------------------------------
 
-    def on_received(self, request: Request) -> None:
-        """Renew a permit only once it has a message: renewals keep its side queue from being deleted."""
-        super().on_received(request)
-        if (permit := self._permits.get(request)) is not None:
-            self._client.start_renewing(permit.claim)
-
-    def may_start(self, request: Request) -> bool:
-        """Get a permit and wait for its start. Ask the breaker again after any wait: it may have opened since."""
-        gate = self._gates.get(request.message.task)
-        held = permit = self._permits.get(request)
-        if gate is None or request.stopping is not None or not (side := held.side if held else self._side(request)):
-            return True
-        if held is None and (full := self._full.get(side)) is not None:
-            self._move(request, full)
-            return False
-        if held is None or (gate.breaker is not None and held.due - self._clock.monotonic() <= EARLY):
-            answer: Future[Permit | None] = Future()
-            self._arrivals.append(Question(side, gate, int(held is None), answer, held))
-            self._work_soon()
-            try:
-                permit = self._client.wait(answer)
-            except LimitStoreError as exc:
-                self._wait_for_store(request, exc)
-                return False
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
+        """Get a permit, and wait for its start."""
+        permit = self._permits.get(request)
         if permit is None:
-            if (held := self._permits.pop(request, None)) is not None:
-                self._release(held)
-            self._move(request, self._mark_full(side))
-            return False
-        self._permits[request] = permit
-        if held is None:
+            return super().acquire(request, stats, batch)
+        if permit.due - batch.now <= EARLY:
+            return None
+        self._confirmed.discard(request)
+        return Suspend(RATE, functools.partial(self._resume_at, permit.due))
+
+    def acquire_last(self, request: Request, now: float) -> Answer:
+        """Ask the breaker again after any wait: it may have opened since."""
+        permit = self._permits.get(request)
+        if permit is None:
+            return super().acquire_last(request, now)
+        if request in self._confirmed or self._by_name[permit.side.task].breaker is None:
+            return None
+        return self._suspend_to_ask(permit.side, now)
+
+    def on_wait(self, request: Request) -> None:
+        self._confirmed.discard(request)
+
+    def _resume_at(self, due: float, request: Request) -> None:
+        self._timer.call_at(due, functools.partial(self._resume, request))
+
+    def _request_permit(self, side: SideQueue, request: Request) -> Future[Permit | None]:
+        held = self._permits.get(request)
+        answer: Future[Permit | None] = Future()
+        self._arrivals.append(Question(side, self._by_name[side.task], int(held is None), answer, held))
+        self._work_soon()
+        return answer
+
+    def _on_answer(self, side: SideQueue, request: Request, had_permit: bool, answer: Future[Permit | None]) -> None:
+        if request in self._asked_at and answer.exception() is None:
+            self._confirmed.add(request)
+        super()._on_answer(side, request, had_permit, answer)
+
+    def _keep(self, request: Request, permit: Permit) -> None:
+        """Renew a permit only once it has a message: renewals keep its side queue from being deleted."""
+        if request not in self._permits:
             self._client.start_renewing(permit.claim)
-        if (delay := permit.due - self._clock.monotonic()) > EARLY:
-            self._resume_in(request, delay)
-            return False
-        return True
+        super()._keep(request, permit)
+
+    def on_release(self, request: Request) -> None:
+        self._confirmed.discard(request)
+        super().on_release(request)
 
     def before_run(self, request: Request) -> None:
         permit = self._permits.get(request)
         if permit is None:
             return
         if permit.breaker.opened_at and not permit.breaker.growing_since:
-            gate = self._by_name[permit.side.task]
-            self._reports.append(RunReport(permit.side.key, gate, permit.breaker, is_start=True))
+            limit = self._by_name[permit.side.task]
+            self._reports.append(RunReport(permit.side.key, limit, permit.breaker, is_start=True))
             self._work_soon()
         if self._fetched.pop(permit.claim.holder, ""):
             self._want(permit.side)
 
     def on_skipped(self, request: Request, outcome: Outcome) -> None:
         """Return the start of a revoked or expired task, so that a backlog of them does not take its time."""
-        if (permit := self._permits.pop(request, None)) is not None:
+        if (permit := self._pop_permit(request)) is not None:
             self._release(permit)
             self._check_soon(permit.side)
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         permit = self._permits.get(request)
-        if permit is not None and (gate := self._gates[request.message.task]).breaker is not None:
-            report = report_of(permit.side.key, gate, permit.breaker, request, outcome)
+        if permit is not None and (limit := self._limits[request.message.task]).breaker is not None:
+            report = report_of(permit.side.key, limit, permit.breaker, request, outcome)
             if report is not None:
                 self._reports.append(report)
                 self._work_soon()
@@ -160,6 +172,11 @@ class TimedLimiter(MaxRunningLimiter):
         else:
             self._refused(permit, permit.mark)
 
+    def _give_up(self, permit: Permit) -> None:
+        self._return_start(permit)
+        super()._give_up(permit)
+        self._work_soon()
+
     def _refused(self, permit: Permit, mark: str) -> None:
         """Release the permit although messages may wait, and then ask for a new one."""
         self._client.stop_renewing(permit.claim)
@@ -167,22 +184,25 @@ class TimedLimiter(MaxRunningLimiter):
 
     def _release(self, permit: Permit, *, forget: bool = False) -> None:
         """Release a permit that was not used, and return its start."""
-        self._fetched.pop(permit.claim.holder, None)
-        gate = self._by_name[permit.side.task]
-        if gate.rate is not None:
-            self._returned.append(self._starts_claim(permit.side, gate, -1))
-            self._cancel_timer(permit.side.name)
+        self._return_start(permit)
         super()._release(permit, forget=forget)
         self._work_soon()
+
+    def _return_start(self, permit: Permit) -> None:
+        self._fetched.pop(permit.claim.holder, None)
+        limit = self._by_name[permit.side.task]
+        if limit.rate is not None:
+            self._returned.append(self._starts_claim(permit.side, limit, -1))
+            self._cancel_timer(permit.side.name)
 
     def _return_starts(self, claims: Sequence[StartsClaim]) -> None:
         if claims:
             self._client.store.reserve_all(claims)
 
-    def _starts_claim(self, side: SideQueue, gate: Gate, wanted: int) -> StartsClaim:
-        assert gate.rate is not None
+    def _starts_claim(self, side: SideQueue, limit: KeyedLimit, wanted: int) -> StartsClaim:
+        assert limit.rate is not None
         return StartsClaim(
-            side.key if gate.shared_rate else f"{side.key}@{self._family}", gate.rate, wanted, gate.burst
+            side.key if limit.shared_rate else f"{side.key}@{self._family}", limit.rate, wanted, limit.burst
         )
 
     # --- side queues --------------------------------------------------------------------------------------------
@@ -248,7 +268,7 @@ class TimedLimiter(MaxRunningLimiter):
             self._ask_permits(questions)
             if denied := {each.side for each in arrivals if not each.permits}:
                 self._client.store.mark_side_queue(*denied)  # before their first messages, which a crash must not hide
-        except Exception as exc:  # any error must reach the waiting slots; the sweep finds the side queues again
+        except Exception as exc:  # any error must reach the waiting requests; the sweep finds the side queues again
             for each in arrivals:
                 assert each.answer is not None
                 each.answer.set_exception(exc)
@@ -268,26 +288,28 @@ class TimedLimiter(MaxRunningLimiter):
 
     def _take_wanted(self) -> list[Question]:
         room, questions = MAX_FETCHED - len(self._fetched), []
+        stalled = self._stalled_sides()
         fetched = Counter(list(self._fetched.values()) if self._wanted else ())
         for name in list(itertools.islice(self._wanted, MAX_ASKED)):
             if room <= 0:
                 break
             side = self._wanted.pop(name)
-            gate = self._by_name[side.task]
-            wanted = min(room, gate.batch - fetched[name])
-            if wanted > 0 and name not in self._timers and self._consumer().consumes(side.origin):
-                questions.append(Question(side, gate, wanted))
+            limit = self._by_name[side.task]
+            wanted = min(room, limit.batch - fetched[name])
+            is_waiting = name in self._timers or name in stalled
+            if wanted > 0 and not is_waiting and self._consumer().consumes(side.origin):
+                questions.append(Question(side, limit, wanted))
                 room -= wanted
         return questions
 
     def _ask_breakers(self, questions: Sequence[Question]) -> None:
-        stored = self._breakers.read([each.side.key for each in questions if each.gate.breaker is not None])
+        stored = self._breakers.read([each.side.key for each in questions if each.limit.breaker is not None])
         now = time.time()
         for each in questions:
-            if each.gate.breaker is None:
+            if each.limit.breaker is None:
                 continue
             each.breaker = Breaker.of(stored[each.side.key])
-            each.allowed = each.breaker.allowed(each.gate.breaker, now)
+            each.allowed = each.breaker.allowed(each.limit.breaker, now)
             if each.allowed is not None:
                 each.wanted = min(each.wanted, each.allowed)
             if each.allowed == 0:
@@ -296,8 +318,8 @@ class TimedLimiter(MaxRunningLimiter):
                 each.permits = [replace(each.held, breaker=each.breaker)]
 
     def _ask_rates(self, questions: Sequence[Question]) -> None:
-        metered = [each for each in questions if each.gate.rate is not None and each.wanted]
-        claims = [self._starts_claim(each.side, each.gate, each.wanted) for each in metered]
+        metered = [each for each in questions if each.limit.rate is not None and each.wanted]
+        claims = [self._starts_claim(each.side, each.limit, each.wanted) for each in metered]
         answers = self._client.store.reserve_all(claims) if claims else []
         for each, claim, starts in zip(metered, claims, answers, strict=True):
             if starts.count < each.wanted:
@@ -310,10 +332,10 @@ class TimedLimiter(MaxRunningLimiter):
         answers = self._client.store.acquire(claims) if claims else []
         for each, claim, answer in zip(asking, claims, answers, strict=True):
             if answer.holder == claim.holder:
-                due = now + each.delay + (len(each.permits) / each.gate.rate if each.gate.rate else 0.0)
+                due = now + each.delay + (len(each.permits) / each.limit.rate if each.limit.rate else 0.0)
                 each.permits.append(Permit(claim, each.side, answer.mark, due, each.breaker))
-        short = [each for each in questions if each.gate.rate is not None and len(each.permits) < each.wanted]
-        self._return_starts([self._starts_claim(q.side, q.gate, len(q.permits) - q.wanted) for q in short])
+        short = [each for each in questions if each.limit.rate is not None and len(each.permits) < each.wanted]
+        self._return_starts([self._starts_claim(q.side, q.limit, len(q.permits) - q.wanted) for q in short])
         for each in short:
             each.wait = None  # it waits for a task to finish
 

@@ -33,7 +33,11 @@ from greenworker.base.clock import Timer, TimerEntry
 from greenworker.broker.task_stores import StartLog, StartRecord, dead_process, is_alive, this_process
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Rejected
-from greenworker.execution.request import Request
+from greenworker.execution.request import WAITING, Request
+from greenworker.scheduling.gates.base import Answer, Gate, Suspend
+from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.stats import TaskStats
+from greenworker.scheduling.waits import QUARANTINE, START_LOG
 
 logger = logging.getLogger(__name__)
 
@@ -59,13 +63,15 @@ class CrashHistory:
     alone: bool
     died_in: str | None
     delete_record: bool = False
+    is_presumed: bool = False
+    has_turn: bool = False  # as a suspect
 
     def may_have_killed(self, presumed: CrashHistory) -> bool:
         """Return whether this task was running when the process of ``presumed`` died."""
         return self is not presumed and self.died_in in (None, presumed.died_in)
 
 
-class PoisonDetector(Middleware):
+class PoisonDetector(Gate, Middleware):
     """Tracks redelivered requests, and quarantines those suspected of killing their process."""
 
     redeliveries_only = True
@@ -76,9 +82,11 @@ class PoisonDetector(Middleware):
         timer: Timer,
         max_crashes: int,
         resume: Callable[[Request], None],
+        *,
+        run_in_slot: Callable[[Callable[[], None]], None],
         on_deaths: Callable[[], None] = lambda: None,
     ) -> None:
-        """``resume`` resubmits a request to the pool. ``on_deaths`` is called when ``deaths`` changes.
+        """``resume`` is the scheduler's. ``on_deaths`` is called when ``deaths`` changes.
 
         ``deaths`` is the highest count among the redelivered requests in this worker, or 0 if there are none.
         """
@@ -88,6 +96,7 @@ class PoisonDetector(Middleware):
         self._timer = timer
         self._max_crashes = max_crashes
         self._resume = resume
+        self._run_in_slot = run_in_slot
         self._lock = threading.Lock()  # guards everything below
         self._histories: dict[Request, CrashHistory] = {}
         self._suspects: list[CrashHistory] = []  # waiting to run, without a slot
@@ -97,21 +106,29 @@ class PoisonDetector(Middleware):
         self._isolation_timer: TimerEntry | None = None
         self._has_failed = False
 
-    def may_start(self, request: Request) -> bool:
-        """Return whether the request may run now. For a poison message, ``request.stopping`` is its outcome."""
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         history = self._histories.get(request)
-        if request.stopping is not None:
-            return True
         if history is None:
-            history = self._load_history(request)
-            if history.deaths >= self._max_crashes and history.alone:
-                self._presume_poison(history)
-                return False
+            return Suspend(START_LOG, self._look_up_soon, is_brief=True)
+        if history.is_presumed:
+            return Suspend(QUARANTINE, lambda _: self._confirm_later(history, VERDICT_CHECKS))
+        if history.deaths >= SUSPECT_AFTER and not history.has_turn:
+            return Suspend(QUARANTINE, lambda _: self._quarantine(history))
+        return None
+
+    def _look_up_soon(self, request: Request) -> None:
+        self._run_in_slot(functools.partial(self._look_up, request))
+
+    def _look_up(self, request: Request) -> None:
+        history = self._load_history(request)
+        if history.deaths >= self._max_crashes and history.alone:
+            self._presume_poison(history)
+        else:
             history.alone = False
-            if history.deaths >= SUSPECT_AFTER:
-                self._quarantine(history)
-                return False
-        return True
+        if request.stage is WAITING:
+            self._resume(request)
+        else:  # it was requeued or revoked meanwhile
+            self.on_release(request)
 
     def before_run(self, request: Request) -> None:
         history = self._histories.get(request)
@@ -187,8 +204,8 @@ class PoisonDetector(Middleware):
         # If this process dies meanwhile, the task comes back with the same count, as an ordinary suspect.
         self._write(history, StartRecord(history.deaths - 1, False, history.died_in or this_process()))
         with self._lock:
+            history.is_presumed = True
             self._presumed.append(history)
-        self._confirm_later(history, VERDICT_CHECKS)
 
     def _confirm_later(self, history: CrashHistory, checks: int) -> None:
         self._timer.call_later(VERDICT_INTERVAL, functools.partial(self._confirm, history, checks - 1))
@@ -234,6 +251,7 @@ class PoisonDetector(Middleware):
             self._suspects = [history for history in self._suspects if history not in self._isolated]
             for history in self._isolated:
                 history.alone = size == 1 and not self._overdue
+                history.has_turn = True
             batch = list(self._isolated)
             if self._isolation_timer is not None:
                 self._isolation_timer.cancel()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -14,21 +15,23 @@ from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import LimitStoreError
 from greenworker.execution.outcome import Failed
-from greenworker.execution.request import Request, Stage
+from greenworker.execution.request import Request
 from greenworker.limits.client import LimitClient
-from greenworker.limits.gates import Gate
+from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.store import ANY_AGE, SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
-from greenworker.middleware.max_running import (
+from greenworker.protocol.message import Envelope
+from greenworker.scheduling.gates.max_running import (
     BACKGROUND_BUDGET,
     STORE_RETRY_DELAY,
     FullKey,
     FullKeys,
     MaxRunningLimiter,
 )
-from greenworker.protocol.message import Envelope
+from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.waits import LIMIT_STORE
 from greenworker.worker.timer import HeapTimer
-from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.clocks import FakeClock
 from tests.support.execution import RecordingSource, make_request, raising
 
 SIDE = SideQueue("celery", "shop.add", "key")
@@ -65,9 +68,9 @@ class Consumer:
         return self.can_delete
 
 
-def gate_of(task: str, given: str | int, function: Callable[..., Any]) -> Gate:
+def limit_of(task: str, given: str | int, function: Callable[..., Any]) -> KeyedLimit:
     limit = parse_max_running(task, given, function)
-    return Gate(task, limit.key, count=limit.count)
+    return KeyedLimit(task, limit.key, count=limit.count)
 
 
 def make_places(
@@ -98,7 +101,7 @@ def make_places(
 def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
     """Sweep the side queues of SIDE's task."""
     places = make_places(calls, consumer)
-    places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
+    places.limit(SIDE.task, limit_of("shop.add", 1, lambda: None))
     places._forget_after = 0.0
     for _ in range(times):
         places.sweep()
@@ -133,7 +136,7 @@ def test_a_side_queue_is_forgotten_only_if_it_is_known_to_be_empty(
 def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: LimitClient, acked: bool) -> None:
     """RabbitMQ reports the queue as empty, but if it were deleted the message could not be requeued."""
     places = make_places(calls, Consumer(0))
-    places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
+    places.limit(SIDE.task, limit_of("shop.add", 1, lambda: None))
     calls.store.mark_side_queue(SIDE)
     request = make_request()
     request.delivery.routing_key = SIDE.name
@@ -165,7 +168,7 @@ def test_sweep_yields_to_loop_within_time_budget(calls: LimitClient) -> None:
     for number in range(50):
         calls.store.mark_side_queue(SideQueue("celery", SIDE.task, str(number)))
     places = make_places(calls, consumer, clock=clock, call_soon=turns.append)
-    places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
+    places.limit(SIDE.task, limit_of("shop.add", 1, lambda: None))
     consumer.on_fetch = lambda: clock.advance(BACKGROUND_BUDGET / 5)
     places.sweep()
     counts = []
@@ -179,10 +182,10 @@ def test_sweep_yields_to_loop_within_time_budget(calls: LimitClient) -> None:
 def test_task_fails_if_limit_key_cannot_be_computed(calls: LimitClient) -> None:
     """The argument may be a set, which YAML and pickle can carry. Requeueing the message would loop forever."""
     places = make_places(calls, Consumer(0))
-    places.limit("tests.add", gate_of("tests.add", "1 per argument tags", lambda tags: None))
+    places.limit("tests.add", limit_of("tests.add", "1 per argument tags", lambda tags: None))
     request = make_request()
     request.message.args = [{"a", "b"}]
-    assert places.may_start(request)
+    assert places.acquire(request, None, Batch(0.0)) is None
     assert isinstance(request.stopping, Failed)
     assert "the values that identify a call must be JSON-serializable" in str(request.stopping.error)
 
@@ -191,21 +194,23 @@ def test_task_waits_without_slot_while_limit_store_is_unavailable(
     calls: LimitClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The message is not requeued, because the broker may drop it after too many redeliveries."""
-    resumed: list[Request] = []
+    resumed: queue.Queue[Request] = queue.Queue()
     clock = FakeClock()
-    timer = FakeTimer(clock)
-    places = make_places(calls, Consumer(0), timer=timer, resume=resumed.append)
-    places.limit("tests.add", gate_of("tests.add", 1, lambda: None))
+    places = make_places(calls, Consumer(0), clock=clock, resume=resumed.put)
+    places.limit("tests.add", limit_of("tests.add", 1, lambda: None))
     request = make_request()
+
+    def ask() -> object:
+        places.acquire(request, None, Batch(clock.monotonic())).then(request)
+        assert resumed.get(timeout=10) is request
+        return places.acquire(request, None, Batch(clock.monotonic()))
+
     take = calls.store.acquire
     monkeypatch.setattr(calls.store, "acquire", lambda claims: raising(LimitStoreError("away"))())
-    assert not places.may_start(request)
-    assert (request.stage, resumed) == (Stage.RECEIVED, [])
+    assert ask() is LIMIT_STORE
     clock.advance(STORE_RETRY_DELAY)
-    timer.run_due()
-    assert resumed == [request]
     monkeypatch.setattr(calls.store, "acquire", take)
-    assert places.may_start(request)
+    assert ask() is None
 
 
 # --- messages moved to a side queue by their headers alone
@@ -223,7 +228,7 @@ def delivery(headers: Mapping[str, Any], *, queue: str = "celery", routing_key: 
 @pytest.fixture
 def keys() -> FullKeys:
     keys = FullKeys()
-    keys.limit(TASK, Gate(TASK, KEY))
+    keys.limit(TASK, KeyedLimit(TASK, KEY))
     keys.add(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
     return keys
 

@@ -1,4 +1,4 @@
-"""The pool that starts a job only when it can make progress."""
+"""The scheduler of a green pool starts a task only when it can make progress."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.programs import load_program
 
 
 @green_pools
-def test_paced_pool_passes_program_checks(pool: str) -> None:
+def test_paced_scheduler_passes_program_checks(pool: str) -> None:
     """Each public function of the program is a check."""
-    program = load_program("pacing/pool")
+    program = load_program("pacing/scheduler")
     run_patched(pool, program, *re.findall(r"^def ([a-z]\w+)", program, re.MULTILINE))

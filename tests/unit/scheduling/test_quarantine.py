@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from dataclasses import replace
 
@@ -9,9 +10,9 @@ import pytest
 
 from greenworker.broker.task_stores import StartRecord, is_alive, this_process
 from greenworker.errors import BrokerError
-from greenworker.execution.outcome import Rejected, Revoked, Succeeded
-from greenworker.execution.request import Request
-from greenworker.middleware.poison import (
+from greenworker.execution.outcome import Rejected, Succeeded
+from greenworker.execution.request import SUBMIT, Move, Request
+from greenworker.scheduling.gates.quarantine import (
     ISOLATION_TIME,
     MAX_SERIAL_SUSPECTS,
     VERDICT_CHECKS,
@@ -65,18 +66,24 @@ class Process:
         self.timer = FakeTimer(self.clock)
         self.running: list[Request] = []
         self.resumed: deque[Request] = deque()
-        self.crashes = PoisonDetector(log, self.timer, 3, self.resumed.append)
+        self.crashes = PoisonDetector(log, self.timer, 3, self.resumed.append, run_in_slot=operator.call)
 
     def take(self, task_id: str) -> Request:
-        request = make_request(app=APP, task_id=task_id)
+        request = make_request(app=APP, task_id=task_id, redelivered=True)
+        request.move(SUBMIT)
         self.submit(request)
         return request
 
     def submit(self, request: Request) -> None:
-        if self.crashes.may_start(request):
+        answer = None if request.stopping else self.crashes.acquire(request, None, None)
+        if answer is None:
             if request.stopping is None:
                 self.crashes.before_run(request)
             self.running.append(request)
+            return
+        answer.then(request)
+        if answer.is_brief:
+            self.submit(self.resumed.pop())
 
     def submit_resumed(self) -> None:
         while self.resumed:
@@ -225,7 +232,14 @@ def test_crash_count_of_held_tasks_is_reported_for_prefetch() -> None:
     first.take("1")
     log.die()
     again = Process(log)
-    again.crashes = PoisonDetector(log, again.timer, 3, again.resumed.append, lambda: told.append(again.crashes.deaths))
+    again.crashes = PoisonDetector(
+        log,
+        again.timer,
+        3,
+        again.resumed.append,
+        run_in_slot=operator.call,
+        on_deaths=lambda: told.append(again.crashes.deaths),
+    )
     new, old = again.take("2"), again.take("1")
     assert told == [1, 2]
     again.submit_resumed()
@@ -248,12 +262,13 @@ def test_suspect_released_before_running_keeps_its_record() -> None:
     assert list(log.starts) == ["id-1:0"]
 
 
-def test_revoked_request_is_not_checked() -> None:
-    log = Log()
-    request = make_request()
-    request.stopping = Revoked("expired")
-    assert PoisonDetector(log, FakeTimer(FakeClock()), 3, lambda request: None).may_start(request)
-    assert log.starts == {}
+def test_request_that_is_requeued_during_its_lookup_is_forgotten() -> None:
+    process = Process(Log())
+    request = make_request(redelivered=True)
+    answer = process.crashes.acquire(request, None, None)
+    request.move(Move.SETTLE)
+    answer.then(request)
+    assert (process.crashes.deaths, list(process.resumed)) == (0, [])
 
 
 @pytest.mark.parametrize("fault", [BrokerError("away"), TypeError("away")], ids=["away", "written by another version"])

@@ -1,0 +1,1 @@
+"""Decides when and where each task starts. ``scheduler`` is the place to begin reading."""

@@ -1,0 +1,328 @@
+"""Takes requests to the scheduler when they are due, and unstarted ones back to the broker.
+
+Rules:
+
+* Only the consumer loop admits, defers and returns. A timer that fires just schedules a call there (``call_soon``).
+* At most ``deferred_limit`` requests, totalling ``deferred_bytes``, wait in memory for an ETA or a rate limit, and none
+  for long. The rest are parked: republished to the broker with a delay. A million ETA tasks therefore neither fill this
+  process nor hold up the delivery of other tasks.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import logging
+import sys
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+
+from greenworker.base.clock import Clock, Timer
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.publisher import Outgoing
+from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.outcome import Revoked
+from greenworker.execution.request import SUBMIT, WAITING, Identity, Move, Request, Stage
+from greenworker.execution.revocations import Revocations
+from greenworker.execution.running import RunningTasks
+from greenworker.execution.settlement import Settler
+from greenworker.limits.rate_limits import RateLimits
+from greenworker.pool.base import Pool, PoolClosedError
+from greenworker.protocol.message import Envelope
+from greenworker.protocol.redelivery import mark_resumed
+from greenworker.scheduling.gates.base import Divert
+from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.waits import RATE
+
+logger = logging.getLogger(__name__)
+
+MAX_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
+MIN_PARK_DELAY = 1.0  # RabbitMQ's delay queues work in whole seconds
+MAX_RELEASED = 10_000  # requests that are remembered; several times the look-ahead
+
+
+class Dispatcher:
+    """Takes a request from its receipt to the scheduler.
+
+    ``started`` counts the runs of each task by name. ``released`` has the requests that this worker has announced and
+    then left to the broker, so that it does not announce them again.
+    """
+
+    def __init__(
+        self,
+        *,
+        pool: Pool,
+        scheduler: Scheduler,
+        executor: TaskExecutor,
+        running: RunningTasks,
+        settler: Settler,
+        ledger: Ledger,
+        revocations: Revocations,
+        rates: RateLimits,
+        middleware: MiddlewareStack,
+        timer: Timer,
+        clock: Clock,
+        call_soon: Callable[[Callable[[], None]], None],
+        deferred_limit: int,
+        can_park: bool,
+        queues: Mapping[str, QueueSpec],
+        deferred_bytes: int = sys.maxsize,
+    ) -> None:
+        self.started: Mapping[str, int] = executor.started
+        self.released: OrderedDict[Identity, bool] = OrderedDict()
+        self.release_count = 0  # in total
+        self._pool = pool
+        self._scheduler = scheduler
+        self._soft_limit_error = executor.soft_limit_error
+        self._running = running
+        self._settler = settler
+        self._ledger = ledger
+        self._revocations = revocations
+        self._rates = rates
+        self._middleware = middleware
+        self._timer = timer
+        self._clock = clock
+        self._call_soon = call_soon
+        self._deferred_limit = deferred_limit
+        self._not_due = 0  # requests that wait in memory for their ETA
+        self._free_bytes = deferred_bytes  # that those leave
+        self._can_park = can_park
+        self._queues = queues  # every queue that has ever been consumed
+
+    @property
+    def deferred(self) -> int:
+        """The number of requests that wait in memory for an ETA or a rate limit. The prefetch grows by it."""
+        return self._not_due + self.waiting_for_rates
+
+    @property
+    def waiting_for_rates(self) -> int:
+        if not (self._rates.by_task and self._pool.pending):
+            return 0
+        return sum(self._scheduler.rate_backlogs().values())
+
+    # --- in the loop --------------------------------------------------------------------------------------------
+
+    def admit(self, request: Request) -> None:
+        """Submit, defer or drop a request, depending on revokes, its expiry and its ETA."""
+        message = request.message
+        revocations = self._revocations
+        if (revocations.by_id or revocations.by_stamp) and revocations.covers(message):
+            request.stopping = Revoked("revoked")
+        elif message.expires is not None or message.eta is not None:
+            now = self._clock.utcnow()
+            if message.expires is not None and message.expires <= now:
+                request.stopping = Revoked("expired")
+            elif message.eta is not None and message.eta > now:
+                self._defer(request, (message.eta - now).total_seconds())
+                return
+        request.move(SUBMIT)
+        self._submit(request)  # even if it is dropped: storing that result may block, which only a slot may do
+        if message.task in self._rates.by_task:
+            self.park_rate_backlogs()
+
+    def republish(self, request: Request) -> None:
+        """Republish a message that has been redelivered so often that the broker may soon drop it.
+
+        It comes back after a second. Its record of crashed processes is preserved.
+        """
+        if not self._can_park:
+            self.admit(request)
+            return
+        logger.info("Task %s: redelivered so often that the broker may drop it; republishing it", request)
+        self._park(request, MIN_PARK_DELAY)
+
+    def run_in_slot(self, delivery: Delivery, job: Callable[[], None]) -> None:
+        """Run ``job`` in a slot, where it may block. It handles a delivery that cannot become a request."""
+        try:
+            self._pool.submit(lambda run: job())
+        except PoolClosedError:
+            delivery.requeue()
+
+    def requeue_pending(self) -> None:
+        """Requeue every request that has not started. Called at shutdown and when the connection is lost."""
+        for request in self._cancel_pending(lambda request: True):
+            self._requeue(request)
+
+    def divert(self, request: Request, answer: Divert) -> None:
+        """Move the message of a request that the scheduler has given up to a side queue."""
+        self._move(request, Outgoing(request.moved(), answer.queue.name, queue=answer.queue), answer.published)
+
+    def withdraw(self, matches: Callable[[Request], bool], answer: Callable[[Request], Divert]) -> None:
+        """Like ``divert``, for the matching requests that have not started, whether or not they are due."""
+        for request in self._cancel_pending(matches):
+            self.divert(request, answer(request))
+
+    def release(self, task: str, queue: str, count: int) -> None:
+        """Leave a task name's ``count`` least urgent requests to the broker, as if they had not been delivered."""
+        for request in self._scheduler.remove_last(task, queue, count):
+            self._requeue(request, Settlement.RELEASE)
+            self._remember_released(request)
+
+    def republish_last(self, task: str, queue: str, count: int) -> None:
+        """Like ``release``, for a broker that cannot do that: move the messages to the end of their queue."""
+        requests = self._scheduler.remove_last(task, queue, count)
+        if not requests:
+            return
+        logger.warning(
+            "%d task(s) of %s would wait in this worker for too long; moving them to the end of queue %s",
+            *(len(requests), task, queue),
+        )
+        for request in reversed(requests):
+            self._remember_released(request)
+            self._move(request, self._to_own_queue(request, mark_resumed(request.moved(), self._clock.utcnow())))
+
+    def _remember_released(self, request: Request) -> None:
+        self.release_count += 1
+        self.released[request.identity] = True
+        if len(self.released) > MAX_RELEASED:
+            self.released.popitem(last=False)
+
+    def drop(self, queues: Collection[str], pattern: str = "*") -> list[Request]:
+        """Delete and return the requests from ``queues`` that have not started, and whose names match ``pattern``."""
+        dropped = []
+        for request in self._cancel_pending(
+            lambda request: request.delivery.queue in queues and fnmatch.fnmatchcase(request.name, pattern)
+        ):
+            dropped.append(request)
+            request.move(Move.SETTLE)
+            request.settle(Settlement.ACK)
+            self._ledger.finish(request, self._clock.monotonic())  # it must not run even if the ack is lost
+            self._notify_release(request)
+        self._rates.forget_parked()
+        return dropped
+
+    def _cancel_pending(self, matches: Callable[[Request], bool]) -> Iterator[Request]:
+        """Cancel and yield the waiting and deferred requests that match. The caller must settle each."""
+        for request in self._ledger.at(WAITING):
+            if matches(request) and self._scheduler.remove(request):
+                yield request
+        for request in self._ledger.at(Stage.DEFERRED):
+            if request.stage is Stage.DEFERRED and matches(request):
+                self._end_deferral(request)
+                yield request
+
+    def _submit(self, request: Request, *, is_first: bool = False) -> None:
+        if self._pool.is_open:
+            self._scheduler.add(request, is_first=is_first)
+        else:
+            self._requeue(request)
+
+    def _requeue(self, request: Request, settlement: Settlement = Settlement.REQUEUE) -> None:
+        request.move(Move.SETTLE)
+        request.settle(settlement)
+        self._ledger.remove(request)
+        self._notify_release(request)
+
+    def _move(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None) -> None:
+        self._notify_release(request)
+        request.move(Move.SETTLE)
+        self._settler.move_request(request, outgoing, published)
+
+    def _notify_release(self, request: Request) -> None:
+        for hook in self._middleware.returned.on_release:
+            hook(request)
+
+    # --- in the loop: deferring and parking ---------------------------------------------------------------------
+
+    def _defer(self, request: Request, delay: float) -> None:
+        """Let a request wait for its ETA, in memory or else on the broker."""
+        is_too_much = self._not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
+        if self._can_park and (is_too_much or delay > MAX_DEFERRAL):
+            self._park(request, delay)
+            return
+        request.move(Move.DEFER)
+        self._not_due += 1
+        self._free_bytes -= request.delivery.size
+        on_due = functools.partial(self._on_due, request)
+        request.timer = self._timer.call_later(delay, functools.partial(self._call_soon, on_due))
+
+    def _end_deferral(self, request: Request) -> None:
+        if request.timer is not None:
+            request.timer.cancel()
+        self._not_due -= 1
+        self._free_bytes += request.delivery.size
+
+    def _on_due(self, request: Request) -> None:
+        if request.stage is Stage.DEFERRED:  # or it was requeued meanwhile
+            self._end_deferral(request)
+            self.admit(request)
+
+    def park_rate_backlogs(self) -> None:
+        """Park the least urgent of the requests that wait for a rate limit, while they are too many."""
+        if not (self._can_park and self._rates.by_task):
+            return
+        counts = self._scheduler.rate_backlogs()
+        rates = self._rates.by_task
+        for task, queue in sorted(counts, key=counts.__getitem__, reverse=True):
+            rate = rates.get(task)
+            if rate is None:  # it has just been lifted
+                continue
+            waiting = sum(count for (name, _), count in counts.items() if rates.get(name) is rate)
+            size = self._scheduler.message_size(task, queue)
+            excess = max(
+                self._not_due + sum(counts.values()) - self._deferred_limit,
+                waiting - self._free_bytes // max(1, size),
+                waiting - max(1, int(MAX_DEFERRAL / rate.interval)),
+            )
+            if excess <= 0:
+                continue
+            requests = self._scheduler.remove_last(task, queue, excess)
+            counts[task, queue] -= len(requests)
+            for request in reversed(requests):
+                self._park(request, rate.park(self._clock.monotonic(), waiting - len(requests)))
+
+    def _park(self, request: Request, delay: float) -> None:
+        self._move(request, self._to_own_queue(request, request.moved(), max(delay, MIN_PARK_DELAY)))
+
+    def _to_own_queue(self, request: Request, envelope: Envelope, delay: float = 0.0) -> Outgoing:
+        name = request.delivery.queue
+        queue = self._queues.get(name)
+        # For a permanent queue the name is enough, and saves the publisher a declaration.
+        return Outgoing(envelope, name, queue=queue if queue is not None and queue.temporary else None, delay=delay)
+
+    def _skip_revoked(self) -> None:
+        for request in self._ledger.at(Stage.DEFERRED):
+            if self._revocations.covers(request.message):
+                self._on_due(request)
+        self._scheduler.skip_stopped()
+
+    # --- from anywhere ------------------------------------------------------------------------------------------
+
+    def postpone(self, request: Request) -> None:
+        """Give a request back to the scheduler, because it cannot run in the slot that it got."""
+        self._call_soon(functools.partial(self._submit, request, is_first=True))
+
+    def refresh_prefetch(self) -> None:
+        """Have the loop update its prefetch count, as it does after every call."""
+        self._call_soon(lambda: None)
+
+    def revoke(self, ids: Iterable[str], stamps: Iterable[str] = ()) -> None:
+        """Keep tasks with these ids or stamps (``header=value``), and their retries, from starting in this worker.
+
+        Those that are here are settled as REVOKED as soon as a slot is free; others when they arrive.
+        """
+        self._revocations.revoke(ids)
+        self._revocations.revoke_stamped(stamps)
+        self._call_soon(self._skip_revoked)
+
+    def running(self, ids: Collection[str], stamps: Collection[str] = ()) -> list[Request]:
+        """See RunningTasks.find."""
+        return self._running.find(ids, stamps)
+
+    def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, soft: bool = False) -> int:
+        """See RunningTasks.terminate. With ``soft``, raise SoftTimeLimitExceeded, without arguments, in the tasks."""
+        return self._running.terminate(ids, stamps, self._soft_limit_error if soft else None)
+
+    def terminate_all(self, pattern: str, *, requeue: bool) -> int:
+        """See RunningTasks.terminate_all."""
+        return self._running.terminate_all(pattern, requeue=requeue)
+
+    def demand(self) -> Counter[str]:
+        """Count the requests that run or could run now, by queue, without those that wait for a cluster-wide rate."""
+        return Counter(
+            request.delivery.queue
+            for request in self._ledger.at(Stage.RUNNING, WAITING)
+            if not (self._rates.is_shared(request.name) and self._scheduler.waits_for(request) is RATE)
+        )

@@ -1,0 +1,246 @@
+"""The gate that sends a task to a child process if ``isolation/placement`` says so, and holds it until one is free.
+
+Rules:
+
+* The gate only reserves a child. Forking may block, so the task takes it in its slot.
+* A task whose name has moved to children since it passed the gate goes back to the scheduler. If it has been acked
+  early by then, it cannot, and waits in its slot.
+* By default no more children compute than there are CPUs. Otherwise tasks would hit time limits that they used to meet.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from greenworker.base.clock import Timer
+from greenworker.execution.middleware import Middleware
+from greenworker.execution.outcome import Outcome
+from greenworker.execution.request import Request
+from greenworker.isolation.children import ChildPool, ChildProcess
+from greenworker.isolation.placement import WORKER, Place, Placement
+from greenworker.isolation.profiles import Profile
+from greenworker.isolation.spreading import Spreader
+from greenworker.scheduling.gates.base import Answer, Gate
+from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.stats import Statistics, TaskStats
+from greenworker.scheduling.waits import CHILD, LOOP, SPARE_CORE, Wait
+from greenworker.settings.named import AUTO, PROCESS
+
+logger = logging.getLogger(__name__)
+
+SAMPLE_WEIGHT = 0.3  # in a running task's load; one short wait must not give its CPU away
+SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
+START_RETRY_DELAY = 10.0  # seconds after a child could not be started
+
+
+class ChildGate(Gate, Middleware):
+    """Gives tasks their child processes. It changes its collections by single operations, and needs no lock."""
+
+    def __init__(
+        self,
+        *,
+        pool: ChildPool,
+        placement: Placement,
+        statistics: Statistics,
+        may_spread: bool,
+        timer: Timer,
+        restart: Callable[[], None],
+    ) -> None:
+        """``restart`` restarts the worker, which is the only way to get a new fork server."""
+        self.placement = placement
+        self._pool = pool
+        self._limits = placement.limits
+        self._profiles = self.names = placement.profiles
+        self._statistics = statistics
+        self._timer = timer
+        self._restart = restart
+        self._spreader = Spreader(placement.profiles, time.monotonic()) if may_spread else None
+        placement.block_timer.on_sample = self._on_sample
+        self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
+        self._acked: deque[threading.Event] = deque()  # wake the tasks that wait in their slots
+        self._retry_at = self._sample_at = 0.0  # monotonic
+
+    def start(self) -> None:
+        """Start measuring, and log what is remembered. Call in the thread of the hub."""
+        self.placement.start()
+
+    def stop(self) -> None:
+        """Stop the children, and save the profiles."""
+        self._pool.stop()
+        self.placement.stop()
+
+    def info(self) -> dict[str, Any]:
+        """Return the children, the names that use them, and the average CPU time of those, as JSON-compatible data."""
+        moved = {name: profile for name, profile in self._profiles.items() if profile.moved or profile.spread}
+        return {
+            "children": self._pool.pids,
+            "max_children": self._limits.children(),
+            "busy": len(self._loads),
+            "waiting": self._count_waiting(CHILD) + self._count_waiting(SPARE_CORE) + len(self._acked),
+            "tasks": {name: profile.reason() for name, profile in moved.items()},
+            "cpu_seconds": {name: round(each.seconds - each.waited, 4) for name, each in moved.items() if each.seconds},
+        }
+
+    def child_count(self) -> int:
+        """Return the number of child processes."""
+        return len(self._pool)
+
+    def _count_waiting(self, wait: Wait) -> int:
+        now = time.monotonic()
+        names = list(self._statistics.by_name.values())
+        return sum(stats.waiting for stats in names if stats.waiting and stats.held_by(now) is wait)
+
+    # --- the gate ---------------------------------------------------------------------------------------------------
+
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
+        profile = self._profiles[request.message.task]
+        place = self.placement.place(profile)
+        if (place is WORKER and not profile.spread) or request in self._loads:
+            return None
+        if place is Place.UNDECIDED:
+            return LOOP
+        needs_child = self._needs_child(profile)
+        is_next = not (batch.lacks_child or self._acked)
+        # A task that can do without a child leaves half of them to those that cannot.
+        if is_next and self._has_room(profile, 1 if needs_child else 2):
+            self._loads[request] = profile.load
+            return None
+        if not needs_child:
+            return None
+        batch.lacks_child = True
+        return SPARE_CORE if profile.spread and not profile.moved else CHILD
+
+    def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
+        self.placement.on_placed(self._profiles[request.message.task], in_child=request in self._loads)
+
+    def on_wait(self, request: Request) -> None:
+        self._loads.pop(request, None)
+
+    def check(self, now: float) -> None:
+        if now < self._sample_at:
+            return
+        self._sample_at = now + SAMPLE_INTERVAL
+        if self._spreader is not None and self._count_waiting(SPARE_CORE):  # the runs in children may all hang
+            self._spreader.review(now, has_backlog=True)
+        if self._limits.cpus is None:
+            return
+        # A task that has stopped computing leaves its CPU to the next one, which may be what it is waiting for.
+        for request, load in list(self._loads.items()):
+            child = request.child
+            if isinstance(child, ChildProcess) and child.has_job:
+                self._loads[request] = load + SAMPLE_WEIGHT * (child.is_computing() - load)
+                if request.child is None:  # its thread has released it meanwhile
+                    self._loads.pop(request, None)
+
+    def _needs_child(self, profile: Profile) -> bool:
+        can_do_without = profile.mode == AUTO and time.monotonic() < self._retry_at
+        if profile.spread and not profile.moved:  # it must not wait behind tasks that may take minutes
+            return not can_do_without and not any(self._profiles[each.name].moved for each in list(self._loads))
+        return self.placement.place(profile) is Place.CHILD and not can_do_without
+
+    def _has_room(self, profile: Profile, divisor: int = 1) -> bool:
+        if len(self._loads) >= self._limits.children() // divisor or time.monotonic() < self._retry_at:
+            return False
+        cpus = self._limits.cpus
+        if cpus is not None and profile.spread and not profile.moved:
+            return len(self._loads) <= cpus  # one more than there are CPUs fills the gaps between its short runs
+        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + 0.5
+
+    # --- in the task's slot -----------------------------------------------------------------------------------------
+
+    def may_start(self, request: Request) -> bool:
+        profile = self._profiles.get(request.message.task)
+        if profile is None or request.stopping is not None:
+            return True
+        if request in self._loads:
+            self.placement.review(profile)
+            return self._take_child(request, profile)
+        if profile.moved:
+            self.placement.review(profile)
+            return not self._needs_child(profile)
+        return True
+
+    def after_early_ack(self, request: Request) -> None:
+        """Wait for a child if the name has moved since ``may_start``. A whole batch passes that before any runs."""
+        profile = self._profiles.get(request.message.task)
+        if profile is None or not profile.moved or request.child is not None:
+            return
+        turn = threading.Event()
+        self._acked.append(turn)
+        try:
+            while request.stopping is None and self._needs_child(profile):
+                if self._acked[0] is turn and self._has_room(profile):
+                    self._loads[request] = profile.load
+                    self.placement.on_placed(profile, in_child=True)
+                    break
+                turn.wait(SAMPLE_INTERVAL)
+                turn.clear()
+                self.check(time.monotonic())
+        finally:
+            self._acked.remove(turn)
+            self._wake_acked()
+        if request in self._loads:
+            self._take_child(request, profile)
+
+    def _wake_acked(self) -> None:
+        for turn in list(self._acked)[:1]:
+            turn.set()
+
+    def _take_child(self, request: Request, profile: Profile) -> bool:
+        try:
+            request.child = self._pool.acquire()
+        except OSError as exc:
+            self._start_failed(exc, profile)
+            self._loads.pop(request, None)
+            return profile.mode != PROCESS
+        return True
+
+    def _start_failed(self, exc: OSError, profile: Profile) -> None:
+        now = time.monotonic()
+        if now >= self._retry_at:
+            logger.error(
+                "Cannot start a child process: %s. For the next %g s, tasks with isolation = auto run in the worker "
+                "itself, and those with isolation = process wait",
+                exc,
+                START_RETRY_DELAY,
+            )
+        self._retry_at = now + START_RETRY_DELAY
+        if profile.mode == PROCESS and self._pool.server.failure is not None:
+            logger.error("Restarting the worker, because task %s cannot run without child processes", profile.name)
+            self._timer.call_later(SAMPLE_INTERVAL, self._restart)
+
+    def after_run(self, request: Request, outcome: Outcome) -> None:
+        profile = self._profiles.get(request.message.task)
+        spreader = self._spreader
+        if profile is None or spreader is None or not (profile.spread or profile.name in spreader.sampled):
+            return
+        now = time.monotonic()
+        child = request.child
+        if child is None:
+            spreader.add_green_run(profile.name, now - request.started_at)
+        elif isinstance(child, ChildProcess) and child.usage is not None:
+            spreader.add_child_run(profile.name, child.usage.total, child.usage.cpu)
+        if profile.spread or now >= spreader.review_at:
+            spreader.review(now, has_backlog=bool(self._count_waiting(SPARE_CORE)))
+
+    def on_release(self, request: Request) -> None:
+        if request not in self._loads:
+            return
+        child = request.child
+        request.child = None
+        if isinstance(child, ChildProcess):
+            self._pool.release(child)
+        self._loads.pop(request, None)
+        self._wake_acked()
+
+    def _on_sample(self, request: object, seconds: float) -> None:
+        """Called in the middle of a greenlet switch, too."""
+        if isinstance(request, Request) and request.child is None:
+            running = self._statistics.on_cpu_sample(request.run, seconds)
+            if self._spreader is not None and request.name in self._profiles:
+                self._spreader.add_sample(request.name, seconds, running)

@@ -1,0 +1,250 @@
+"""How far a worker looks past the tasks that it holds, and which of them it returns. No I/O; times are monotonic.
+
+A held backlog pulls two ways. To let other task names pass it, the worker must take its messages. To let other workers
+help, it must leave them on the broker. Rules:
+
+* Of each task name, a worker keeps what it will start in HOLD_TIME. Once it has that much, it limits the queue.
+* Where a message can be returned without a trace, the worker now and then lifts that limit to look ahead, and then
+  returns the excess. It looks for longer, and more often, while it finds other task names.
+* RabbitMQ and kombu's transports count a returned message as delivered. There the worker never takes more than it
+  keeps, which is SHARED_HOLD_TIME of work in a queue that has carried several task names.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from greenworker.scheduling.scheduler import Backlog
+from greenworker.scheduling.waits import RATE, SLOT
+
+# Seconds of work. Nothing is returned below twice HOLD_TIME, so that an uneven rate does not send messages to and fro.
+HOLD_TIME = 8.0
+SHARED_HOLD_TIME = 50.0
+MIN_RETURNABLE = 2  # messages that are kept, however slow their tasks
+MIN_KEPT = 8  # the same where none can be returned; prefork takes four for each child
+RUNNING_DIVISOR = 8  # the worker also keeps this part of the running tasks, which may end together
+
+MAX_LOOK_AHEAD = 2_000  # messages
+GROWTH_FACTOR = 4  # of the held messages, from one review to the next
+HELD_AFTER = 2.0  # seconds after which a task that waits only for the event loop counts as held
+LOOK_TIME = 2.0  # seconds, also after the last task of another name
+MAX_LOOK_TIME = 10.0  # seconds; a new worker may have to wait this long for its share
+MIN_PAUSE = 1.0  # seconds between two looks; it doubles after each that has found nothing
+MAX_PAUSE = 10.0
+URGENT_INTERVAL = 1.0  # seconds without a delivery, after which one message makes room for a more urgent one
+REPUBLISH_AFTER = 300.0  # seconds with too many messages; RabbitMQ's consumer_timeout is 30 minutes
+SAMPLE_INTERVAL = 1.0  # seconds between samples of the ended runs, and the shortest period for a rate
+
+
+class Returning(enum.Enum):
+    """How the broker takes back a message whose task has not started."""
+
+    RELEASE = enum.auto()  # where it was, as if it had not been delivered
+    REPUBLISH = enum.auto()  # only as a copy, at the end of its queue
+    NEVER = enum.auto()
+
+
+@dataclass(slots=True)
+class Plan:
+    """``extra`` is to be added to the prefetch count, and ``limits`` has the most unsettled messages of some queues.
+
+    ``returns`` has the numbers of messages to return, by task name and queue.
+    """
+
+    extra: int = 0
+    limits: dict[str, int] = field(default_factory=dict)
+    returns: dict[tuple[str, str], int] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class HeldQueue:
+    """A queue from which the worker holds tasks."""
+
+    delivered_at: float
+    crowding: set[str] = field(default_factory=set)  # the task names that the worker has had too many of
+    excess_since: float | None = None
+    found_at: float = -math.inf  # when a task of another name last arrived
+    pause: float = 0.0
+    look_at: float | None = None  # None while the worker is looking ahead
+    extra: int = 0  # as last planned, like the next
+    limit: int = 0
+
+
+class LookAhead:
+    """Makes a Plan from the scheduler's backlogs, a few times a second.
+
+    With ``is_fixed``, the user has chosen the prefetch, and so how many tasks may wait for a slot.
+    """
+
+    def __init__(self, returning: Returning, max_bytes: int, *, is_fixed: bool = False) -> None:
+        self._returning = returning
+        self._max_bytes = max_bytes
+        self._is_fixed = is_fixed
+        self._queues: dict[str, HeldQueue] = {}
+        self._received: dict[str, int] = {}  # by task name, at the last review
+        self._ended: deque[tuple[float, dict[str, int]]] = deque()  # samples, by task name
+        self._now = 0.0
+
+    def review(
+        self, now: float, backlogs: Sequence[Backlog], prefetch: int, unsettled: Callable[[], Mapping[str, int]]
+    ) -> Plan:
+        """``prefetch`` is the current count. ``unsettled`` counts the worker's messages by queue, which is slow."""
+        self._now = now
+        self._sample(backlogs)
+        by_queue: defaultdict[str, list[Backlog]] = defaultdict(list)
+        for row in backlogs:
+            by_queue[row.queue].append(row)
+        held = {queue: [row for row in rows if self._is_held(row)] for queue, rows in by_queue.items()}
+        self._queues = {queue: self._queues.get(queue) or HeldQueue(now) for queue in held if held[queue]}
+        plan = Plan()
+        counts = unsettled() if self._queues else {}
+        for queue, state in self._queues.items():
+            arrivals = {row.task: row.received - self._received.get(row.task, 0) for row in by_queue[queue]}
+            if self._returning is Returning.RELEASE:
+                room = self._look(state, held[queue], arrivals, plan, is_full=sum(counts.values()) >= prefetch)
+            else:
+                room = self._keep(state, held[queue], arrivals, plan)
+            if room is not None:
+                self._limit(queue, max(1, counts.get(queue, 0) + room), prefetch, plan)
+        largest = max([row.size for rows in held.values() for row in rows], default=0)
+        plan.extra = min(plan.extra, MAX_LOOK_AHEAD, self._max_bytes // max(1, largest))
+        self._received = {row.task: row.received for row in backlogs}
+        return plan
+
+    def _is_held(self, row: Backlog) -> bool:
+        if not row.waiting:
+            return False
+        if row.held_by is RATE and self._returning is not Returning.RELEASE:
+            return False  # as in Celery, a rate limit never holds up other tasks: see scheduling/dispatch
+        if row.held_by is None or row.held_by is SLOT:
+            return not self._is_fixed and (row.held_by is SLOT or row.waited >= HELD_AFTER)
+        return True
+
+    def _limit(self, queue: str, limit: int, prefetch: int, plan: Plan) -> None:
+        state = self._queues[queue]
+        if self._returning is Returning.RELEASE:
+            plan.limits[queue] = limit
+        elif state.limit or limit < prefetch:
+            plan.limits[queue] = state.limit = _steady(state.limit, limit)
+
+    # --- how much work the held tasks are ---------------------------------------------------------------------------
+
+    def _sample(self, backlogs: Sequence[Backlog]) -> None:
+        while self._ended and self._ended[0][0] < self._now - SHARED_HOLD_TIME:
+            self._ended.popleft()
+        if not self._ended or self._now >= self._ended[-1][0] + SAMPLE_INTERVAL:
+            self._ended.append((self._now, {row.task: row.ended for row in backlogs}))
+
+    def _allowance(self, row: Backlog, seconds: float) -> int:
+        """Return how many of a name's tasks will start in ``seconds``. Starts would overstate that as a pool fills."""
+        since, ended = next(sample for sample in self._ended if sample[0] >= self._now - seconds)
+        rate = (row.ended - ended.get(row.task, 0)) / max(SAMPLE_INTERVAL, self._now - since)
+        fitting = self._max_bytes // max(1, row.size)
+        least = MIN_RETURNABLE if self._returning is Returning.RELEASE else MIN_KEPT
+        return max(1, min(fitting, max(least, row.running // RUNNING_DIVISOR, round(rate * seconds))))
+
+    # --- brokers that take messages back ----------------------------------------------------------------------------
+
+    def _look(
+        self, state: HeldQueue, held: Sequence[Backlog], arrivals: Mapping[str, int], plan: Plan, *, is_full: bool
+    ) -> int | None:
+        """Plan a queue's look-ahead and returns. Return by how much its unsettled messages may change, if limited."""
+        now = self._now
+        excess = {row.task for row in held if row.waiting > self._allowance(row, 2 * HOLD_TIME)}
+        state.crowding = excess | (state.crowding & {row.task for row in held})
+        others = sum(count for task, count in arrivals.items() if task not in state.crowding)
+        if others:
+            state.found_at = now
+        if any(arrivals.values()):
+            state.delivered_at = now
+        self._take_turns(state, held, has_excess=bool(excess))
+        is_limited = state.look_at is not None
+        is_blocked = (is_limited or is_full) and not self._is_fixed and now >= state.delivered_at + URGENT_INTERVAL
+        if is_blocked:
+            state.delivered_at = now
+        if not is_limited:
+            looking = [row for row in held if row.held_by is not None and row.held_by.looks_ahead]
+            plan.extra += GROWTH_FACTOR * sum(row.waiting for row in looking)
+            if is_blocked:
+                longest = max(held, key=lambda row: row.waiting)
+                plan.returns[longest.task, longest.queue] = 1
+            return None
+        rooms = []
+        returned = 0
+        for row in held:
+            allowance = self._allowance(row, HOLD_TIME)
+            kept = row.waiting
+            if row.task in state.crowding:
+                if is_blocked:
+                    kept = min(kept, allowance) - 1
+                elif row.task in excess:
+                    kept = allowance
+                rooms.append(allowance - kept)
+            if kept < row.waiting:
+                plan.returns[row.task, row.queue] = row.waiting - kept
+                returned += row.waiting - kept
+            if row.held_by is not SLOT:
+                plan.extra += kept  # so that other queues are not held up
+        return _room(rooms, others) - returned
+
+    def _take_turns(self, state: HeldQueue, held: Sequence[Backlog], *, has_excess: bool) -> None:
+        """Begin or end a look past the held tasks, if that is due."""
+        now = self._now
+        if state.look_at is not None:
+            has_free_slots = any(row.held_by is not SLOT for row in held)
+            if not state.crowding or (has_free_slots and now >= state.look_at):
+                state.look_at = state.excess_since = None
+        elif not has_excess:
+            state.excess_since = None
+        elif state.excess_since is None:
+            state.excess_since = now
+        elif now >= min(max(state.excess_since, state.found_at) + LOOK_TIME, state.excess_since + MAX_LOOK_TIME):
+            has_found = state.found_at >= now - MAX_LOOK_TIME
+            is_rate = any(row.held_by is RATE for row in held)  # in Celery, that never holds up other tasks
+            state.pause = MIN_PAUSE if has_found or is_rate else min(max(MIN_PAUSE, 2 * state.pause), MAX_PAUSE)
+            state.look_at = now + state.pause
+
+    # --- the other brokers ------------------------------------------------------------------------------------------
+
+    def _keep(self, state: HeldQueue, held: Sequence[Backlog], arrivals: Mapping[str, int], plan: Plan) -> int:
+        """Like ``_look``. It returns messages only if a sudden slowdown has left it with far too many for long."""
+        seconds = SHARED_HOLD_TIME if len(arrivals) > 1 else HOLD_TIME
+        rooms = []
+        extra = 0
+        for row in held:
+            allowance = self._allowance(row, seconds)
+            rooms.append(allowance - row.waiting)
+            if row.held_by is not None and row.held_by.looks_ahead:
+                # kombu's transports cannot limit a single queue, so only the total stops its backlog.
+                extra += min(row.waiting, allowance) if self._returning is Returning.NEVER else row.waiting
+        state.extra = _steady(state.extra, extra)
+        plan.extra += state.extra
+        if self._returning is Returning.REPUBLISH:
+            self._republish_excess(state, held, plan)
+        others = sum(arrivals.values()) - sum(arrivals[row.task] for row in held)
+        return _room(rooms, others)
+
+    def _republish_excess(self, state: HeldQueue, held: Sequence[Backlog], plan: Plan) -> None:
+        allowances = {row: self._allowance(row, SHARED_HOLD_TIME) for row in held}
+        excess = [row for row in held if row.waiting > 2 * allowances[row]]
+        if not excess:
+            state.excess_since = None
+        elif state.excess_since is None:
+            state.excess_since = self._now
+        elif self._now >= state.excess_since + REPUBLISH_AFTER:
+            plan.returns |= {(row.task, row.queue): row.waiting - allowances[row] for row in excess}
+
+
+def _room(rooms: Sequence[int], others: int) -> int:
+    """Return the room in a queue: the least of its held names, plus enough for the ``others`` to flow ever faster."""
+    room = min(rooms)
+    return room + others if room > 0 else room
+
+
+def _steady(old: int, new: int) -> int:
+    """Return a count that covers ``new`` and rarely changes, because each change takes round trips on RabbitMQ."""
+    return old if old // 2 <= new <= old else new + new // 5

@@ -1,0 +1,181 @@
+"""Decides when the scheduler starts its next batch of tasks, and how large that is.
+
+Rules, for green pools:
+
+* Tasks start when the event loop has nothing else to run, and no started task still waits for its early ack. So a
+  backlog waits unstarted, and not half done.
+* A batch is expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks and
+  results. Tasks that mostly wait get longer batches, which hardly add to their run time.
+* While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from greenworker.base.clock import Clock
+from greenworker.pool.base import Pool
+from greenworker.scheduling.stats import BATCH_TIME, TaskStats
+
+CHECK_INTERVAL = 0.05  # seconds between checks while tasks wait, and so the longest wait for an idle loop
+MAX_BATCH_TIME = 0.25  # seconds of CPU time, if the broker is slow to confirm acks
+ACK_FACTOR = 4  # a batch is worth this many waits for its acks
+MIN_COST = 1e-5  # seconds of CPU time that a task is assumed to take
+SLACK_SHARE = 0.25  # of a run's time outside the database: a delay of that much hardly lengthens it
+MAX_SLACK = 0.05  # seconds
+BUSY_CHECKS = 10  # checks without an idle loop after which each starts twice as many tasks as the last
+MAX_DOUBLINGS = 10
+LATE_PENALTY = 3  # checks that are taken back when one comes late
+COMPUTING_SHARE = 0.05  # of the loop's time, from which a running task counts as computing
+MIN_RUNNING = 2  # tasks of a computing name, while the loop is never idle
+MAX_STARVATION = 10.0  # seconds without a start, for a computing name
+
+StartBatch = Callable[[int | None], None]  # called with the most tasks to start, or None if the loop is idle
+
+
+class Batch:
+    """The requests that the scheduler considers together at ``now`` (monotonic). The gates write the other fields."""
+
+    __slots__ = ("database_starts", "lacks_child", "now", "retry_at")
+
+    def __init__(self, now: float) -> None:
+        self.now = now
+        self.retry_at = math.inf  # when a request that waits for a point in time should be considered again
+        self.database_starts = 0  # tasks that are about to take a connection
+        self.lacks_child = False  # a more urgent task waits for a child process
+
+
+class Pacer:
+    """For native threads and the solo pool, which start a task as soon as a slot is free."""
+
+    def __init__(self, start_batch: StartBatch) -> None:
+        self._start_batch = start_batch
+
+    def wake(self) -> None:
+        """Have a batch started soon, because tasks wait and something has changed."""
+        self._start_batch(None)
+
+    def check(self, lateness: float) -> None:
+        """Called every CHECK_INTERVAL while tasks wait, with the seconds by which the timer was late."""
+        self._start_batch(None)
+
+    def on_acked(self) -> None:
+        """Note that no task waits for its early ack any longer."""
+
+    def begin(self) -> None:
+        """Begin a batch."""
+
+    def has_room(self, stats: TaskStats) -> bool:
+        """Return whether one more task of this name fits into the batch."""
+        return True
+
+    def fills_loop(self, stats: TaskStats, now: float) -> bool:
+        """Return whether a name's own tasks keep the loop busy, so that one more would only slow them down."""
+        return False
+
+    def add(self, stats: TaskStats) -> None:
+        """Count a task that starts with this batch."""
+
+    def end(self, *, was_idle: bool, has_more: bool) -> None:
+        """End the batch. ``was_idle``: so was the loop before it. ``has_more``: tasks are still waiting."""
+
+
+class LoopPacer(Pacer):
+    """For green pools. Use it only in the hub's thread."""
+
+    def __init__(
+        self,
+        start_batch: StartBatch,
+        pool: Pool,
+        clock: Clock,
+        call_when_idle: Callable[[Callable[[], None]], None],
+        pending_acks: Callable[[], int],
+    ) -> None:
+        super().__init__(start_batch)
+        self._pool = pool
+        self._now = clock.monotonic
+        self._call_when_idle = call_when_idle
+        self._pending_acks = pending_acks
+        self._budget = BATCH_TIME
+        self._names: list[TaskStats] = []  # those in the last batch, while its cost is being measured
+        self._expected = 0.0  # its cost
+        self._began_at = self._began_cpu = 0.0  # the two clocks when its tasks began to run
+        self._is_watching = self._was_idle = False
+        self._busy_checks = 0
+
+    def wake(self) -> None:
+        if not self._pool.busy:  # no task is running, so the next need not wait for the loop
+            self._was_idle = True
+            self._start_batch(None)
+        elif not self._is_watching:
+            self._watch()
+
+    def check(self, lateness: float) -> None:
+        if self._was_idle or not self._is_watching:
+            self._busy_checks = 0
+        else:
+            # A task that yields but never waits keeps the loop busy. Others may start while it is responsive.
+            change = 1 if lateness < CHECK_INTERVAL else -LATE_PENALTY
+            self._busy_checks = min(max(0, self._busy_checks + change), BUSY_CHECKS + MAX_DOUBLINGS)
+            self._start_batch(2 ** max(0, self._busy_checks - BUSY_CHECKS))
+        self._was_idle = False
+        self._watch()
+
+    def on_acked(self) -> None:
+        if self._names:
+            waited = self._now() - self._began_at - (time.thread_time() - self._began_cpu)
+            self._budget = min(max(BATCH_TIME, ACK_FACTOR * waited), MAX_BATCH_TIME)
+        if self._pool.pending:
+            self._watch()
+
+    def _watch(self) -> None:
+        if not self._is_watching:
+            self._is_watching = True
+            self._call_when_idle(self._on_idle)
+
+    def _on_idle(self) -> None:
+        self._is_watching = False
+        self._was_idle = True
+        if not self._pending_acks():
+            self._start_batch(None)
+
+    def begin(self) -> None:
+        """Correct the costs of the last batch's names. They fall slowly, because too large a batch does harm."""
+        if self._names:
+            factor = max(0.5, (time.thread_time() - self._began_cpu) / self._expected)
+            for stats in self._names:
+                stats.cost = min(max(MIN_COST, stats.cost * factor), MAX_BATCH_TIME)
+            self._names = []
+        self._expected = 0.0
+
+    def has_room(self, stats: TaskStats) -> bool:
+        cost = self._expected + stats.cost
+        return cost <= self._budget or not self._expected or cost <= min(SLACK_SHARE * stats.outside, MAX_SLACK)
+
+    def fills_loop(self, stats: TaskStats, now: float) -> bool:
+        """That ends after a second for each of them without a start, in case they poll for a task that waits."""
+        running = stats.task.running
+        is_computing = running >= MIN_RUNNING and stats.recent_load(now) >= COMPUTING_SHARE * running
+        return is_computing and now - stats.started_at < min(running, MAX_STARVATION)
+
+    def add(self, stats: TaskStats) -> None:
+        if not stats.starting:
+            self._names.append(stats)
+        stats.starting += 1
+        self._expected += stats.cost
+
+    def end(self, *, was_idle: bool, has_more: bool) -> None:
+        if not self._names:
+            return
+        for stats in self._names:
+            stats.starting = 0
+            stats.peak = max(stats.peak, stats.task.running)
+        if was_idle and has_more:
+            self._began_at = self._now()
+            self._began_cpu = time.thread_time()
+        else:  # the next batch may be long after the loop was idle
+            self._names = []
+        if has_more:
+            self._watch()

@@ -1,0 +1,376 @@
+"""The scheduler owns every request that is due and has not started. Nothing else gives a task a slot.
+
+Rules:
+
+* The most urgent request (``queue``) that passes all gates (``gates/``) is next, once a slot is free and the event loop
+  has time for it (``pacer``). A request that a gate holds keeps back only the later ones of its own task name.
+* A waiting request has no slot, is not acked, and its time limits are not running.
+* A revoked or expired request passes no gates. It still needs a slot, because storing its result may block.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+from greenworker.adaptive.services import TaskState
+from greenworker.base.clock import Clock, Timer
+from greenworker.execution.outcome import Outcome
+from greenworker.execution.request import Request
+from greenworker.pool.base import Job, Pool
+from greenworker.scheduling.gates.base import Divert, Gate, Suspend
+from greenworker.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer, StartBatch
+from greenworker.scheduling.queue import QueueOrder, WaitingQueue
+from greenworker.scheduling.stats import Statistics, TaskRun, TaskStats
+from greenworker.scheduling.waits import LOOP, RATE, SLOT, Wait
+
+ANSWER_TIMEOUT = 0.5  # seconds for which a request that is suspended briefly keeps its claim to a slot
+SKIP_INTERVAL = 1.0  # seconds between searches for requests that have expired
+
+
+class Backlog(NamedTuple):
+    """The requests of one task name from one queue. The counts after ``size`` are the name's, from all queues."""
+
+    task: str
+    queue: str
+    waiting: int
+    held_by: Wait | None
+    waited: float  # seconds, for the first of them
+    size: int  # bytes, of the last of them
+    running: int
+    received: int
+    ended: int
+
+
+class Suspension(NamedTuple):
+    """A request that is out of its line, which it had ``number`` in, since a monotonic time."""
+
+    wait: Wait
+    stats: TaskStats
+    number: int
+    since: float
+
+
+class Scheduler:
+    """Thread-safe, except that a green pool's scheduler must be used in the thread of the hub.
+
+    It keeps ``Pool.pending`` at the number of its requests.
+    """
+
+    def __init__(
+        self,
+        *,
+        pool: Pool,
+        perform: Job,
+        gates: Sequence[Gate],
+        statistics: Statistics,
+        order: QueueOrder,
+        make_pacer: Callable[[StartBatch], Pacer],
+        reason_to_skip: Callable[[Request], Outcome | None],
+        divert: Callable[[Request, Divert], None],
+        timer: Timer,
+        clock: Clock,
+        call_soon: Callable[[Callable[[], None]], None],
+        lock: AbstractContextManager[Any],
+    ) -> None:
+        """``divert`` is called in the consumer loop. ``lock`` must be native and reentrant."""
+        self.statistics = statistics
+        self._pool = pool
+        self._perform = perform
+        self._gates = tuple(gates)
+        self._gates_for_new = tuple(gate for gate in gates if not gate.redeliveries_only)
+        self._pacer = make_pacer(self._start_batch)
+        self._reason_to_skip = reason_to_skip
+        self._divert = divert
+        self._timer = timer
+        self._now = clock.monotonic
+        self._call_soon = call_soon
+        self._end_run = self._on_run_end  # bound once, since every run refers to it
+        self._lock = lock  # guards everything below, the statistics and the gates
+        self._queue = WaitingQueue(order)
+        self._skipped = TaskStats(TaskState("", None))  # stands in for the names of requests that will not run
+        self._suspended: dict[Request, Suspension] = {}
+        self._claims: set[Request] = set()  # those of them that have a claim to a slot
+        self._answered: deque[Request] = deque()  # those with a claim that have been resumed
+        self._is_checking = False
+        self._retry_at = math.inf  # of the earliest timer that is set for a gate
+        self._skip_at = 0.0
+
+    # --- requests come and go ---------------------------------------------------------------------------------------
+
+    def add(self, request: Request, *, is_first: bool = False) -> None:
+        """Take over a request that is due. With ``is_first`` it goes to the front of its line."""
+        with self._lock:
+            name = request.message.task
+            stats = self.statistics.by_name.get(name) or self.statistics.add_name(name)
+            stats.received += 1
+            stats.queue = request.delivery.queue
+            self._queue.add(request, stats if request.stopping is None else self._skipped, is_first=is_first)
+            self._pool.pending += 1
+            self._wake()
+
+    def remove(self, request: Request) -> bool:
+        """Give up a request, which the caller must settle. Return False if it has started, or was never here."""
+        with self._lock:
+            if request in self._queue:
+                self._queue.remove(request)
+            elif request in self._suspended:
+                self._end_suspension(request)
+            else:
+                return self._cancel_run(request)
+            self._pool.pending -= 1
+            return True
+
+    def remove_last(self, task: str, queue: str, count: int) -> list[Request]:
+        """Like ``remove``, for up to ``count`` of a task name's least urgent requests from ``queue``."""
+        with self._lock:
+            requests = list(itertools.islice(self._queue.least_urgent(self.statistics.by_name[task], queue), count))
+            for request in requests:
+                self.remove(request)
+            return requests
+
+    def resume(self, request: Request) -> None:
+        """End a request's suspension. Does nothing if it has been removed meanwhile."""
+        with self._lock:
+            if request in self._claims:
+                self._answered.append(request)
+            elif request in self._suspended:
+                self._put_back(request)
+            self.wake()
+
+    def skip_stopped(self) -> None:
+        """Let the requests that are revoked or have expired pass their gates, so that they are settled soon."""
+        with self._lock:
+            for request in [*self._queue, *self._suspended]:
+                if request.stopping is None and (outcome := self._reason_to_skip(request)) is not None:
+                    request.stopping = outcome
+                    self._move_to_skipped(request)
+            self.wake()
+
+    def wake(self) -> None:
+        """Ask the gates again soon, because one of them may have opened."""
+        with self._lock:
+            if self._pool.pending:
+                self._wake()
+
+    def on_acked(self) -> None:
+        """Note that no task waits for its early ack any longer."""
+        self._pacer.on_acked()
+
+    def _wake(self) -> None:
+        self._pacer.wake()
+        if not self._is_checking and self._pool.pending:
+            self._is_checking = True
+            self._check_later()
+
+    def _cancel_run(self, request: Request) -> bool:
+        """Take a request back from the pool, unless its slot has begun to run it."""
+        run = request.run
+        if not (isinstance(run, TaskRun) and run.cancel()):
+            return False
+        self.statistics.on_ended(run)
+        return True
+
+    def _move_to_skipped(self, request: Request) -> None:
+        number = self._queue.remove(request) if request in self._queue else self._end_suspension(request).number
+        self._queue.add(request, self._skipped, number)
+
+    def _put_back(self, request: Request) -> TaskStats:
+        suspension = self._end_suspension(request)
+        stats = suspension.stats if request.stopping is None else self._skipped
+        self._queue.add(request, stats, suspension.number)
+        return stats
+
+    def _end_suspension(self, request: Request) -> Suspension:
+        self._end_claim(request)
+        return self._suspended.pop(request)
+
+    def _end_claim(self, request: Request) -> None:
+        if request in self._claims:
+            self._claims.remove(request)
+            self._suspended[request].stats.asking -= 1
+
+    # --- what waits, and why ----------------------------------------------------------------------------------------
+
+    @property
+    def in_line(self) -> int:
+        """The number of requests that wait, without the suspended ones."""
+        return len(self._queue)
+
+    def waits_for(self, request: Request) -> Wait | None:
+        """Return what a request waits for, or None if it is not waiting here."""
+        with self._lock:
+            if request in self._suspended:
+                return self._suspended[request].wait
+            if request not in self._queue:
+                return None
+            return self.statistics.by_name[request.name].held_by(self._now()) or LOOP
+
+    def backlogs(self) -> list[Backlog]:
+        """Return a row for each task name and queue that has requests in line, and one for every other name."""
+        with self._lock:
+            now = self._now()
+            rows: dict[tuple[str, str], Backlog] = {}
+            for line in self._queue.lines():
+                if line.stats is not self._skipped:
+                    row = _backlog(line.stats, line.lane[0], now)
+                    row = rows.get((row.task, row.queue)) or row._replace(waited=now - line[0][1].received_at)
+                    size = line[-1][1].delivery.size
+                    rows[row.task, row.queue] = row._replace(waiting=row.waiting + len(line), size=size)
+            others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
+            return [*rows.values(), *others]
+
+    def rate_backlogs(self) -> dict[tuple[str, str], int]:
+        """Return the numbers of requests that wait for a rate limit, by task name and queue."""
+        with self._lock:
+            now = self._now()
+            counts: dict[tuple[str, str], int] = {}
+            for line in self._queue.lines():
+                if line.stats.held_by(now) is RATE:
+                    key = line.stats.task.name, line.lane[0]
+                    counts[key] = counts.get(key, 0) + len(line)
+            return counts
+
+    def message_size(self, task: str, queue: str) -> int:
+        """Return the bytes of a task name's least urgent message from ``queue``, which stands for all of them."""
+        with self._lock:
+            last = next(self._queue.least_urgent(self.statistics.by_name[task], queue), None)
+            return 0 if last is None else last.delivery.size
+
+    # --- starting ---------------------------------------------------------------------------------------------------
+
+    def _start_batch(self, count: int | None) -> None:
+        """Start the tasks that fit into one batch or, while the loop is never idle, up to ``count``."""
+        with self._lock:
+            self._pacer.begin()
+            self.statistics.apply_observations()
+            batch = Batch(self._now())
+            if self._answered:
+                self._start_answered(batch)
+            self._start_most_urgent(batch, count)
+            self._pacer.end(was_idle=count is None, has_more=bool(self._queue or self._answered))
+            if batch.retry_at < min(self._retry_at, batch.now + CHECK_INTERVAL):
+                self._retry_at = batch.retry_at
+                self._timer.call_at(batch.retry_at, self._retry)
+
+    def _start_answered(self, batch: Batch) -> None:
+        """Go on with the requests that were the most urgent a moment ago, and have since had a gate's answer."""
+        while self._answered and self._pool.free_slots > 0:
+            request = self._answered[0]
+            suspension = self._suspended.get(request)
+            if suspension is not None and not self._pacer.has_room(suspension.stats):
+                return
+            self._answered.popleft()
+            if suspension is not None:
+                self._offer(request, self._put_back(request), batch)
+
+    def _start_most_urgent(self, batch: Batch, count: int | None) -> None:
+        pacer = self._pacer
+        room = self._pool.free_slots - len(self._claims)
+        if count is not None:
+            room = min(room, count)
+        if room <= 0:
+            return
+        for request, stats in self._queue.in_order():
+            if not room or (count is None and not pacer.has_room(stats)):
+                return
+            if count is None or not pacer.fills_loop(stats, batch.now):
+                room -= self._offer(request, stats, batch)
+
+    def _offer(self, request: Request, stats: TaskStats, batch: Batch) -> bool:
+        """Ask the gates, and act on the first objection. Return whether the request has taken or claimed a slot."""
+        if stats is not self._skipped:
+            name = request.message.task
+            passed = []
+            for gate in self._gates if request.returned else self._gates_for_new:
+                if gate.names is None or name in gate.names:
+                    answer = gate.acquire(request, stats, batch)
+                    if answer is not None:
+                        return self._hold(request, stats, answer, batch.now)
+                    passed.append(gate)
+            for gate in passed:
+                gate.on_start(request, stats, batch)
+        self._queue.remove(request)
+        self._pool.pending -= 1
+        run = request.run = TaskRun(self._pool, self._perform, request, self._end_run)
+        self.statistics.on_started(run, stats, batch.now)
+        self._pacer.add(stats)
+        self._pool.submit_run(run)
+        return True
+
+    def _hold(self, request: Request, stats: TaskStats, answer: Wait | Suspend | Divert, now: float) -> bool:
+        if isinstance(answer, Wait):
+            if answer is not LOOP:
+                stats.note_wait(answer, now)
+            for gate in self._gates:
+                gate.on_wait(request)
+            return False
+        wait = answer.wait if isinstance(answer, Suspend) else LOOP
+        self._suspended[request] = Suspension(wait, stats, self._queue.remove(request), now)
+        self._call_soon(functools.partial(self._follow_up, request, answer))
+        if isinstance(answer, Suspend) and answer.is_brief:
+            self._claims.add(request)
+            stats.asking += 1
+        return request in self._claims
+
+    def _follow_up(self, request: Request, answer: Suspend | Divert) -> None:
+        """Do in the consumer loop what may log or yield, which the hub cannot."""
+        with self._lock:
+            if request not in self._suspended:
+                return
+            if isinstance(answer, Divert):
+                self.remove(request)
+        if isinstance(answer, Divert):
+            self._divert(request, answer)
+        else:
+            answer.then(request)
+
+    def _on_run_end(self, run: TaskRun) -> None:
+        with self._lock:
+            self.statistics.on_ended(run)
+            if self._pool.pending:
+                self._wake()
+
+    # --- in the timer, while requests wait --------------------------------------------------------------------------
+
+    def _retry(self) -> None:
+        self._retry_at = math.inf
+        self.wake()
+
+    def _check_later(self) -> None:
+        due = self._now() + CHECK_INTERVAL
+        self._timer.call_at(due, functools.partial(self._check, due))
+
+    def _check(self, due: float) -> None:
+        with self._lock:
+            self._is_checking = bool(self._pool.pending)
+            if not self._is_checking:
+                return
+            self._check_later()
+            now = self._now()
+            for request in [each for each in self._claims if now > self._suspended[each].since + ANSWER_TIMEOUT]:
+                self._end_claim(request)
+            self._sample_waits(now)
+            for gate in self._gates:
+                gate.check(now)
+            if now >= self._skip_at:
+                self._skip_at = now + SKIP_INTERVAL
+                self.skip_stopped()
+            self._pacer.check(now - due)
+
+    def _sample_waits(self, now: float) -> None:
+        is_full = self._pool.free_slots <= 0
+        for stats in {line.stats for line in self._queue.lines()}:
+            if is_full:
+                stats.note_wait(SLOT, now)
+            stats.sample_wait(now)
+
+
+def _backlog(stats: TaskStats, queue: str, now: float) -> Backlog:
+    task = stats.task
+    return Backlog(task.name, queue, 0, stats.held_by(now), 0.0, 0, task.running, stats.received, stats.ended)

@@ -1,0 +1,250 @@
+"""What is measured about each task name and each run. The gates decide by these figures."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from greenworker.adaptive.database import DatabaseLimit
+from greenworker.adaptive.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
+from greenworker.adaptive.services import TaskState
+from greenworker.base.clock import Clock
+from greenworker.base.observations import Observation
+from greenworker.execution.middleware import Middleware
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
+from greenworker.execution.request import Request
+from greenworker.pool.slots import JobRun
+from greenworker.scheduling.memory_watch import MemoryWatch
+from greenworker.scheduling.waits import RATE, Wait
+
+BATCH_TIME = 0.02  # seconds of CPU time that a batch of starts should take: see scheduling/pacer
+LOAD_PERIOD = 0.5  # seconds over which a name's CPU time is averaged
+WAIT_LIFETIME = 0.5  # seconds for which a gate's answer counts as the reason; it is renewed while it holds
+RATE_BOUND = 0.25  # of the time. A generous rate also makes tasks wait, but only between two starts of a batch
+RATE_WEIGHT = 0.05  # of one of the scheduler's checks, so that the average covers about a second
+RUN_WEIGHT = 0.1  # of one run, in a name's averages
+DATABASE_MEMORY = 20  # runs without the database after which a name no longer counts as using it
+POOL_MEMORY = 20  # the same for a full pool of the project, after the runs that were running then
+NAME_SHARE = 0.95  # of the slots, for one name
+MAX_OBSERVATIONS = 100_000  # from native threads, that wait for the hub's thread
+
+
+class TaskStats:
+    """One task name. Times are monotonic. Any thread may change the counts of tasks in the database or at a pool."""
+
+    def __init__(self, task: TaskState) -> None:
+        self.task = task  # the adaptive limits' view, which has the number of running tasks
+        # Written by the scheduler
+        self.queue = ""  # of its latest request
+        self.received = self.ended = 0  # in total
+        self.waiting = 0
+        self.asking = 0  # suspended briefly, with a claim to a slot
+        self.starting = 0  # in the batch that is being put together
+        self.peak = 0  # the most that have run at once, before that batch
+        self.started_at = 0.0
+        self._wait: Wait | None = None
+        self._wait_at = self._rate_wait_at = -math.inf
+        self._rate_share = 0.0
+        # For the pacer
+        self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
+        self.load = self.load_at = 0.0  # its share of the loop's thread, as of that time
+        # For the database gate
+        self.database = DatabaseLimit()
+        self.uses_database = 0  # a countdown of runs
+        self.has_skipped_database = False  # in its last run
+        self.meets_full_pool = 0  # a countdown too
+        self.in_database = self.pool_waiters = 0
+        self.left_database_at = 0.0
+        self.database_uses = 1.0  # in an average run
+        self.outside = 0.0  # the seconds that an average run spends outside the database
+
+    def recent_load(self, now: float) -> float:
+        return self.load * math.exp((self.load_at - now) / LOAD_PERIOD)
+
+    def note_wait(self, wait: Wait, now: float) -> None:
+        """Record what keeps its next task from starting."""
+        if wait is RATE:
+            self._rate_wait_at = now
+        else:
+            self._wait = wait
+            self._wait_at = now
+
+    def sample_wait(self, now: float) -> None:
+        """Update the share of the time in which its rate limit is the reason. Call this at regular intervals."""
+        is_rate = self._rate_wait_at >= max(self._wait_at, now - WAIT_LIFETIME)
+        self._rate_share += RATE_WEIGHT * (is_rate - self._rate_share)
+
+    def held_by(self, now: float) -> Wait | None:
+        """Return what mostly keeps its tasks from starting, or None if they start as fast as the loop allows."""
+        if self._rate_share > RATE_BOUND:
+            return RATE
+        return self._wait if now < self._wait_at + WAIT_LIFETIME else None
+
+
+class TaskRun(JobRun):
+    """The run of a request. ``request`` is None once the run has been counted."""
+
+    __slots__ = (
+        *("database_since", "database_time", "database_uses", "observed", "pool_waits", "request"),
+        *("running_at_start", "statistics", "stats", "verdict"),
+    )
+
+    request: Request | None
+    stats: TaskStats
+    statistics: Statistics
+    running_at_start: int  # of its name
+    verdict: Verdict
+    observed: Observed | None
+    pool_waits: int
+    database_since: float
+    database_time: float
+    database_uses: int
+
+    def on_pool_wait(self, change: int) -> None:
+        """Note that its task begins (1) or ends (-1) a wait for a library's connection pool, in any thread."""
+        if self.request is not None:
+            self.statistics.connection_users.add(self.stats.task.name)
+            self.pool_waits += change
+            self.stats.pool_waiters += change
+            self.stats.meets_full_pool = POOL_MEMORY + self.stats.task.running
+
+    def observe(self, seen: Observation) -> None:
+        """Take in what a hook has seen its task do, in any thread."""
+        self.statistics.on_observed(self, seen)
+
+
+class Statistics(Middleware):
+    """The figures of all task names. It passes them on to ``policy``, the rules of ``concurrency = auto``.
+
+    As middleware it notes which runs have not ended well. Otherwise the scheduler calls it, with its lock.
+    """
+
+    def __init__(
+        self, policy: ConcurrencyPolicy, measure_memory: Callable[[], int], clock: Clock, slots: int, *, is_green: bool
+    ) -> None:
+        self.policy = policy
+        self.memory = MemoryWatch(policy, measure_memory)
+        self.by_name: dict[str, TaskStats] = {}  # no more than there are registered tasks
+        self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
+        self.hub_thread = threading.get_native_id() if is_green else None
+        self._max_running = math.ceil(slots * NAME_SHARE)
+        self._now = clock.monotonic
+        self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
+
+    def add_name(self, name: str) -> TaskStats:
+        task = self.policy.add_task(name, self._max_running)
+        stats = self.by_name[name] = TaskStats(task)
+        if task.limit is not None:
+            self.memory.check(self._now())  # before its tasks take any
+        return stats
+
+    def limits(self) -> dict[str, dict[str, Any]]:
+        """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
+        limits = {}
+        for name, stats in list(self.by_name.items()):
+            if stats.task.limit is not None:
+                limit, cause, reason = self.policy.explain(stats.task, self._now())
+                counts = {"limit": limit, "running": stats.task.running, "waiting": stats.waiting}
+                limits[name] = {**counts, "cause": cause, "reason": reason}
+        return limits
+
+    def services(self) -> dict[str, dict[str, Any]]:
+        """Return what has been observed of the busiest hosts that tasks call. Only green pools observe."""
+        if self.hub_thread is None:
+            return {}
+        self.apply_observations()
+        return self.policy.services(self._now())
+
+    # --- during a run -----------------------------------------------------------------------------------------------
+
+    def on_started(self, run: TaskRun, stats: TaskStats, now: float) -> None:
+        task = stats.task
+        task.running += 1
+        stats.started_at = now
+        run.request = run.subject
+        run.stats = stats
+        run.statistics = self
+        run.running_at_start = task.running
+        run.verdict = SUCCESS
+        run.observed = None
+        run.pool_waits = run.database_time = run.database_uses = 0
+        if task.limit is not None:
+            self.policy.on_started(task, now)
+
+    def on_cpu_sample(self, run: object, seconds: float) -> int:
+        """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
+
+        Return how many tasks of its name are running.
+        """
+        if not isinstance(run, TaskRun):
+            return 0
+        stats = run.stats
+        now = self._now()
+        stats.load = stats.recent_load(now) + seconds / LOAD_PERIOD
+        stats.load_at = now
+        return stats.task.running
+
+    def on_observed(self, run: TaskRun, seen: Observation) -> None:
+        if self.hub_thread is not None:
+            self._observations.append((run, seen, self._now()))
+            if threading.get_native_id() == self.hub_thread:
+                self.apply_observations()
+
+    def apply_observations(self) -> None:
+        while self._observations:
+            run, seen, at = self._observations.popleft()
+            if run.request is not None:
+                run.observed = run.observed or Observed()
+                self.policy.on_observed(run.stats.task, run.observed, seen, run.request.started_at, at)
+
+    # --- after a run ------------------------------------------------------------------------------------------------
+
+    @property
+    def observes_success(self) -> bool:
+        return False
+
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
+        """Mark failures, retries and timeouts. Exceptions that the task lists in ``throws`` are none of these."""
+        if not isinstance(request.run, TaskRun):
+            return
+        if isinstance(outcome, Retried | TimedOut) or (isinstance(outcome, Failed) and not outcome.expected):
+            request.run.verdict = Verdict.FAILURE
+        elif isinstance(outcome, Rejected | Requeued | Revoked):
+            request.run.verdict = Verdict.NEITHER
+
+    def on_ended(self, run: TaskRun) -> None:
+        """Count a run that has left its slot, or has been abandoned or cancelled. Idempotent."""
+        if self._observations:
+            self.apply_observations()
+        request = run.request
+        if request is None:
+            return
+        run.request = None
+        stats = run.stats
+        stats.pool_waiters -= run.pool_waits
+        if request.started_at:
+            self._count_run(run, request.started_at)
+        else:
+            self.policy.on_deferred(stats.task, self._now())
+        stats.task.running -= 1
+
+    def _count_run(self, run: TaskRun, started_at: float) -> None:
+        stats = run.stats
+        task = stats.task
+        now = self._now()
+        stats.ended += 1
+        if task.limit is not None:
+            self.memory.check(now, task)
+        if task.limit is not None or run.observed is not None:
+            verdict = run.verdict if run.ended else Verdict.FAILURE
+            self.policy.on_ended(task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start)
+        if stats.uses_database:
+            stats.uses_database -= 1
+            stats.has_skipped_database = not run.database_uses
+            stats.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - stats.database_uses)
+        if stats.meets_full_pool:
+            stats.meets_full_pool -= 1
+        stats.outside += RUN_WEIGHT * (now - started_at - run.database_time - stats.outside)

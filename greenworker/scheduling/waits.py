@@ -1,0 +1,34 @@
+"""Everything that an unstarted task can wait for in a worker."""
+
+from __future__ import annotations
+
+from greenworker.base.records import record
+
+
+@record
+class Wait:
+    """``reason`` is a word for programs, and ``text`` completes the sentence "The task waits for ...".
+
+    With ``looks_ahead``, the worker takes more messages meanwhile, to find tasks of other names. That is pointless if
+    those would wait too, or if the wait is short.
+    """
+
+    reason: str
+    text: str
+    looks_ahead: bool = True
+
+
+SLOT = Wait("slots", "a free slot", looks_ahead=False)
+LOOP = Wait("loop", "its turn in the event loop", looks_ahead=False)
+LIMIT = Wait("limit", "the concurrency limit of its task name")
+MEMORY = Wait("memory", "room in the memory budget")
+CONNECTION = Wait("pool", "a database connection")
+DATABASE = Wait("database", "its turn in the database", looks_ahead=False)
+PROJECT_POOL = Wait("pool", "a connection pool or asyncio loop of the project")
+CHILD = Wait("child", "a child process")
+SPARE_CORE = Wait("child", "a child process", looks_ahead=False)  # such short tasks would delay others no less here
+RATE = Wait("rate", "its rate limit")
+PERMIT = Wait("max_running", "a permit of its limits")
+LIMIT_STORE = Wait("limit_store", "the limit store, which does not answer")
+START_LOG = Wait("quarantine", "the record of its earlier runs")
+QUARANTINE = Wait("quarantine", "its turn among the tasks that were running when a worker crashed")

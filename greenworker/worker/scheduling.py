@@ -1,0 +1,60 @@
+"""Builds the scheduler's parts from a worker's settings."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from greenworker.adaptive.policy import ConcurrencyPolicy
+from greenworker.base.resources import cpu_count, default_memory_budget
+from greenworker.base.tree_memory import TreeMemory
+from greenworker.broker.drivers import driver_class_for
+from greenworker.scheduling.pacer import LoopPacer, Pacer, StartBatch
+from greenworker.scheduling.queue import QueueOrder
+from greenworker.scheduling.stats import Statistics
+
+if TYPE_CHECKING:
+    from greenworker.worker.controller import WorkController
+
+logger = logging.getLogger("greenworker.pool.paced")  # the released name, by which projects may filter these lines
+
+
+def make_statistics(worker: WorkController, has_max_running: Callable[[str], bool]) -> Statistics:
+    """With several processes, each begins with its share of the cores."""
+    settings = worker.settings.worker
+    is_green = worker.capabilities.green
+
+    def log(text: str) -> None:  # later, because a handler may yield
+        worker.timer.call_later(0, partial(logger.info, "%s", text))
+
+    is_adaptive = is_green and settings.has_auto_concurrency
+    policy = ConcurrencyPolicy(
+        floor=max(1, cpu_count() // (settings.processes or 1)) if is_adaptive else None,
+        memory_budget=settings.memory_budget or default_memory_budget(),
+        clock_offset=worker.clock.utcnow().timestamp() - worker.clock.monotonic(),
+        has_max_running=has_max_running,
+        log=log,
+    )
+    memory = TreeMemory(os.getppid() if settings.processes else os.getpid())
+    return Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green)
+
+
+def make_pacer(worker: WorkController, pending_acks: Callable[[], int], start_batch: StartBatch) -> Pacer:
+    if not worker.capabilities.green:
+        return Pacer(start_batch)
+    return LoopPacer(start_batch, worker.pool, worker.clock, worker.backend.make_runner().call_when_idle, pending_acks)
+
+
+def queue_order(worker: WorkController) -> QueueOrder:
+    """Return the order in which the broker delivers the messages of the worker's queues."""
+    order = worker.settings.worker.queue_order
+    url = worker.settings.broker.url[0]
+    has_priority_lists = driver_class_for(url).has_priority_lists(url)
+    return QueueOrder(
+        strict=worker.queues if order == "strict" else (),
+        lowest_first=has_priority_lists,
+        across_queues=has_priority_lists and (order == "shared" or worker.app.engine is not None),
+    )

@@ -1,0 +1,251 @@
+"""Checks of the scheduler's pacing with a real event loop and a fake clock. The arguments name those to run."""
+
+import sys
+import time
+from functools import partial
+from types import SimpleNamespace
+
+from greenworker.adaptive.policy import ConcurrencyPolicy
+from greenworker.green.backends import get_backend
+from greenworker.pool.base import CAPABILITIES
+from greenworker.pool.slots import SlotPool
+from greenworker.scheduling import pacer
+from greenworker.scheduling.gates import database
+from greenworker.scheduling.gates.concurrency import ConcurrencyGate
+from greenworker.scheduling.queue import QueueOrder
+from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.stats import Statistics
+from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.patched import POOL
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate
+
+
+class Task:
+    run = stopping = None
+    subprocesses = ()
+    returned = False
+
+    def __init__(self, name, label, body, now, priority, queue):
+        self.name, self.label, self.body, self.started_at = name, label, body, now
+        self.message = SimpleNamespace(task=name, priority=priority)
+        self.delivery = SimpleNamespace(queue=queue, is_from_side_queue=False)
+
+
+class Bench:
+    """It also stands in for Django's pool."""
+
+    def __init__(self, size=1_000, floor=None, takes_turns=True):
+        self.clock, self.gate, self.started = FakeClock(), Gate(), []
+        self.timer = FakeTimer(self.clock)
+        self.pending_acks, self.free, self.is_waited_for, self.overflow = 0, 20, False, True
+        runner = get_backend(POOL).make_runner()
+        self.pool = SlotPool(runner, size, CAPABILITIES[POOL])
+        self.pool.start()
+        policy = ConcurrencyPolicy(floor=floor, memory_budget=1 << 30, log=print)
+        self.statistics = Statistics(policy, lambda: 1 << 20, self.clock, size, is_green=True)
+        self.database = database.DatabaseGate(
+            self.statistics, self.clock, lambda: self.scheduler.wake(), takes_turns=takes_turns
+        )
+        self.database.guard(
+            SimpleNamespace(
+                report_to=lambda gate: None,
+                free_permits=lambda: self.free,
+                has_waiters=lambda: self.is_waited_for,
+                has_overflow=lambda: self.overflow,
+            )
+        )
+        self.scheduler = Scheduler(
+            pool=self.pool,
+            perform=self.perform,
+            gates=[ConcurrencyGate(self.statistics, lambda: [run.subject for run in self.pool.runs()]), self.database],
+            statistics=self.statistics,
+            order=QueueOrder(),
+            make_pacer=partial(
+                pacer.LoopPacer,
+                pool=self.pool,
+                clock=self.clock,
+                call_when_idle=runner.call_when_idle,
+                pending_acks=lambda: self.pending_acks,
+            ),
+            reason_to_skip=lambda task: None,
+            divert=None,
+            timer=self.timer,
+            clock=self.clock,
+            call_soon=None,
+            lock=get_backend(POOL).original("_thread", "RLock")(),
+        )
+
+    def perform(self, run):
+        self.started.append(run.subject.label)
+        (run.subject.body or self.gate)(run)
+
+    def submit(self, name, count=1, body=None, priority=0, queue="celery"):
+        now = self.clock.monotonic()
+        tasks = [Task(name, f"{name}{number}", body, now, priority, queue) for number in range(count)]
+        for task in tasks:
+            self.scheduler.add(task)
+        return tasks
+
+    def settle(self):
+        """Return the number of started jobs, once the loop has been idle several times."""
+        for _ in range(5):
+            time.sleep(0.01)
+        return len(self.started)
+
+    def advance(self, seconds):
+        for _ in range(round(seconds / pacer.CHECK_INTERVAL)):
+            self.clock.advance(pacer.CHECK_INTERVAL + 1e-9)
+            self.timer.run_due()
+            time.sleep(0.001)
+
+    def in_database(self, run):
+        self.database.on_database_entered(run)
+        self.gate()
+        self.database.on_database_left(run)
+
+    def finish(self):
+        self.gate.open()
+        wait_until(lambda: not (self.pool.busy or self.pool.waiting), 60)
+
+
+def waiting_jobs_all_start_in_order():
+    bench = Bench()
+    bench.submit("a", 1_000)
+    wait_until(lambda: bench.gate.inside == 1_000)
+    assert bench.started == [f"a{number}" for number in range(1_000)]
+    bench.finish()
+
+
+def jobs_that_compute_and_yield_do_not_pile_up():
+    bench, running = Bench(), []
+
+    def body(run):
+        for _ in range(4):
+            running.append(bench.pool.busy)
+            until = time.thread_time() + 0.003
+            while time.thread_time() < until:
+                pass
+            time.sleep(0)
+
+    bench.submit("a", 30, body)
+    bench.finish()
+    assert max(running) <= 2, running
+
+
+def fast_jobs_start_in_batches():
+    bench, sizes = Bench(), []
+    bench.submit("a", 2_000, lambda run: sizes.append(bench.pool.busy))
+    bench.finish()
+    assert max(sizes) > 20
+
+
+def a_job_that_waits_for_its_ack_counts():
+    bench = Bench()
+    bench.pending_acks = 1
+    bench.submit("a", 10)
+    assert bench.settle() == 1
+    bench.pending_acks = 0
+    bench.scheduler.on_acked()
+    wait_until(lambda: len(bench.started) == 10)
+    bench.finish()
+
+
+def _spin_until(done):
+    while not done:
+        until = time.thread_time() + 0.001
+        while time.thread_time() < until:
+            pass
+        time.sleep(0)
+
+
+def a_loop_that_is_never_idle_starves_nobody():
+    bench, done = Bench(), []
+    bench.submit("spin", 1, lambda run: _spin_until(done))
+    bench.submit("a", 200)
+    assert bench.settle() == 1
+    bench.advance(1.5)
+    wait_until(lambda: len(bench.started) == 201)
+    done.append(True)
+    bench.finish()
+
+
+def a_name_that_keeps_the_loop_busy_gets_few_more_starts():
+    bench, done = Bench(), []
+    first = bench.submit("long", 50, lambda run: _spin_until(done))[0]
+    bench.submit("a", 200)
+    for _ in range(50):
+        bench.statistics.on_cpu_sample(first.run, pacer.CHECK_INTERVAL)
+        bench.advance(pacer.CHECK_INTERVAL)
+    wait_until(lambda: bench.gate.inside == 200)
+    assert len(bench.started) == 200 + pacer.MIN_RUNNING + 1  # the last after two seconds
+    done.append(True)
+    bench.finish()
+
+
+def other_names_pass_one_at_its_limit():
+    bench = Bench(size=100, floor=2)
+    bench.submit("a", 200)
+    bench.submit("b")
+    wait_until(lambda: "b0" in bench.started)
+    assert (bench.settle(), bench.statistics.limits()["a"]["waiting"]) == (3, 198)
+    for running in 4, 8, 16, 32, 64, 95:
+        bench.clock.advance(30)
+        bench.advance(pacer.CHECK_INTERVAL)
+        wait_until(lambda running=running: bench.statistics.limits()["a"]["running"] == running)
+    bench.submit("c")
+    wait_until(lambda: "c0" in bench.started)
+    bench.finish()
+    assert [label for label in bench.started if label[0] == "a"] == [f"a{number}" for number in range(200)]
+
+
+def urgent_jobs_pass_those_that_wait_for_a_limit():
+    bench = Bench(floor=1)
+    bench.submit("a", 100)
+    assert bench.settle() == 1
+    bench.submit("a", priority=9)[0].label = "priority"
+    bench.submit("a", queue="urgent")[0].label = "queue"
+    assert bench.settle() == 1
+    bench.finish()
+    assert bench.started[:4] == ["a0", "queue", "priority", "a1"]
+
+
+def the_database_holds_only_names_that_use_it_and_not_for_long():
+    bench = Bench()
+    bench.submit("a", 10, bench.in_database)
+    bench.submit("b")
+    wait_until(lambda: "b0" in bench.started)
+    assert bench.settle() == 3
+    bench.advance(database.MIN_STALL + pacer.CHECK_INTERVAL)
+    assert bench.settle() == 4
+    bench.free = 0
+    bench.advance(database.POOL_STALL / 2)
+    assert bench.settle() == 4
+    bench.advance(database.POOL_STALL / 2 + pacer.CHECK_INTERVAL)
+    assert bench.settle() == 5
+    for bench.is_waited_for, bench.overflow in (True, True), (False, False):  # it would only wait in the pool
+        bench.advance(2 * database.POOL_STALL)
+        assert bench.settle() == 5
+    bench.free = 20
+    bench.finish()
+
+
+def a_prefork_sized_concurrency_takes_no_turns_in_the_database():
+    bench = Bench(size=16, takes_turns=False)
+    bench.submit("a", 30, bench.in_database)
+    wait_until(lambda: bench.gate.inside == 16)
+    bench.finish()
+
+
+def unstarted_tasks_can_be_removed_and_do_not_start_in_a_draining_pool():
+    bench = Bench(floor=1)
+    tasks = bench.submit("a", 4)
+    assert bench.settle() == 1
+    assert [bench.scheduler.remove(task) for task in tasks[:2]] == [False, True]
+    bench.pool.drain()
+    bench.gate.open()
+    assert (bench.settle(), bench.pool.busy, bench.pool.waiting) == (1, 0, 2)
+
+
+for check in sys.argv[1:]:
+    globals()[check]()

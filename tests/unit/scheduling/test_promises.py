@@ -1,0 +1,262 @@
+"""Every reason to wait, against every promise about tasks that have not started. The clock is fake.
+
+tests/integration/test_scheduling.py runs a sample of this table on the real brokers.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from greenworker.execution.outcome import Revoked
+from greenworker.scheduling import look_ahead
+from greenworker.scheduling.gates.max_running import HOLD_TIMEOUT
+from tests.support.simulated_worker import FLOWING, HELD, OTHER, STEP, STOPPING, World
+
+SIDE_QUEUES = ("max_running", *STOPPING)
+BACKLOG = 200  # 100 s of work
+TWENTY_SECONDS = 40  # tasks
+
+
+def reasons(*names: str, but: tuple[str, ...] = ()) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("reason", [each for each in names or FLOWING + STOPPING if each not in but])
+
+
+@pytest.fixture(params=[True, False], ids=["redis", "rabbitmq"])
+def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
+    world = World(tmp_path, can_release=request.param)
+    with world.cleanup:
+        yield world
+
+
+def with_backlog(world: World, *reasons: str, seconds: float = 5.0, **options):
+    worker = world.start_worker(*reasons, **options)
+    world.send(HELD, BACKLOG)
+    world.run(seconds)
+    return worker
+
+
+# --- 1. The most urgent task that can start is next. Crash suspects take turns by their number of crashes.
+
+
+@reasons(*FLOWING, but=("quarantine",))
+def test_a_backlog_starts_in_order_and_at_full_speed(world: World, reason: str) -> None:
+    with_backlog(world, reason, seconds=30)
+    started = world.started()
+    assert 55 <= len(started) <= 66
+    assert started == [f"{HELD}-{number}" for number in range(len(started))]
+
+
+@reasons(*FLOWING, but=("quarantine",))
+@pytest.mark.parametrize("urgent", [{"priority": 9}, {"queue": "urgent"}], ids=["priority", "queue"])
+def test_an_urgent_task_passes_the_backlog(world: World, reason: str, urgent: dict) -> None:
+    with_backlog(world, reason)
+    before = len(world.started())
+    (task,) = world.send(HELD, **urgent)
+    world.run(4)
+    assert world.started().index(task) - before <= 6
+
+
+@reasons(but=("quarantine", *SIDE_QUEUES))
+def test_an_urgent_message_arrives_while_nothing_ends(tmp_path: Path, reason: str) -> None:
+    """On RabbitMQ, it arrives when the next task starts."""
+    world = World(tmp_path, can_release=True)
+    world.is_locked = True
+    worker = with_backlog(world, reason, seconds=21, rate="1/m")
+    for _ in range(5):
+        (task,) = world.send(HELD, priority=9 + len(worker.waiting) + world.deliveries)
+        world.run(2)
+        assert task in [request.id for request in worker.waiting]
+
+
+@reasons(but=("slots",))
+def test_other_queues_flow_past_the_backlog(world: World, reason: str) -> None:
+    with_backlog(world, reason, seconds=15)
+    tasks = world.send(OTHER, 100, queue="urgent", seconds=0)
+    world.run(2)
+    assert world.started(OTHER) == tasks
+
+
+@reasons(but=("slots",))
+def test_other_names_pass_the_backlog_in_its_own_queue(world: World, reason: str) -> None:
+    """On RabbitMQ, only a backlog of under a minute, in a queue that is known to carry other names."""
+    world.start_worker(reason)
+    first = world.send(OTHER, seconds=0)
+    world.send(HELD, BACKLOG if world.can_release else 80)
+    world.run(15)
+    second = world.send(OTHER, seconds=0)
+    world.run(look_ahead.MAX_PAUSE + look_ahead.LOOK_TIME if world.can_release else 1)
+    assert world.started(OTHER) == first + second
+
+
+# --- 2. A worker holds only what it will start soon. Crash suspects are needed together, to find the cause.
+
+
+@reasons(but=("quarantine",))
+def test_a_worker_holds_twenty_seconds_of_work(world: World, reason: str) -> None:
+    if reason == "rate" and not world.can_release:  # as in Celery, so that other tasks pass: see test_dispatch
+        assert len(with_backlog(world, reason).waiting) > BACKLOG - TWENTY_SECONDS
+        return
+    worker = with_backlog(world, reason)
+    with_excess = longest = 0
+    for _ in range(round(40 / STEP)):
+        world.run(STEP)
+        with_excess = with_excess + STEP if len(worker.waiting) > TWENTY_SECONDS else 0
+        longest = max(longest, with_excess)
+    assert longest <= (look_ahead.LOOK_TIME + 0.5 if world.can_release else 0)
+    assert not world.parked
+    assert not any(request.returned for _, _, request in world.starts)
+    assert world.deliveries <= BACKLOG * (15 if reason == "rate" else 7)  # it does not spin
+
+
+@reasons(*FLOWING, but=("quarantine", "max_running"))
+def test_a_new_worker_gets_its_share(world: World, reason: str) -> None:
+    first = with_backlog(world, reason, seconds=15)
+    second = world.start_worker(reason)
+    before = len(world.starts)
+    world.run(30)
+    counts = Counter(worker for _, worker, _ in world.starts[before:])
+    assert counts[first] >= 55
+    assert counts[second] >= 50 or (reason == "rate" and not world.can_release)
+
+
+def test_rabbitmq_gets_back_what_a_stall_has_left_in_the_worker(tmp_path: Path) -> None:
+    """Otherwise its consumer_timeout would close the channel, and the running tasks would run twice."""
+    world = World(tmp_path, can_release=False)
+    worker = world.start_worker("database")
+    world.send(HELD, 1_000, seconds=STEP)
+    world.run(5)
+    world.is_locked = True
+    world.run(look_ahead.REPUBLISH_AFTER)
+    assert len(worker.waiting) > 100
+    world.run(2 * look_ahead.SHARED_HOLD_TIME)
+    assert len(worker.waiting) <= 2 * look_ahead.MIN_KEPT
+    world.is_locked = False
+    world.run(60)
+    assert len(set(world.started())) == len(world.started()) == 1_000
+    assert not any(request.returned for _, _, request in world.starts)
+
+
+@reasons("child", "rate")
+def test_a_task_that_waits_at_a_later_gate_gives_up_its_permit(world: World, reason: str) -> None:
+    world.start_worker("max_running", reason, rate="1/m", permits=4)
+    world.send(HELD, 20, seconds=1_000)
+    world.run(HOLD_TIMEOUT + 1)
+    before = len(world.starts)
+    world.start_worker("max_running", permits=4)
+    world.send(HELD, 20, seconds=1_000)
+    world.run(5)
+    assert before < len(world.starts) == 4
+
+
+@reasons("slots", "child", "rate")
+def test_a_task_that_has_given_up_its_permit_still_starts(world: World, reason: str) -> None:
+    world.start_worker("max_running", reason, rate="12/m", permits=4)
+    tasks = world.send(HELD, 10, seconds=4 * HOLD_TIMEOUT)
+    world.run(60)
+    assert sorted(world.started()) == sorted(tasks)
+
+
+# --- 3. Rates hold for actual starts
+
+
+@reasons(*FLOWING, but=("rate",))
+def test_a_rate_holds_after_a_stall(world: World, reason: str) -> None:
+    world.start_worker(reason, "rate", rate="10/s")
+    world.send(HELD, 400, seconds=STEP)
+    world.run(3)
+    world.is_locked = True
+    world.run(20)
+    world.is_locked = False
+    before = len(world.starts)
+    world.run(5)
+    times = [at for at, _, _ in world.starts]
+    assert len(times) - before >= 40
+    assert max(bisect.bisect_left(times, at + 0.999) - index for index, at in enumerate(times)) <= 12
+
+
+# --- 4. Waiting costs no slot, no early ack and no time limit
+
+
+@reasons()
+def test_a_waiting_task_has_no_slot_ack_or_time_limit(world: World, reason: str) -> None:
+    world.is_locked = reason != "rate"
+    worker = with_backlog(world, reason, seconds=8)
+    on_broker = sum(map(len, world.queues.values()))
+    assert len(world.starts) + len(worker.waiting) + on_broker == BACKLOG
+    assert worker.pool.busy <= {"pool": 4, "quarantine": 14}.get(reason, 2)  # the first to find it full; a group
+    for request in worker.waiting:
+        assert (request.run, request.delivery.settled, request.started_at, request.limits) == (None, None, 0.0, None)
+
+
+# --- 5. Revoke, expiry, purge, reconnect and shutdown reach every waiting task
+
+
+def with_waiting_tasks(world: World, reason: str, **options):
+    """Return a worker in which nothing ends, and the ids of the tasks that wait there."""
+    world.is_locked = True
+    worker = world.start_worker(reason, rate="1/m")
+    world.send(HELD, 8, **options)
+    world.run(0.5)
+    assert worker.waiting
+    return worker, [request.id for request in worker.waiting]
+
+
+@reasons(but=SIDE_QUEUES)
+@pytest.mark.parametrize("cause", ["revoked", "expired"])
+def test_a_waiting_task_is_settled_when_it_is_revoked_or_expires(world: World, reason: str, cause: str) -> None:
+    worker, ids = with_waiting_tasks(world, reason, expires=0.7 if cause == "expired" else None)
+    if cause == "revoked":
+        worker.dispatcher.revoke(ids)
+    world.run(1.0)
+    worker.pool.size += 1  # storing a result needs a slot
+    world.run(2 * STEP)
+    assert [worker.outcomes.get(each) for each in ids] == [Revoked(cause)] * len(ids)
+
+
+@reasons(but=SIDE_QUEUES)
+@pytest.mark.parametrize("action", ["purge", "requeue"])
+def test_a_waiting_task_is_purged_or_requeued(world: World, reason: str, action: str) -> None:
+    """A lost connection and a shutdown both requeue."""
+    worker, ids = with_waiting_tasks(world, reason)
+    if action == "purge":
+        worker.dispatcher.drop(["celery"])
+    else:
+        worker.dispatcher.requeue_pending()
+    assert (worker.waiting, worker.pool.pending) == ([], 0)
+    assert {each.message.id for each in world.queues["celery"]} >= set(ids if action == "requeue" else ())
+    world.queues.clear()
+    world.is_locked = False
+    world.run(65)
+    assert not set(ids) & set(world.started())
+
+
+@reasons("max_running", "breaker")
+def test_a_task_that_is_requeued_while_it_asks_for_a_permit_does_not_keep_it(world: World, reason: str) -> None:
+    worker = world.start_worker(reason)
+    tasks = world.send(HELD, 2)
+    worker.source.pump()
+    worker.calls.popleft()()  # the sweep
+    worker.calls.popleft()()  # the question
+    worker.dispatcher.requeue_pending()
+    world.run(0.5)
+    assert sorted(world.started()) == (tasks if reason == "max_running" else [])
+    assert worker.pool.pending == 0
+
+
+# --- 6. The worker says what each task waits for. In a side queue, the name of the queue does.
+
+
+@reasons()
+def test_the_reason_is_known(world: World, reason: str) -> None:
+    worker = with_backlog(world, reason, seconds=5.5)
+    found = {worker.scheduler.waits_for(request).reason for request in worker.waiting}
+    if reason in SIDE_QUEUES:
+        assert not found
+        assert [name for name, messages in world.queues.items() if messages and ".side." in name]
+    else:
+        assert found == {{"database": "pool"}.get(reason, reason)}
