@@ -129,7 +129,7 @@ class TaskExecutor:
             request.run = run
             request.started_at = self._clock.monotonic()
             request.move(START)
-            outcome = self.reason_to_skip(request) or self._outcome_of_duplicate(request)
+            outcome = self._reason_to_skip(request)
             if outcome is None and not request.acks_late:
                 self._ack_early(request)
                 outcome = request.stopping
@@ -183,7 +183,11 @@ class TaskExecutor:
         self._ledger.remove(request)
 
     def reason_to_skip(self, request: Request) -> Outcome | None:
-        """Return an outcome if the request must not run: it is revoked or has expired. Never blocks."""
+        """Return an outcome if a waiting request is revoked or has expired. Never blocks, so anyone may call it."""
+        return self._reason_to_skip(request, may_block=False)
+
+    def _reason_to_skip(self, request: Request, may_block: bool = True) -> Outcome | None:
+        """Return an outcome if the request must not run: it was revoked or expired while queued, or has a result."""
         if request.stopping is not None:
             return request.stopping
         message, revocations = request.message, self._revocations
@@ -191,10 +195,7 @@ class TaskExecutor:
             return Revoked("revoked")
         if message.expires is not None and message.expires <= self._clock.utcnow():
             return Revoked("expired")
-        return None
-
-    def _outcome_of_duplicate(self, request: Request) -> Outcome | None:
-        if SENT_AGAIN in request.message.headers and self._settler.has_result(request):
+        if SENT_AGAIN in message.headers and may_block and self._settler.has_result(request):
             return Ignored()
         return None
 

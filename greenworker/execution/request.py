@@ -126,7 +126,7 @@ class Request:
 
     * Immutable: ``message``, ``identity`` (see ``identity_of``), ``task``, ``received_at``, ``acks_late``.
     * Written by the loop: ``delivery`` (a redelivery replaces it), ``returned`` (the message was redelivered, on this
-      queue or an earlier one), and ``timer``. The scheduler writes ``run``.
+      queue or an earlier one), and ``timer``. The scheduler writes ``run``, ``line`` and ``number``.
     * Written by its slot: ``started_at``, ``hostname``, ``limits``, ``child``, and ``runtime`` (seconds) once there is
       an outcome.
     * ``stopping`` is written by whatever interrupts the body (time limit, shutdown, revoke) or drops the request before
@@ -145,7 +145,9 @@ class Request:
         "identity",
         "inflight",
         "limits",
+        "line",
         "message",
+        "number",
         "received_at",
         "returned",
         "run",
@@ -175,6 +177,8 @@ class Request:
         self.started_at = 0.0
         self.runtime = 0.0
         self.stage = _RECEIVED
+        self.line: Any = None  # where it waits, and its position there: see scheduling/queue
+        self.number = 0
         self.run: Run | None = None
         self.child: Child | None = None  # None if it runs in the worker's own process
         self.timer: TimerEntry | None = None

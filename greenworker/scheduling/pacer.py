@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from typing import Any
 
 from greenworker.base.clock import Clock
 from greenworker.pool.base import Pool
@@ -36,12 +37,13 @@ StartBatch = Callable[[int | None], None]  # called with the most tasks to start
 
 
 class Batch:
-    """The requests that the scheduler considers together at ``now`` (monotonic). The gates write the other fields."""
+    """The requests that the scheduler considers together at ``now`` (monotonic). The gates write the last fields."""
 
-    __slots__ = ("database_starts", "lacks_child", "now", "retry_at")
+    __slots__ = ("database_starts", "gates", "lacks_child", "now", "retry_at")
 
     def __init__(self, now: float) -> None:
         self.now = now
+        self.gates: dict[TaskStats, list[Any]] = {}  # those that concern each task name
         self.retry_at = math.inf  # when a request that waits for a point in time should be considered again
         self.database_starts = 0  # tasks that are about to take a connection
         self.lacks_child = False  # a more urgent task waits for a child process
@@ -49,6 +51,8 @@ class Batch:
 
 class Pacer:
     """For native threads and the solo pool, which start a task as soon as a slot is free."""
+
+    is_watching = False  # a batch will start as soon as the loop is idle, so that ``wake`` is not needed
 
     def __init__(self, start_batch: StartBatch) -> None:
         self._start_batch = start_batch
@@ -102,18 +106,18 @@ class LoopPacer(Pacer):
         self._names: list[TaskStats] = []  # those in the last batch, while its cost is being measured
         self._expected = 0.0  # its cost
         self._began_at = self._began_cpu = 0.0  # the two clocks when its tasks began to run
-        self._is_watching = self._was_idle = False
+        self._was_idle = False
         self._busy_checks = 0
 
     def wake(self) -> None:
         if not self._pool.busy:  # no task is running, so the next need not wait for the loop
             self._was_idle = True
             self._start_batch(None)
-        elif not self._is_watching:
+        elif not self.is_watching:
             self._watch()
 
     def check(self, lateness: float) -> None:
-        if self._was_idle or not self._is_watching:
+        if self._was_idle or not self.is_watching:
             self._busy_checks = 0
         else:
             # A task that yields but never waits keeps the loop busy. Others may start while it is responsive.
@@ -131,12 +135,12 @@ class LoopPacer(Pacer):
             self._watch()
 
     def _watch(self) -> None:
-        if not self._is_watching:
-            self._is_watching = True
+        if not self.is_watching:
+            self.is_watching = True
             self._call_when_idle(self._on_idle)
 
     def _on_idle(self) -> None:
-        self._is_watching = False
+        self.is_watching = False
         self._was_idle = True
         if not self._pending_acks():
             self._start_batch(None)

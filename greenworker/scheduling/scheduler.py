@@ -48,11 +48,10 @@ class Backlog(NamedTuple):
 
 
 class Suspension(NamedTuple):
-    """A request that is out of its line, which it had ``number`` in, since a monotonic time."""
+    """A request that is out of its line, since a monotonic time."""
 
     wait: Wait
     stats: TaskStats
-    number: int
     since: float
 
 
@@ -83,7 +82,6 @@ class Scheduler:
         self._pool = pool
         self._perform = perform
         self._gates = tuple(gates)
-        self._gates_for_new = tuple(gate for gate in gates if not gate.redeliveries_only)
         self._pacer = make_pacer(self._start_batch)
         self._reason_to_skip = reason_to_skip
         self._divert = divert
@@ -110,14 +108,15 @@ class Scheduler:
             stats = self.statistics.by_name.get(name) or self.statistics.add_name(name)
             stats.received += 1
             stats.queue = request.delivery.queue
-            self._queue.add(request, stats if request.stopping is None else self._skipped, is_first=is_first)
+            self._queue.add(request, stats if request.stopping is None else self._skipped, is_first)
             self._pool.pending += 1
-            self._wake()
+            if not (self._is_checking and self._pacer.is_watching):
+                self._wake()
 
     def remove(self, request: Request) -> bool:
         """Give up a request, which the caller must settle. Return False if it has started, or was never here."""
         with self._lock:
-            if request in self._queue:
+            if request.line is not None:
                 self._queue.remove(request)
             elif request in self._suspended:
                 self._end_suspension(request)
@@ -146,7 +145,7 @@ class Scheduler:
     def skip_stopped(self) -> None:
         """Let the requests that are revoked or have expired pass their gates, so that they are settled soon."""
         with self._lock:
-            for request in [*self._queue, *self._suspended]:
+            for request in [*itertools.chain(*self._queue.lines()), *self._suspended]:
                 if request.stopping is None and (outcome := self._reason_to_skip(request)) is not None:
                     request.stopping = outcome
                     self._move_to_skipped(request)
@@ -177,14 +176,15 @@ class Scheduler:
         return True
 
     def _move_to_skipped(self, request: Request) -> None:
-        number = self._queue.remove(request) if request in self._queue else self._end_suspension(request).number
-        self._queue.add(request, self._skipped, number)
+        if request.line is None:
+            self._end_suspension(request)
+        else:
+            self._queue.remove(request)
+        self._queue.add(request, self._skipped)
 
-    def _put_back(self, request: Request) -> TaskStats:
-        suspension = self._end_suspension(request)
-        stats = suspension.stats if request.stopping is None else self._skipped
-        self._queue.add(request, stats, suspension.number)
-        return stats
+    def _put_back(self, request: Request) -> None:
+        stats = self._end_suspension(request).stats
+        self._queue.add(request, stats if request.stopping is None else self._skipped)
 
     def _end_suspension(self, request: Request) -> Suspension:
         self._end_claim(request)
@@ -200,14 +200,14 @@ class Scheduler:
     @property
     def in_line(self) -> int:
         """The number of requests that wait, without the suspended ones."""
-        return len(self._queue)
+        return self._queue.length
 
     def waits_for(self, request: Request) -> Wait | None:
         """Return what a request waits for, or None if it is not waiting here."""
         with self._lock:
             if request in self._suspended:
                 return self._suspended[request].wait
-            if request not in self._queue:
+            if request.line is None:
                 return None
             return self.statistics.by_name[request.name].held_by(self._now()) or LOOP
 
@@ -219,8 +219,8 @@ class Scheduler:
             for line in self._queue.lines():
                 if line.stats is not self._skipped:
                     row = _backlog(line.stats, line.lane[0], now)
-                    row = rows.get((row.task, row.queue)) or row._replace(waited=now - line[0][1].received_at)
-                    size = line[-1][1].delivery.size
+                    row = rows.get((row.task, row.queue)) or row._replace(waited=now - line[0].received_at)
+                    size = line[-1].delivery.size
                     rows[row.task, row.queue] = row._replace(waiting=row.waiting + len(line), size=size)
             others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
             return [*rows.values(), *others]
@@ -253,7 +253,7 @@ class Scheduler:
             if self._answered:
                 self._start_answered(batch)
             self._start_most_urgent(batch, count)
-            self._pacer.end(was_idle=count is None, has_more=bool(self._queue or self._answered))
+            self._pacer.end(was_idle=count is None, has_more=bool(self._queue.length or self._answered))
             if batch.retry_at < min(self._retry_at, batch.now + CHECK_INTERVAL):
                 self._retry_at = batch.retry_at
                 self._timer.call_at(batch.retry_at, self._retry)
@@ -267,7 +267,8 @@ class Scheduler:
                 return
             self._answered.popleft()
             if suspension is not None:
-                self._offer(request, self._put_back(request), batch)
+                self._put_back(request)
+                self._offer(request, request.line.stats, batch)
 
     def _start_most_urgent(self, batch: Batch, count: int | None) -> None:
         pacer = self._pacer
@@ -276,7 +277,8 @@ class Scheduler:
             room = min(room, count)
         if room <= 0:
             return
-        for request, stats in self._queue.in_order():
+        for request in self._queue.in_order():
+            stats = request.line.stats
             if not room or (count is None and not pacer.has_room(stats)):
                 return
             if count is None or not pacer.fills_loop(stats, batch.now):
@@ -284,16 +286,15 @@ class Scheduler:
 
     def _offer(self, request: Request, stats: TaskStats, batch: Batch) -> bool:
         """Ask the gates, and act on the first objection. Return whether the request has taken or claimed a slot."""
-        if stats is not self._skipped:
-            name = request.message.task
-            passed = []
-            for gate in self._gates if request.returned else self._gates_for_new:
-                if gate.names is None or name in gate.names:
-                    answer = gate.acquire(request, stats, batch)
-                    if answer is not None:
-                        return self._hold(request, stats, answer, batch.now)
-                    passed.append(gate)
-            for gate in passed:
+        gates = batch.gates.get(stats)
+        if gates is None or request.returned:
+            gates = self._gates_for(request, stats, batch)
+        if gates:
+            for gate in gates:
+                answer = gate.acquire(request, stats, batch)
+                if answer is not None:
+                    return self._hold(request, stats, answer, batch.now)
+            for gate in gates:
                 gate.on_start(request, stats, batch)
         self._queue.remove(request)
         self._pool.pending -= 1
@@ -303,6 +304,16 @@ class Scheduler:
         self._pool.submit_run(run)
         return True
 
+    def _gates_for(self, request: Request, stats: TaskStats, batch: Batch) -> list[Gate]:
+        """Return the gates that concern a request. Those of first deliveries are kept for the rest of the batch."""
+        if stats is self._skipped:
+            return []
+        gates = [gate for gate in self._gates if gate.names is None or stats.task.name in gate.names]
+        if request.returned:
+            return gates
+        batch.gates[stats] = gates = [gate for gate in gates if not gate.redeliveries_only]
+        return gates
+
     def _hold(self, request: Request, stats: TaskStats, answer: Wait | Suspend | Divert, now: float) -> bool:
         if isinstance(answer, Wait):
             if answer is not LOOP:
@@ -311,7 +322,8 @@ class Scheduler:
                 gate.on_wait(request)
             return False
         wait = answer.wait if isinstance(answer, Suspend) else LOOP
-        self._suspended[request] = Suspension(wait, stats, self._queue.remove(request), now)
+        self._suspended[request] = Suspension(wait, stats, now)
+        self._queue.remove(request)
         self._call_soon(functools.partial(self._follow_up, request, answer))
         if isinstance(answer, Suspend) and answer.is_brief:
             self._claims.add(request)
@@ -333,7 +345,7 @@ class Scheduler:
     def _on_run_end(self, run: TaskRun) -> None:
         with self._lock:
             self.statistics.on_ended(run)
-            if self._pool.pending:
+            if self._pool.pending and not (self._pacer.is_watching and run.stats.task.running):
                 self._wake()
 
     # --- in the timer, while requests wait --------------------------------------------------------------------------

@@ -225,26 +225,26 @@ class Statistics(Middleware):
         run.request = None
         stats = run.stats
         stats.pool_waiters -= run.pool_waits
-        if request.started_at:
-            self._count_run(run, request.started_at)
-        else:
-            self.policy.on_deferred(stats.task, self._now())
-        stats.task.running -= 1
-
-    def _count_run(self, run: TaskRun, started_at: float) -> None:
-        stats = run.stats
         task = stats.task
         now = self._now()
-        stats.ended += 1
+        if request.started_at:
+            stats.ended += 1
+            if task.limit is not None or run.observed is not None:
+                self._tell_policy(run, request.started_at, now)
+            if stats.uses_database:
+                stats.uses_database -= 1
+                stats.has_skipped_database = not run.database_uses
+                stats.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - stats.database_uses)
+            if stats.meets_full_pool:
+                stats.meets_full_pool -= 1
+            stats.outside += RUN_WEIGHT * (now - request.started_at - run.database_time - stats.outside)
+        else:
+            self.policy.on_deferred(task, now)
+        task.running -= 1
+
+    def _tell_policy(self, run: TaskRun, started_at: float, now: float) -> None:
+        task = run.stats.task
         if task.limit is not None:
             self.memory.check(now, task)
-        if task.limit is not None or run.observed is not None:
-            verdict = run.verdict if run.ended else Verdict.FAILURE
-            self.policy.on_ended(task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start)
-        if stats.uses_database:
-            stats.uses_database -= 1
-            stats.has_skipped_database = not run.database_uses
-            stats.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - stats.database_uses)
-        if stats.meets_full_pool:
-            stats.meets_full_pool -= 1
-        stats.outside += RUN_WEIGHT * (now - started_at - run.database_time - stats.outside)
+        verdict = run.verdict if run.ended else Verdict.FAILURE  # it was abandoned
+        self.policy.on_ended(task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start)

@@ -22,7 +22,8 @@ from tests.support.pool_scenes import Gate
 
 
 class Task:
-    run = stopping = None
+    run = stopping = line = None
+    number = 0
     subprocesses = ()
     returned = False
 

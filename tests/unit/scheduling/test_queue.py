@@ -26,8 +26,8 @@ def add(waiting: WaitingQueue, stats: TaskStats, count: int, queue: str = "bulk"
 
 def drain(waiting: WaitingQueue, held: TaskStats | None = None) -> list:
     started = []
-    for request, stats in waiting.in_order():
-        if stats is not held:
+    for request in waiting.in_order():
+        if request.line.stats is not held:
             waiting.remove(request)
             started.append(request)
     return started
@@ -49,7 +49,7 @@ def test_urgent_tasks_are_next_and_returned_last(order: dict, bulk: int | None, 
     tasks = add(waiting, stats if is_same_name else make_stats("b"), 2, **urgent)
     assert list(waiting.least_urgent(stats, "bulk"))[:5] == backlog[::-1]
     assert drain(waiting) == tasks + backlog
-    assert (len(waiting), stats.waiting, waiting.lines()) == (0, 0, [])
+    assert (waiting.length, stats.waiting, waiting.lines()) == (0, 0, [])
 
 
 def test_queues_take_turns() -> None:
@@ -69,7 +69,8 @@ def test_names_keep_their_order_of_arrival_and_pass_one_that_is_held() -> None:
 def test_a_request_that_is_put_back_has_its_old_place() -> None:
     waiting, stats = WaitingQueue(QueueOrder()), make_stats()
     requests = add(waiting, stats, 4)
-    numbers = {each: waiting.remove(each) for each in requests[1:3]}
-    for request in reversed(numbers):
-        waiting.add(request, stats, numbers[request])
+    for request in requests[1:3]:
+        waiting.remove(request)
+    for request in reversed(requests[1:3]):
+        waiting.add(request, stats)
     assert drain(waiting) == requests
