@@ -178,7 +178,14 @@ class Pacing:
         services.dispatcher.park_rate_backlogs()
         if self._look_ahead is None:
             return
-        plan = self._look_ahead.review(now, services.scheduler.backlogs(), self._prefetch.target(), self._unsettled)
+        prefetch = self._prefetch.target()
+        plan = self._look_ahead.review(
+            now,
+            services.scheduler.backlogs(),
+            prefetch=prefetch,
+            is_full=source.unsettled >= prefetch,
+            count_unsettled=self._count_unsettled,
+        )
         if plan.limits != self._limits:
             self._limits = plan.limits
             source.set_queue_limits(plan.limits)
@@ -192,7 +199,7 @@ class Pacing:
             else:
                 services.dispatcher.republish_last(task, queue, count)
 
-    def _unsettled(self) -> Counter[str]:
+    def _count_unsettled(self) -> Counter[str]:
         deliveries = (request.delivery for request in self._parts.services.ledger.at(*Stage))
         return Counter(each.queue for each in deliveries if each.settled is None)
 

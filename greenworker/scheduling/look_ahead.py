@@ -13,6 +13,7 @@ help, it must leave them on the broker. Rules:
 from __future__ import annotations
 
 import enum
+import functools
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -90,9 +91,15 @@ class LookAhead:
         self._now = 0.0
 
     def review(
-        self, now: float, backlogs: Sequence[Backlog], prefetch: int, unsettled: Callable[[], Mapping[str, int]]
+        self,
+        now: float,
+        backlogs: Sequence[Backlog],
+        *,
+        prefetch: int,
+        is_full: bool,
+        count_unsettled: Callable[[], Mapping[str, int]],
     ) -> Plan:
-        """``prefetch`` is the current count. ``unsettled`` counts the worker's messages by queue, which is slow."""
+        """``prefetch`` is the current count, which ``is_full`` if it is used up. Counting, by queue, is slow."""
         self._now = now
         self._sample(backlogs)
         by_queue: defaultdict[str, list[Backlog]] = defaultdict(list)
@@ -101,15 +108,15 @@ class LookAhead:
         held = {queue: [row for row in rows if self._is_held(row)] for queue, rows in by_queue.items()}
         self._queues = {queue: self._queues.get(queue) or HeldQueue(now) for queue in held if held[queue]}
         plan = Plan()
-        counts = unsettled() if self._queues else {}
+        unsettled = functools.cache(count_unsettled)
         for queue, state in self._queues.items():
             arrivals = {row.task: row.received - self._received.get(row.task, 0) for row in by_queue[queue]}
             if self._returning is Returning.RELEASE:
-                room = self._look(state, held[queue], arrivals, plan, is_full=sum(counts.values()) >= prefetch)
+                room = self._look(state, held[queue], arrivals, plan, is_full=is_full)
             else:
                 room = self._keep(state, held[queue], arrivals, plan)
             if room is not None:
-                self._limit(queue, max(1, counts.get(queue, 0) + room), prefetch, plan)
+                self._limit(queue, max(1, unsettled().get(queue, 0) + room), prefetch, plan)
         largest = max([row.size for rows in held.values() for row in rows], default=0)
         plan.extra = min(plan.extra, MAX_LOOK_AHEAD, self._max_bytes // max(1, largest))
         self._received = {row.task: row.received for row in backlogs}
