@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -31,6 +32,7 @@ from greenlet import getcurrent
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
+    KEEPS_LOCALS,
     GreenSlot,
     HubWaiter,
     RunQueue,
@@ -154,9 +156,10 @@ class EventletSlot(GreenSlot):
         run_queue.add(partial(self._greenlet.switch, body, (owner, self), {}))
 
     def clean(self) -> bool:
-        """Always return True. Leaks cannot be detected, because eventlet stores values on the ``threading.local``."""
         self._end_job()
-        return True
+        # eventlet's threading.local stores its values in a dictionary whose keys are weak references to greenlets.
+        has_locals = weakref.getweakrefcount(self._greenlet) > 0
+        return not has_locals or KEEPS_LOCALS in self._greenlet.__dict__
 
 
 class EventletRunner:

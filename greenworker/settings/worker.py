@@ -203,9 +203,9 @@ class WorkerSettings:
     reuse_greenlets: bool = setting(
         True,
         Boolean(),
-        "Reuse greenlets or threads between tasks (faster). With the eventlet or threads pool, disable this if your "
-        "code relies on threading.local, or a task will see the previous task's values. The gevent pool is safe: it "
-        "discards any greenlet that has leftover local state.",
+        "Reuse greenlets or threads between tasks (faster). With the threads pool, disable this if your code relies on "
+        "threading.local, or a task will see the previous task's values. The gevent and eventlet pools are safe: they "
+        "discard any greenlet that has leftover local state.",
     )
     keep_context: bool = setting(
         False,

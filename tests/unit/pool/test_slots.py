@@ -59,8 +59,9 @@ def test_jobs_queued_before_close_still_run(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/queued_at_close"))
 
 
-def test_thread_locals_do_not_leak_between_jobs_on_gevent() -> None:
-    pool_scene("gevent", load_program("pool_slots/thread_locals"))
+@green_pools
+def test_thread_locals_do_not_leak_between_jobs(pool: str) -> None:
+    pool_scene(pool, load_program("pool_slots/thread_locals"))
 
 
 @green_pools
