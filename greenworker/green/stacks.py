@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 _WRAPPERS = frozenset(
     {"greenworker", "celery", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", *sys.stdlib_module_names}
 )
+_LOOP_MODULES = ("asyncio.", "selectors", "greenworker.green.", "gevent.", "eventlet.")
 Location = tuple[str, int, str]  # a frame's file, line and function
 STANDARD_ERROR = 2
 WRITE_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
@@ -59,6 +60,35 @@ def get_local(frame: FrameType, name: str) -> Any:
     read.
     """
     return without_gc(getattr, frame, "f_locals").get(name)
+
+
+def with_coroutine(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
+    """If these frames and line numbers end in an idle asyncio loop, replace that with the coroutine that it runs."""
+    for depth, (frame, _) in enumerate(stack):
+        if not str(frame.f_globals.get("__name__")).startswith(_LOOP_MODULES):
+            break  # it waits in its own code, and not in an idle asyncio loop
+        if frame.f_code.co_name == "run_until_complete":
+            return _awaited_by(get_local(frame, "future")) + stack[depth:]
+    return stack
+
+
+def _awaited_by(future: Any) -> list[tuple[FrameType, int]]:
+    """Like ``awaited``, for an asyncio task, or the first unfinished one of a ``gather``."""
+    tasks = [each for each in getattr(future, "_children", [future]) if hasattr(each, "get_coro") and not each.done()]
+    return awaited(tasks[0].get_coro()) if tasks else []
+
+
+def awaited(coroutine: Any) -> list[tuple[FrameType, int]]:
+    """Return the frames and line numbers of a chain of awaiting coroutines, innermost first."""
+    stack: list[tuple[FrameType, int]] = []
+    while (frame := _frame_of(coroutine, "cr_frame") or _frame_of(coroutine, "gi_frame")) is not None:
+        stack.insert(0, (frame, frame.f_lineno))
+        coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
+    return stack
+
+
+def _frame_of(coroutine: Any, attribute: str) -> Any:
+    return without_gc(getattr, coroutine, attribute, None)
 
 
 def describe_task(name: str, id: str) -> str:

@@ -11,19 +11,17 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.clock import Clock, Timer
-from greenworker.base.threads import without_gc
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
 from greenworker.green.base import Backend
-from greenworker.green.stacks import Location, get_local, stack_from
+from greenworker.green.stacks import Location, awaited, get_local, stack_from, with_coroutine
 from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import WINDOW, Lag, percentile
 
 logger = logging.getLogger(__name__)
 
-LOOP_MODULES = ("asyncio.", "greenworker.green.", "gevent.", "eventlet.")
 SHOWN_TASKS = 20  # task names logged per distinct stack
 NO_LOOP = "not known: only the gevent and eventlet pools have an event loop to watch"
 
@@ -143,29 +141,5 @@ def _stack(request: Request) -> list[tuple[FrameType, int]]:
     stack = [(frame, frame.f_lineno) for frame in own]
     runner = next((each for each, _ in stack if each.f_code is CoroutineRunner.run.__code__), None)
     if runner is not None:
-        return _awaited(get_local(runner, "body")) or stack
-    for depth, (frame, _) in enumerate(stack):
-        if not str(frame.f_globals.get("__name__")).startswith(LOOP_MODULES):
-            break  # it waits in its own code, and not in an idle asyncio loop
-        if frame.f_code.co_name == "run_until_complete":
-            return _awaited_by(get_local(frame, "future")) + stack[depth:]
-    return stack
-
-
-def _awaited_by(future: Any) -> list[tuple[FrameType, int]]:
-    """Like ``_awaited``, for an asyncio task, or the first unfinished one of a ``gather``."""
-    tasks = [each for each in getattr(future, "_children", [future]) if hasattr(each, "get_coro") and not each.done()]
-    return _awaited(tasks[0].get_coro()) if tasks else []
-
-
-def _awaited(coroutine: Any) -> list[tuple[FrameType, int]]:
-    """Return the frames and line numbers of a chain of awaiting coroutines, innermost first."""
-    stack: list[tuple[FrameType, int]] = []
-    while (frame := _frame_of(coroutine, "cr_frame") or _frame_of(coroutine, "gi_frame")) is not None:
-        stack.insert(0, (frame, frame.f_lineno))
-        coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
-    return stack
-
-
-def _frame_of(coroutine: Any, attribute: str) -> Any:
-    return without_gc(getattr, coroutine, attribute, None)
+        return awaited(get_local(runner, "body")) or stack
+    return with_coroutine(stack)

@@ -42,7 +42,7 @@ from greenworker.green import native
 from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
-from greenworker.green.stacks import thread_stack
+from greenworker.green.stacks import thread_stack, with_coroutine
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
     Job,
@@ -214,7 +214,8 @@ class ChildWorker:
         self._timer.call_later(STACK_INTERVAL, partial(self._report_stack, thread))
         run = self._current
         if run is not None and run.interruptible and time.monotonic() - run.subject.started_at >= STACK_INTERVAL / 2:
-            stack = [(each.f_code.co_filename, each.f_lineno, each.f_code.co_name) for each in thread_stack(thread)]
+            frames = with_coroutine([(each, each.f_lineno) for each in thread_stack(thread)])
+            stack = [(each.f_code.co_filename, line, each.f_code.co_name) for each, line in frames]
             body = list(takewhile(lambda location: location[0] not in BODY_CALLER_FILES, stack))
             if len(body) < len(stack):  # otherwise the project has patched this process, and that is the timer's own
                 with suppress(OSError):  # the worker has died

@@ -98,8 +98,7 @@ def test_no_green_task_fails(green: Project, habit: tuple[Any, ...]) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("flags", ["prefork", "", "-c 1", "-c 20", "--isolation process -c 2", "-P eventlet -c 20"])
 def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
-    settings = {"reuse_greenlets": "no"} if "eventlet" in flags else {}  # or its slots keep their thread-locals
-    with open_project(redis_url, flags, **settings) as project:
+    with open_project(redis_url, flags) as project:
         for habit in HABITS:
             check_habit(project, *habit)
         assert "Traceback" not in project.worker.output
@@ -116,17 +115,26 @@ def test_auto_moves_tasks_that_take_turns(open_project: OpenProject, redis_url: 
         check_habit(project, "global_loop")
 
 
-@pytest.mark.parametrize("kind", ["run", "default"] if HAS_DEFAULT_LOOP else ["run"])
-def test_stacks_show_the_coroutine(green: Project, kind: str) -> None:
+def check_stack(project: Project, kind: str) -> None:
     def stacks() -> str:
-        return str(green.client.control.broadcast("stacks", reply=True, limit=1, timeout=TIMEOUT))
+        return str(project.client.control.broadcast("stacks", reply=True, limit=1, timeout=TIMEOUT))
 
-    result = green.client.send_task("hangs", [kind])
+    result = project.client.send_task("hangs", [kind])
     wait_until(lambda: "in wait_for_nothing" in stacks(), 20.0, "the coroutine in the stack", stacks)
     assert "in hangs" in stacks()
     assert "in select" not in stacks()
     result.revoke(terminate=True, signal="SIGUSR1")
     assert result.get(TIMEOUT) == "interrupted"
+
+
+@pytest.mark.parametrize("kind", ["run", "default"] if HAS_DEFAULT_LOOP else ["run"])
+def test_stacks_show_the_coroutine(green: Project, kind: str) -> None:
+    check_stack(green, kind)
+
+
+def test_stacks_show_the_coroutine_in_a_child(open_project: OpenProject, redis_url: str) -> None:
+    with open_project(redis_url, "--isolation process -c 1") as project:
+        check_stack(project, "run")
 
 
 def test_green_tasks_start_with_a_fresh_context(green: Project) -> None:
