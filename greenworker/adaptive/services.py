@@ -18,6 +18,7 @@ MAX_COUNTED_HOSTS = 200  # likewise
 MAX_CALLERS = 20  # task names that are listed for a host
 WINDOW = 60.0  # seconds that a host's figures cover, roughly
 RECENT = 600.0  # seconds for which swallowed refusals are reported
+QUOTA_ANSWERS = 2  # times the slowest answer. A service that only limits the calls at once has room again sooner
 
 
 @dataclass(slots=True)
@@ -45,6 +46,9 @@ class Service:
         self._refused_at = self._faded_at = -math.inf
         self._recent_calls = self._recent_refusals = self._recent_seconds = 0.0
         self._accepted_at_refusal = 0.0  # calls in the minute before the last refusal
+        self._slowest_answer = 0.0  # seconds, lately
+        self._refusing_since = math.inf  # without an answer in between
+        self._has_quota = False
 
     @property
     def tasks(self) -> int:
@@ -67,9 +71,14 @@ class Service:
         self._recent_calls += 1
         self._recent_seconds += seconds
         if not refusal:
+            self._slowest_answer = max(self._slowest_answer, seconds)
+            self._refusing_since = math.inf
             return
         if now > self._refused_at + RECENT:
-            self._fewest_refused = math.inf
+            self._fewest_refused = self._refusing_since = math.inf
+            self._has_quota = False
+        self._refusing_since = min(self._refusing_since, now)
+        self._has_quota |= 0 < QUOTA_ANSWERS * self._slowest_answer < now - self._refusing_since
         self.refusals += 1
         self.last_refusal = refusal
         self._recent_refusals += 1
@@ -127,11 +136,12 @@ class Service:
 
     def swallowed(self, now: float) -> dict[str, Any]:
         """Return the recent runs that swallowed a refusal, by task name, and what the service has accepted."""
-        is_quota = self.last_refusal == TOO_MANY_REQUESTS
+        at_once = 0 if self.limit.refuses_at_random else self._fewest_refused - 1
+        is_quota = self.last_refusal == TOO_MANY_REQUESTS and (self._has_quota or not at_once)
         return {
             "runs": {task: each.runs for task, each in self.callers.items() if now < each.last_at + RECENT},
             "refusal": self.last_refusal,
-            "at_once": 0 if self.limit.refuses_at_random else self._fewest_refused - 1,
+            "at_once": at_once,
             "per_minute": self._accepted_at_refusal if is_quota else None,
         }
 
@@ -141,6 +151,7 @@ class Service:
         self._recent_calls *= weight
         self._recent_refusals *= weight
         self._recent_seconds *= weight
+        self._slowest_answer *= weight
 
 
 class HostShares:

@@ -6,6 +6,7 @@ from statistics import mean
 import pytest
 
 from greenworker.adaptive.policy import MAX_LISTED, MAX_SERVICES, Verdict
+from greenworker.adaptive.services import Service
 from greenworker.base.observations import TOO_MANY_REQUESTS, MailTime
 from tests.support.backlogs import FLOOR, FULL_RATE, Backlog, Server
 
@@ -118,6 +119,15 @@ def test_a_quota_of_300_a_minute_is_used_with_few_refusals(seconds, quota, optio
     backlog = Backlog(task=Server(seconds=seconds, refuses=quota(option)).call).run(600)
     assert backlog.lost_share() < 0.03
     assert backlog.rate() > 3.5
+
+
+@pytest.mark.parametrize(("at_once", "seconds", "is_quota"), [(6, 0.1, False), (6, 1.0, True), (1, 0.1, True)])
+def test_429_is_a_quota_only_if_it_outlasts_the_calls_in_progress(at_once, seconds, is_quota):
+    service = Service("api:443", FLOOR, print)
+    service.count_end(0.0, 0.2, "", 5)
+    for now in 0.0, seconds:
+        service.count_end(now, 0.01, TOO_MANY_REQUESTS, at_once)
+    assert (service.swallowed(seconds)["per_minute"] is not None) == is_quota
 
 
 def test_retry_after_is_bounded_and_pauses_all_names_of_the_service():
