@@ -41,6 +41,9 @@ MAX_HOST_CHARS = 253  # the longest name in DNS
 MAX_CAUSES = 8  # libraries wrap the socket's error in up to four of their own
 OPEN_CALL = "_greenworker_call"  # an attribute of a connection, while it has a call in progress
 MAIL_SERVER = "_greenworker_server"  # an attribute of an SMTP connection
+# Loggers whose errors say nothing about the run. Celery goes on after a signal's receiver has failed, and some projects
+# have one that always does.
+IGNORED_LOGGERS = ("greenworker.", "celery.utils.dispatch.")
 
 Method = Callable[..., Any]
 Parameters = ParamSpec("Parameters")
@@ -297,7 +300,7 @@ def _smtp_getreply(original: Method, smtp: Any, /) -> Any:
 def _filter_record(original: Method, log: logging.Logger, /, record: logging.LogRecord) -> Any:
     """A handler would miss the loggers that do not propagate, and would turn ``logging.basicConfig`` off."""
     level = record.levelno or 0
-    if level >= logging.WARNING and not log.name.startswith("greenworker."):
+    if level >= logging.WARNING and not log.name.startswith(IGNORED_LOGGERS):
         error = sys.exception()
         if error is not None and (report := current_report()) is not None:
             report(Caught(type(error).__name__))

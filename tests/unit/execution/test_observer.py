@@ -1,10 +1,14 @@
 """The hooks' guards against library versions that differ. tests/integration/test_services.py has the real libraries."""
 
+import logging
 import sys
 from contextvars import copy_context
 from types import SimpleNamespace
 
+from celery.utils.dispatch import Signal
+
 from greenworker.base.current import CURRENT
+from greenworker.base.observations import Swallowed
 from greenworker.execution import observer
 
 
@@ -35,3 +39,19 @@ def test_unexpected_objects_do_not_change_the_call(monkeypatch, caplog):
     install(monkeypatch, Transport)
     assert copy_context().run(task) == ["NO URL"] * 2
     assert caplog.text.count("Cannot observe") == 1
+
+
+def test_a_failing_receiver_of_a_celery_signal_is_no_failure_of_the_task(monkeypatch, caplog):
+    seen = []
+    signal = Signal(name="task_postrun")
+    signal.connect(lambda **kwargs: 1 / 0, weak=False)
+    monkeypatch.setattr(logging.Logger, "filter", observer._wrap(logging.Logger.filter, observer._filter_record))
+
+    def task():
+        CURRENT.set(SimpleNamespace(run=SimpleNamespace(ended=False, observe=seen.append)))
+        signal.send(None)
+        logging.getLogger("shop").error("Out of stock")
+
+    copy_context().run(task)
+    assert "ZeroDivisionError" in caplog.text
+    assert set(seen) == {Swallowed(is_retry=False)}
