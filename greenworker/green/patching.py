@@ -193,6 +193,7 @@ def _patch_gevent() -> list[PatchFinding]:
     from greenworker.green.tls import patch_tls  # must not be imported before patching
 
     patch_tls()
+    _refuse_concurrent_polls()
     patch_when_imported("gevent.resolver.thread", _patch_resolver)
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
     members = {"__module__": "threading", "__repr__": object.__repr__}  # the standard one needs the standard fields
@@ -202,6 +203,29 @@ def _patch_gevent() -> list[PatchFinding]:
         for warning in caught
         if issubclass(warning.category, monkey.MonkeyPatchWarning)
     ]
+
+
+def _refuse_concurrent_polls() -> None:
+    """Raise the standard library's error if two threads wait on one poll object.
+
+    gevent lets both wait. Tasks that share a client, such as pika's, then take each other's events and hang for ever.
+    """
+    import select
+
+    poll_class: Any = select.poll
+    original = poll_class.poll
+    waiting: set[object] = set()
+
+    def poll(self: object, timeout: float | None = None) -> Any:
+        if self in waiting:
+            raise RuntimeError("concurrent poll() invocation")
+        waiting.add(self)
+        try:
+            return original(self, timeout)
+        finally:
+            waiting.discard(self)
+
+    poll_class.poll = poll
 
 
 @contextlib.contextmanager
