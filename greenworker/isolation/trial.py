@@ -19,11 +19,12 @@ from greenworker.base.units import HOUR, MINUTE
 
 SUSPICIOUS_FAILURES = 3  # among WINDOW runs start a trial
 WINDOW = 50
-BATCH = 3  # green runs that overlap
+BATCH = 3  # green runs that overlap. A batch without a failure doubles that, since a global pool serves several
 CHILD_RUNS_PER_BATCH = 4
-ENOUGH_FAILURES = BATCH + 1  # so one bad moment is not enough. No batch starts after that many
+ENOUGH_FAILURES = BATCH + 1  # in at least two batches, so one bad moment is not enough. No batch starts after that
 SHARED_FAILURES = 2  # of one kind in children, which show that they have it too
 RUNS_PER_FAILURE = 15  # green runs that fail less often end the trial
+MIN_GREEN_RUNS = 45  # four batches
 MAX_CHILD_RUNS = 200
 UNLIKELY = 0.001  # the probability that chance alone has put the failures in the worker
 MAX_KINDS = 100
@@ -57,11 +58,12 @@ class ChildTrial:
         self._suspected = suspected
         self._ignored = {"", REFUSAL.kind, *ignored}
         self._texts: dict[str, str] = {}
-        self._has_batch = False
+        self._batch = 0  # the size of the last
+        self._earlier_failures = 0  # in the batches before that
         self._child_runs = 0  # since the last green run
 
     def add_green_run(self, symptom: Symptom | None) -> None:
-        if not self._has_batch:
+        if not self._batch:
             return
         self._child_runs = 0
         if symptom is None:
@@ -69,6 +71,8 @@ class ChildTrial:
         else:
             self.green[symptom.kind] += 1
             self._texts[symptom.kind] = symptom.text
+        if self._unexplained(self.green).total() >= self._earlier_failures + BATCH:
+            self.green_to_start = 0
 
     def add_child_run(self, symptom: Symptom | None, green_running: int) -> bool | None:
         """Count a run. Return whether the name must move, or None if the trial goes on."""
@@ -79,16 +83,19 @@ class ChildTrial:
         if self._child_runs < CHILD_RUNS_PER_BATCH:
             return None
         failures = self._unexplained(self.green).total()
-        if failures >= ENOUGH_FAILURES and self._children_do_better():
+        has_enough = failures >= ENOUGH_FAILURES and 0 < self._earlier_failures < failures
+        if has_enough and self._children_do_better():
             return True
-        if green_running:
+        if green_running or self.green_to_start > 0:
             return None
-        is_rare = self.green.total() >= RUNS_PER_FAILURE * (failures + 1)
-        if is_rare or (failures >= ENOUGH_FAILURES and self.children.total() >= MAX_CHILD_RUNS):
+        is_rare = self.green.total() >= max(MIN_GREEN_RUNS, RUNS_PER_FAILURE * (failures + 1))
+        if is_rare or (has_enough and self.children.total() >= MAX_CHILD_RUNS):
             return False
-        if failures < ENOUGH_FAILURES:
-            self.green_to_start = BATCH
-            self._has_batch = True
+        if not has_enough:
+            if failures == self._earlier_failures:
+                self._batch = max(BATCH, 2 * self._batch)
+            self._earlier_failures = failures
+            self.green_to_start = self._batch
         return None
 
     def shared_kinds(self) -> set[str]:

@@ -61,6 +61,20 @@ def test_name_that_fails_only_green_moves_within_ten_failures(share: float, othe
         assert result.clashes <= 10
 
 
+@pytest.mark.parametrize("pool_size", [3, 5, 10])
+def test_name_moves_if_only_more_than_a_few_green_runs_at_once_fail(pool_size: int) -> None:
+    at_once = 0
+
+    def run(number: int, is_green: bool) -> Symptom | None:
+        nonlocal at_once
+        at_once = at_once + 1 if is_green else 0
+        return CLASH if at_once > pool_size else None
+
+    result = simulate(run)
+    assert result.moved
+    assert result.clashes <= 10
+
+
 @pytest.mark.parametrize("share", [0.02, 0.1, 0.5, 0.9])
 def test_random_failures_hardly_ever_move_a_name(share: float) -> None:
     chance = random.Random(2).random
