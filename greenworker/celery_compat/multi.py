@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from celery.apps import multi
 
@@ -26,7 +27,12 @@ def worker_commands(arguments: Sequence[str]) -> list[str]:
         nodes = list(parser.parse(options))
     finally:
         multi.Node = node_class
-    return [shlex.join(["greenworker", "worker", *words[:action_index], *flags]) for flags in nodes]
+    commands = [["greenworker", "worker", *words[:action_index], *flags] for flags in nodes]
+    # Celery's command creates them at each start, and a reboot empties /var/run.
+    directories = {str(Path(flags[flags.index(flag) + 1]).parent) for flags in nodes for flag in DEFAULT_FILES} - {"."}
+    if directories:
+        commands.insert(0, ["mkdir", "-p", *sorted(directories)])
+    return [shlex.join(command) for command in commands]
 
 
 def _node_flags(name: str, _command: str, append: str, options: Mapping[str, str | None], rest: str) -> list[str]:

@@ -21,7 +21,9 @@ def test_celery_only_commands_suggest_alternative(name: str, advice: str, capsys
 def test_multi_prints_a_command_for_each_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     line = f"--app proj multi start 2 -n host --verbose -c 4 -c:2 8 -Q:1 a,b -p {tmp_path}/run/%n.pid -Ofair"
     assert main.run(line.split()) == 64
-    assert capsys.readouterr().err.splitlines()[1:] == [
+    _, mkdir, *commands = capsys.readouterr().err.splitlines()
+    assert set(mkdir.split()) == {"mkdir", "-p", f"{tmp_path}/run", "/var/log/celery"}
+    assert commands == [
         f"  greenworker worker --app proj --detach -n {name}@host --pidfile {tmp_path}/run/{name}.pid "
         f"--logfile /var/log/celery/{name}%I.log {flags}"
         for name, flags in [("celery1", "-c 4 -Ofair -Q a,b"), ("celery2", "-c 8 -Ofair")]
