@@ -74,17 +74,14 @@ class Placement(Middleware):
         file: ProfileFile,
         backend: Backend,
         timer: Timer,
-        on_change: Callable[[], None],
         running: Callable[[], Sequence[Request]] = tuple,
         leaks: LeakGuard | None = None,
     ) -> None:
-        """``on_change`` is called when ``place`` may have a new answer for tasks that wait."""
         self.limits = limits
         self.profiles = profiles
         self.block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, waits=True))
         self._file = file
         self._timer = timer
-        self._on_change = on_change
         self._running = running
         self._leaks = leaks
         self._hanging: set[Request] = set()  # they have been counted as failures
@@ -198,8 +195,6 @@ class Placement(Middleware):
             must_move = trial.add_child_run(symptom, profile.green_running)
             if must_move is not None:
                 self._end_trial(profile, trial, must_move=must_move)
-            if must_move is not None or trial.green_to_start > 0:
-                self._on_change()
         else:
             trial.add_green_run(symptom)
 
@@ -239,7 +234,6 @@ class Placement(Middleware):
             self.limits.update()
         if not is_idle:
             self._start_checking()
-        self._on_change()
 
     def _scan(self, running: Sequence[Request], now: float) -> None:
         """Count the runs that hang, correct ``green_running`` for tasks that never ran, and let pins expire."""
@@ -299,7 +293,6 @@ class Placement(Middleware):
         self._announce(profile)
         profile.known = True
         self._save_soon(profile)
-        self._on_change()
 
     def _save_soon(self, profile: Profile) -> None:
         with self._lock:

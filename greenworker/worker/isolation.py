@@ -104,7 +104,6 @@ class Isolation:
             file=file,
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
-            on_change=lambda: None,
             running=partial(self._ledger.at, Stage.RUNNING),
             leaks=leaks,
         )

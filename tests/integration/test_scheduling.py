@@ -146,6 +146,9 @@ def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScen
     worker = start(scene, "first", "-c", "20")
     scene.send("query", 2.0, count=8)
     wait_until(lambda: len(scene.ids("end")) == 8, 30, "all tasks", lambda: worker.output)
+    assert (
+        worker.output.count("Tasks keep waiting because no connection became free in SQLAlchemy's QueuePool of 4") == 1
+    )
 
 
 @pytest.mark.full

@@ -394,7 +394,6 @@ class Worker:
             file=ProfileFile(self.world.folder / "profiles"),
             backend=get_backend("threads"),
             timer=FakeTimer(self.world.clock),
-            on_change=lambda: None,
         )
         return ChildGate(
             pool=SimpleNamespace(acquire=object),

@@ -33,7 +33,7 @@ class PoolState:
 
     def __init__(self) -> None:
         self.served = 0
-        self.warned = False
+        self.warned = self.has_logged_wait = False
         self.serves_any_loop = False
         self.waiters: deque[threading.Event] = deque()
 
@@ -93,6 +93,9 @@ def _waiting(
                 if not is_full(exc):
                     raise
                 if is_in_use(pool) and time.monotonic() < began_at + IN_USE_TIMEOUT:
+                    if not state.has_logged_wait:
+                        state.has_logged_wait = True
+                        logger.warning("Tasks keep waiting because no connection became free in %s", describe(pool))
                     state.wait(RETRY_DELAY)  # with a pool_timeout of 0, this loop would never yield
                 elif (waits or not state.wait(REDIS_TIMEOUT)) and state.served == served:
                     if not state.warned:

@@ -38,7 +38,6 @@ def gate(tmp_path: Path) -> ChildGate:
         file=ProfileFile(tmp_path / "profiles"),
         backend=get_backend("threads"),
         timer=FakeTimer(FakeClock()),
-        on_change=lambda: None,
     )
     pool = SimpleNamespace(acquire=object)
     return ChildGate(pool=pool, placement=placement, statistics=None, may_spread=False, timer=None, restart=pytest.fail)
