@@ -8,6 +8,7 @@ Rules:
   overdue, and the request is settled without it. It may keep cleaning up alongside other tasks. If that cleanup is
   CPU-bound it is made to yield, and after CLEANUP_TIMEOUT it is suspended permanently, because it could otherwise
   starve the other tasks forever.
+* The limits do not run while the worker itself makes the body wait: see ``TimeLimits.pause``.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ SETTLE_DELAY = 0.1  # seconds after the hard limit; nearly all bodies have exite
 CLEANUP_TIMEOUT = 1.0  # seconds after the hard limit, for a CPU-bound body
 LOCKING_TIMEOUT = 1.0  # seconds by which a limit is postponed while the body may hold a shared lock
 STUCK_INTERVAL = 3_600.0  # seconds per sleep of a permanently suspended body
+MIN_RECHECK_DELAY = 0.05  # seconds between looks at a limit that was about to expire when it was paused
 NEVER = math.inf
 
 OnOverdue = Callable[[Request, Run, TimedOut], None]
@@ -61,6 +63,8 @@ class TimeLimits:
         "_hard_at",
         "_on_overdue",
         "_on_stuck",
+        "_paused_at",
+        "_pauses",
         "_request",
         "_run",
         "_settle_at",
@@ -94,6 +98,8 @@ class TimeLimits:
         self._on_stuck = on_stuck
         self._soft_limit_error = soft_limit_error
         self._entries: list[TimerEntry] = []
+        self._pauses = 0  # several of the task's threads may wait at once
+        self._paused_at = 0.0
         self._soft_at = self._hard_at = self._settle_at = self._stuck_at = self.due_at = NEVER
 
     def start(self) -> None:
@@ -114,6 +120,22 @@ class TimeLimits:
         for entry in self._entries:
             entry.cancel()
 
+    def pause(self) -> None:
+        """Stop the limits' clock until ``resume``. The caller's wait must have a timeout of its own."""
+        self._pauses += 1
+        if self._pauses == 1:
+            self._paused_at = self._clock.monotonic()
+
+    def resume(self) -> None:
+        """Postpone the limits by the length of the pause. Their timers notice that when they fire."""
+        if self._pauses == 1:
+            paused = self._clock.monotonic() - self._paused_at
+            self._soft_at += paused
+            self._hard_at += paused
+            if self.due_at != NEVER and self._settle_at == NEVER:
+                self.due_at = min(self._soft_at, self._hard_at)
+        self._pauses -= 1
+
     def raise_due(self, *, locking: bool = False) -> None:
         """Raise the limit that is due, if any. The calling greenlet must be the body's.
 
@@ -129,6 +151,8 @@ class TimeLimits:
         if self._hard_at == NEVER == self._soft_at:
             if now >= self._stuck_at and not locking:
                 self._suspend_forever()
+        elif self._pauses:
+            return
         elif now >= self._hard_at:
             kill_subprocesses(self._request)
             self._run.raise_here(self._take_hard(now))
@@ -137,11 +161,27 @@ class TimeLimits:
 
     # --- called by the timer ------------------------------------------------------------------------------------
 
+    def _is_postponed(self, deadline: float, call: Callable[[], None]) -> bool:
+        """Return whether a pause has moved ``deadline``. If so, set a new timer for ``call``."""
+        if deadline == NEVER:
+            return False
+        if self._pauses:
+            remaining = max(deadline - self._paused_at, MIN_RECHECK_DELAY)
+        else:
+            remaining = deadline - self._clock.monotonic()
+        if remaining > 0:
+            self._entries.append(self._timer.call_later(remaining, call))
+        return remaining > 0
+
     def _soft_limit(self) -> None:
+        if self._is_postponed(self._soft_at, self._soft_limit):
+            return
         if self._soft_at != NEVER and self._run.throw(self._take_soft()):
             logger.info("Task %s has reached its soft time limit of %g s", self._request, self._request.soft_time_limit)
 
     def _hard_limit(self) -> None:
+        if self._is_postponed(self._hard_at, self._hard_limit):
+            return
         if self._hard_at != NEVER:
             self._run.throw(self._take_hard(self._clock.monotonic()), partial(kill_subprocesses, self._request))
         self._entries.append(self._timer.call_at(self._settle_at, self._overdue))

@@ -16,7 +16,7 @@ from greenworker.app.app import App
 from greenworker.broker.events import EventBuffer
 from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.interruption import CLEANUP_TIMEOUT, LOCKING_TIMEOUT, SETTLE_DELAY, interrupt
+from greenworker.execution.interruption import CLEANUP_TIMEOUT, LOCKING_TIMEOUT, SETTLE_DELAY, TimeLimits, interrupt
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
@@ -123,6 +123,28 @@ def test_soft_limit_can_be_caught(bench: ExecutorBench) -> None:
         return "not reached"
 
     assert bench.execute(body, soft_time_limit=5) == Succeeded("cleaned up")
+
+
+@pytest.mark.parametrize("option", ["soft_time_limit", "time_limit"])
+@pytest.mark.parametrize("pause", [1, 60])
+def test_a_pause_postpones_a_limit_by_its_length(bench: ExecutorBench, option: str, pause: int) -> None:
+    steps = []
+
+    def body() -> None:
+        limits = bench.request.limits
+        assert isinstance(limits, TimeLimits)
+        bench.wait(2)
+        limits.pause()
+        bench.wait(pause)
+        limits.raise_due()
+        limits.resume()
+        for step in range(5):
+            steps.append(step)
+            bench.wait(1)
+
+    outcome = bench.execute(body, **{option: 5})
+    assert isinstance(outcome, Failed | TimedOut)
+    assert steps == [0, 1, 2]
 
 
 def test_soft_limit_not_caught_is_a_failure(bench: ExecutorBench) -> None:
