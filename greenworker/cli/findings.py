@@ -13,6 +13,7 @@ from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.green.fork_watch import FORK, TERMINAL
 from greenworker.isolation.profiles import FAILURES, LEAK, LONG_BLOCK, PINS, SHARED_STATE, blocks_heavily
+from greenworker.middleware.django_connections import advice_for
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``
@@ -138,7 +139,7 @@ def _check_connections(facts: Facts) -> Issues:
     unshared = {pair for node in facts.values() for pair in node.get("unshared_databases", {}).items()}
     for alias, cause in sorted(unshared):
         text = f"Each task keeps its connection to database {alias!r}, which caps the concurrency, because of {cause}"
-        yield WARNING, text, "raise [worker] database_connections, or move session settings to the database's OPTIONS"
+        yield WARNING, text, advice_for(cause)
     failures = [group for node in facts.values() for group in node["failures"]]
     for sign, fix in _EXHAUSTED.items():
         if groups := [group for group in failures if sign in (group["error"] or "").lower()]:

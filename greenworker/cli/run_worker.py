@@ -36,7 +36,7 @@ from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError,
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.green.roots.contexts import install_lazy_roots
-from greenworker.middleware.django_connections import share_connections
+from greenworker.middleware.django_connections import check_sharing, share_connections
 from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
@@ -52,6 +52,7 @@ from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
+from greenworker.worker.isolation import MAX_PREFORK_CONCURRENCY
 from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
 
@@ -114,6 +115,7 @@ def _run(
     use_native_handler_locks(backend)
     settings = app.begin_worker(settings)
     check_broker_directory(settings)
+    _check_database_sharing(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
@@ -141,6 +143,7 @@ def _run(
             controller.isolation.child_connections,
             share=settings.worker.share_database_connections,
             reuse_max=controller.engine.connection_reuse(controller.app),
+            ceiling=_prefork_connections(settings),
         )
         if controller.execution.database_gate is not None:
             controller.execution.database_gate.guard(database)
@@ -161,6 +164,20 @@ def _run(
     if controller.restart_wanted and not handover.replaced:
         invocation.reexec(node_name.exec_environ())
     return exit_code
+
+
+def _check_database_sharing(settings: Settings) -> None:
+    if uses_django():
+        check_sharing(settings.worker.share_database_connections)
+
+
+def _prefork_connections(settings: Settings) -> int:
+    """Return how many connections prefork would open for this process's share of ``-c``, or 0 if that is no guide."""
+    worker = settings.worker
+    is_prefork_sized = worker.slots.maximum * (worker.processes or 1) <= MAX_PREFORK_CONCURRENCY
+    if not is_prefork_sized or not settings.origin("worker", "database_connections").is_default:
+        return 0
+    return worker.slots.maximum
 
 
 def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
@@ -201,6 +218,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     app = _load(settings, namespace.extra)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
+    _check_database_sharing(settings)
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 

@@ -15,6 +15,9 @@ Invariants:
 * Tasks that hold permits may be waiting for a task that has none. So if no permit has changed hands for STALL_TIMEOUT,
   the first waiter may exceed the limit, up to a bound. A logging handler that writes to the database holds a lock that
   all tasks need, so it goes first and may exceed the limit at once.
+* A task's time limits do not run while it waits to be admitted. In prefork it would not have started yet.
+* Behind a pooler such as PgBouncer, an open session may keep others from the server, and nothing tells us. So sessions
+  are short-lived there, and none stays idle while one of our own waits for the server.
 """
 
 from __future__ import annotations
@@ -28,12 +31,14 @@ import threading
 import time
 import traceback
 from collections import defaultdict, deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 from weakref import ref
 
 from greenworker.base.current import current_run
+from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
 
 logger = logging.getLogger(__name__)
@@ -46,8 +51,11 @@ THREAD_TIMEOUT = 10.0  # seconds that a thread waits at the ceiling, if the othe
 MAX_HEAD_START = 10.0  # seconds by which a task's age counts, so that long tasks cannot starve new ones
 CHECK_INTERVAL = 1.0  # seconds between checks for stalls, for exited threads and for connections to close
 RETRY_DELAY, BACKOFF = 0.1, 10.0  # seconds after a server's refusal: until the next attempt, and with a lower limit
-MAX_IDLE = 30.0  # seconds; shorter than the idle timeouts of firewalls and proxies
+MAX_IDLE = 5.0  # seconds; others may need the connection, and opening one this rarely costs nothing
 MAX_AGE = 600.0  # seconds; after that a connection is reopened, and follows a changed DNS name
+POOLER_MAX_IDLE = 0.5  # seconds, behind a pooler
+POOLER_MAX_AGE = 2.0  # seconds, behind a pooler; the longest that its other clients wait for a busy worker
+POOLER_WAIT = 0.1  # seconds without an answer after which a new session is taken to be in the pooler's queue
 
 ENDED_TASKS = "ended tasks"  # the key of all threads that have outlived their tasks, as in a module's thread pool
 
@@ -64,6 +72,7 @@ class Session:
     idle_since: float = 0.0
     last_user: object = None
     raw_uses: int = 0  # the tasks that have passed it on after raw SQL
+    execute_wrappers: tuple[Any, ...] = ()  # those that the receivers of connection_created have installed
 
     def close(self) -> None:
         try:
@@ -129,6 +138,8 @@ class DatabasePool:
         self._limit = limit
         self._overflow = overflow
         self.timeout = timeout
+        self.raised_limit = 0  # for tasks that keep their connections; written by ``database_servers.Headroom``
+        self.is_pooler: dict[Hashable, bool] = {}  # by server, once it is known; written by the first session there
         self._make_poll = backend.original("select", "poll")
         self._local = LocalPermit()
         self._warn_at: dict[str, float] = {}  # message -> monotonic time before which it is not repeated
@@ -150,6 +161,7 @@ class DatabasePool:
         self._has_reserve: Borrower | None = None
         self._queue: list[Waiter] = []  # a heap, for admission; entries that no longer wait for that are skipped
         self._idle: dict[Hashable, deque[Session]] = defaultdict(deque)  # by server, the longest idle first
+        self._connecting: dict[Hashable, list[float]] = defaultdict(list)  # by server: since when new sessions wait
 
     def report_to(self, listener: TaskListener) -> None:
         """Tell the scheduler which tasks use the database, so that it holds back those that would wait."""
@@ -165,6 +177,26 @@ class DatabasePool:
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
         return self._task_limit() - len(self._borrowers)
+
+    @property
+    def limit(self) -> int:
+        """The number of tasks to admit, unless the server has refused a connection."""
+        return max(self._limit(), self.raised_limit)
+
+    def raise_limit(self, limit: int) -> None:
+        """Admit ``limit`` tasks from now on, if that is more than usual."""
+        with self._lock:
+            self.raised_limit = limit
+            self._grant()
+
+    def holders(self) -> dict[Any, Hashable]:
+        """Return the Django connections that hold a session, and their servers."""
+        with self._lock:
+            return {holder: server for permit in self._acquired for holder, server in tuple(permit.holders.items())}
+
+    def open_sessions(self, server: Hashable) -> int:
+        with self._lock:
+            return self._lent(server) + len(self._idle[server])
 
     # --- permits
 
@@ -194,7 +226,8 @@ class DatabasePool:
             borrower.waiters.append(waiter := Waiter(rank, now, permit))
             self._update(borrower)
         try:
-            self._wait(waiter)
+            with _time_limits_paused(borrower):
+                self._wait(waiter)
         except BaseException:
             with self._lock:
                 if waiter.is_waiting:
@@ -226,7 +259,7 @@ class DatabasePool:
 
     def _task_limit(self) -> int:
         until, lowered = self._backoff
-        return min(lowered, self._limit()) if time.monotonic() < until else self._limit()
+        return min(lowered, self.limit) if time.monotonic() < until else self.limit
 
     def _update(self, borrower: Borrower) -> None:
         """Queue a borrower that holds nothing for admission, or forget it if it wants nothing. Call with the lock."""
@@ -287,7 +320,7 @@ class DatabasePool:
                     "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
                     "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
                     "[worker] database_connections or the size of Django's pool",
-                    self._limit(),
+                    self.limit,
                     STALL_TIMEOUT,
                     self._waiting(),
                     self._overflow,
@@ -381,13 +414,29 @@ class DatabasePool:
         now = session.idle_since = time.monotonic()
         with self._lock:
             idle = self._idle[server]
-            if now - session.opened_at < MAX_AGE:
+            max_age = POOLER_MAX_AGE if self.is_pooler.get(server) else MAX_AGE
+            if now - session.opened_at < max_age and not self._is_queueing(server, now):
                 idle.append(session)
-                if len(idle) <= self._limit():
+                if len(idle) <= self.limit:
                     return
                 session = idle.popleft()
         session.close()
         self.note_closed(server)
+
+    @contextmanager
+    def connecting(self, server: Hashable) -> Iterator[None]:
+        """Enclose a new session's first query, for which a pooler makes it wait until another session is closed."""
+        waiting = self._connecting[server]
+        since = time.monotonic()
+        waiting.append(since)
+        try:
+            yield
+        finally:
+            waiting.remove(since)
+
+    def _is_queueing(self, server: Hashable, now: float) -> bool:
+        oldest = min(self._connecting[server], default=now)
+        return now - oldest >= POOLER_WAIT and self.is_pooler.get(server, False)
 
     def note_closed(self, server: Hashable) -> None:
         self._closed_at[server] = time.monotonic()
@@ -405,17 +454,26 @@ class DatabasePool:
         """Close sessions that are abandoned, long idle, or unused and over the limit, until the pool is empty."""
         more = True
         while more:
-            time.sleep(CHECK_INTERVAL)
+            has_pooler = any(self.is_pooler.values())
+            time.sleep(POOLER_WAIT if has_pooler else CHECK_INTERVAL)
             self._reclaim()
             surplus, now = [], time.monotonic()
             with self._lock:
                 for server, idle in self._idle.items():
-                    room = self._limit() - self._lent(server)
-                    while idle and now - idle[0].idle_since >= (CHECK_INTERVAL if len(idle) > room else MAX_IDLE):
+                    while idle and now - idle[0].idle_since >= self._max_idle(server, now):
                         surplus.append(idle.popleft())
                 more = self._is_maintaining = bool(self._borrowers) or any(self._idle.values())
             for session in surplus:
                 session.close()
+
+    def _max_idle(self, server: Hashable, now: float) -> float:
+        """Return the seconds after which the next idle session of ``server`` is closed. Call with the lock."""
+        if self._is_queueing(server, now):
+            return 0.0
+        if self.is_pooler.get(server):
+            return POOLER_MAX_IDLE
+        is_surplus = self.open_sessions(server) > self.limit
+        return CHECK_INTERVAL if is_surplus else MAX_IDLE
 
     def _warn(self, text: str, *args: object) -> None:
         now = time.monotonic()
@@ -427,6 +485,21 @@ class DatabasePool:
         """In a process that a task has forked, neither use the parent's connections nor let their finalizers run."""
         self._inherited += [self._idle, self._acquired]
         self._reset()
+
+
+@contextmanager
+def _time_limits_paused(borrower: Borrower) -> Iterator[None]:
+    """Pause the time limits of a task that waits to be admitted. They do run while it waits for its own threads."""
+    request = getattr(borrower.key, "subject", None)
+    limits = getattr(request, "limits", None)
+    if borrower.permits or not isinstance(limits, TimeLimits):
+        yield
+        return
+    limits.pause()
+    try:
+        yield
+    finally:
+        limits.resume()
 
 
 def warn_from_thread(text: str, *args: object) -> None:

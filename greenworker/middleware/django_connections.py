@@ -14,22 +14,27 @@ Rules:
   task's own SQL has touched returns to the pool when that task ends.
 * A soft time limit never replaces a touched session or ends a transaction, unless the task gets an error for it.
 * As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
+* With ``share_database_connections = always``, the operator vouches for the project's SQL. Only a lock on the session
+  and the driver's object touch it then, and ``connection_created`` is sent once for each session.
 """
 
 from __future__ import annotations
 
 import functools
+import importlib
 import logging
 import re
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
 from greenworker.middleware.database_pool import (
     WAIT_TIMEOUT,
@@ -39,6 +44,8 @@ from greenworker.middleware.database_pool import (
     in_logging_handler,
     warn_from_thread,
 )
+from greenworker.middleware.database_servers import Headroom, is_behind_pooler, kept_connections
+from greenworker.settings.kinds import ALWAYS
 
 if TYPE_CHECKING:
     DatabaseWrapper = Any
@@ -54,7 +61,7 @@ CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 MIN_STREAK = 10  # sessions in a row that the same code must touch to be reported
 
 SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
-IDLE, ACTIVE, IN_ERROR = 0, 1, 3  # libpq's transaction statuses
+IDLE, ACTIVE, IN_TRANSACTION, IN_ERROR = 0, 1, 2, 3  # libpq's transaction statuses
 TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
     "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
     re.IGNORECASE,
@@ -84,14 +91,19 @@ SESSION_FUNCTIONS = (
     *("advisory_lock", "set_config", "nextval", "currval", "lastval", "setval", "setseed", "set_limit", "dblink_"),
     *("get_lock", "last_insert_id", "found_rows", ":=", "dbms_session"),
 )
+# What ties a task to its session even with ``always``. Only PostgreSQL's drivers tell whether a transaction is open.
+SESSION_LOCKS = ("advisory_lock", "get_lock", "lock tables")
+BEGINS_TRANSACTION = re.compile(r"\s*(begin|start\s+transaction)\b")
+# The packages whose backends keep each task's tenant in its session
+STATEFUL_BACKENDS = ("django_tenants.", "tenant_schemas.", "django_pgschemas.")
 BY_SETTING = "share_database_connections = no"
 
 
 class TouchLog:
     """Finds the code that touches every session of a database, and so caps how many tasks can use it at once."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, pool: DatabasePool) -> None:
+        self._pool = pool
         self._streaks: dict[str, tuple[str | None, int]] = {}  # by alias: the latest sessions' toucher, and how many
         self._logged: set[str] = set()
 
@@ -104,16 +116,30 @@ class TouchLog:
             self._logged.add(toucher)
             warn_from_thread(
                 "Connections to database %r are not shared, because of %s. Each task keeps its own until it ends, so "
-                "at most %d can use the database at once. Raise [worker] database_connections if that is too few",
+                "only %d can use the database at once for now. If that is too few, %s",
                 alias,
                 toucher,
-                self._limit,
+                self._pool.limit,
+                advice_for(toucher),
             )
 
     def touchers(self) -> dict[str, str]:
-        """Return what has touched all of the latest sessions, by alias."""
+        """Return by alias what has touched all of the latest sessions, or most of those that now fill the pool."""
         streaks = tuple(self._streaks.items())
-        return {alias: by for alias, (by, count) in streaks if by and by != BY_SETTING and count >= MIN_STREAK}
+        found = {alias: by for alias, (by, count) in streaks if by and count >= MIN_STREAK}
+        if self._pool.free_permits() <= 0:
+            kept = Counter((each.alias, each.kept_by) for each in kept_connections(self._pool))
+            found.update(pair for pair, _ in kept.most_common(1))
+        return {alias: by for alias, by in found.items() if by != BY_SETTING}
+
+
+def advice_for(toucher: str) -> str:
+    """Return what lets more tasks use a database whose sessions ``toucher`` touches."""
+    advice = "raise [worker] database_connections"
+    stays_touched = (*STATEFUL_BACKENDS, *SESSION_LOCKS, "the driver's connection")
+    if any(each in toucher for each in stays_touched):
+        return advice
+    return f"{advice}, or set share_database_connections = always if no task leaves state in its session"
 
 
 def session_touchers() -> dict[str, str]:
@@ -128,13 +154,15 @@ def share_connections(
     children: Callable[[], int] = lambda: 0,
     timeout: float = WAIT_TIMEOUT,
     *,
-    share: bool = True,
+    share: bool | str = True,
     reuse_max: int = 0,
+    ceiling: int = 0,
 ) -> DatabasePool:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
-    the limit applies, but every session counts as touched. ``reuse_max`` is CELERY_DB_REUSE_MAX.
+    the limit applies, but every session counts as touched. It may also be ALWAYS. ``reuse_max`` is
+    CELERY_DB_REUSE_MAX. Up to ``ceiling`` tasks may keep a connection, if the server has room.
     """
     db = sys.modules["django.db"]
     own_sizes = [_own_pool_size(database["OPTIONS"]) for database in db.connections.settings.values()]
@@ -142,8 +170,11 @@ def share_connections(
     shared = not all(own_sizes)  # a child takes nothing from Django's own pools
     overflow = 0 if any(own_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
     pool = DatabasePool(backend, lambda: max(1, count - children() if shared else count), overflow, timeout)
-    log = db.connections.greenworker_touch_log = TouchLog(count)
+    log = db.connections.greenworker_touch_log = TouchLog(pool)
+    headroom = Headroom(pool, 0 if any(own_sizes) else ceiling)
     main_thread = threading.get_ident()
+    if share == ALWAYS:
+        _send_once_per_session()
 
     @functools.cache
     def pooled(plain: type) -> type:
@@ -153,8 +184,10 @@ def share_connections(
             "__class__": property(lambda _: plain),
             "shared_pool": pool,
             "touch_log": log,
+            "headroom": headroom,
             "reuse_max": reuse_max,
-            "always_touched_by": _custom_backend(plain) if share else BY_SETTING,
+            "trusts_sql": share == ALWAYS,
+            "always_touched_by": _always_touched_by(plain, share),
         }
         return type(plain.__name__, (PooledConnection, plain), members)
 
@@ -168,6 +201,43 @@ def share_connections(
     return pool
 
 
+def check_sharing(share: bool | str) -> None:
+    """Raise SettingsError if ``share`` is ALWAYS, and a database's backend is known to keep state in its sessions."""
+    if share != ALWAYS:
+        return
+    db = sys.modules["django.db"]
+    for alias, settings in db.connections.settings.items():
+        for cls in db.utils.load_backend(settings["ENGINE"]).DatabaseWrapper.__mro__:
+            if cls.__module__.startswith(STATEFUL_BACKENDS):
+                problem = (
+                    f"[worker] share_database_connections = always: expected backends that leave nothing in a session, "
+                    f"but database {alias!r} uses {cls.__module__}, which keeps the tenant there. Tasks would use each "
+                    "other's schemas: remove the setting"
+                )
+                raise SettingsError([problem])
+
+
+@functools.cache
+def session_reused() -> Any:
+    """Return the Django signal that is sent in place of ``connection_created`` when that is left out."""
+    return importlib.import_module("django.dispatch").Signal()
+
+
+@functools.cache
+def _send_once_per_session() -> None:
+    """Leave out ``connection_created`` for sessions that its receivers have already set up."""
+    signal = importlib.import_module("django.db.backends.signals").connection_created
+    send = signal.send
+
+    def send_once(sender: Any, **named: Any) -> Any:
+        connection = named.get("connection")
+        if isinstance(connection, PooledConnection) and connection.is_set_up:
+            return session_reused().send(sender, **named)
+        return send(sender, **named)
+
+    signal.send = send_once
+
+
 def _own_pool_size(options: Mapping[str, Any]) -> int | None:
     """Return the maximum size of Django's own pool, if enabled. It would refuse any permit holders beyond that."""
     pool = options.get("pool")
@@ -177,8 +247,12 @@ def _own_pool_size(options: Mapping[str, Any]) -> int | None:
     return sizes.get("max_size") or sizes.get("min_size") or DEFAULT_POOL_SIZE
 
 
-def _custom_backend(plain: type) -> str | None:
-    """Describe the third-party code in a backend that handles the driver's objects, if there is any."""
+def _always_touched_by(plain: type, share: bool | str) -> str | None:
+    """Describe what touches all sessions: the setting, or third-party code that handles the driver's objects."""
+    if not share:
+        return BY_SETTING
+    if share == ALWAYS:
+        return None
     methods = (vars(cls)[name] for cls in plain.__mro__ for name in DRIVER_METHODS if name in vars(cls))
     modules = (str(getattr(method, "__module__", plain.__module__)) for method in methods)
     return next((f"the backend {each}" for each in modules if not each.startswith(TRUSTED_PACKAGES)), None)
@@ -203,7 +277,9 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     shared_pool: DatabasePool
     touch_log: TouchLog
+    headroom: Headroom
     reuse_max: int
+    trusts_sql: bool
     always_touched_by: str | None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -212,6 +288,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         self._open_cursors: WeakSet[Any] = WeakSet()
         self._user: object = None  # a token that lasts from the first query until ``close``
         self._is_initialized = False
+        self._installed_wrappers: tuple[Any, ...] = ()  # by receivers; known only with ``trusts_sql``
         super().__init__(*args, **kwargs)
 
     @property
@@ -221,7 +298,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         if not caller.f_globals.get("__name__", "").startswith(TRUSTED_PACKAGES):
             if self._user is not None and not self._lease.is_busy:
                 self.ensure_connection()
-            if self._lease.connection is not None:
+            is_trusted_setup = self.trusts_sql and self._lease.is_busy
+            if self._lease.connection is not None and not is_trusted_setup:
                 self._touch(f"the use of the driver's connection in {_describe(caller)}")
         return self._lease.connection
 
@@ -229,12 +307,24 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def connection(self, value: Any) -> None:
         self._lease.connection = value
 
+    @property
+    def kept_by(self) -> str | None:
+        """What makes the session stay with its task, if anything does."""
+        return self._lease.touched_by
+
+    @property
+    def is_set_up(self) -> bool:
+        """Whether the receivers of ``connection_created`` have seen the session, and need not see it again."""
+        session = self._lease.session
+        return self.trusts_sql and session is not None and session.last_user is not None
+
     def _touch(self, cause: str, *, by_task_sql: bool = False) -> None:
         lease = self._lease
         lease.only_task_sql = lease.only_task_sql and by_task_sql
         lease.touched_by = lease.touched_by or cause
         # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
         lease.is_pinned = lease.is_pinned or not (self._permit.for_logging and in_logging_handler())
+        self.headroom.on_kept()
 
     # --- borrowing
 
@@ -284,12 +374,31 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         self._lease = lease
         if self.always_touched_by:
             self._touch(self.always_touched_by)
-        elif any(option.endswith("_factory") for option in self.settings_dict["OPTIONS"]):
+        elif not self.trusts_sql and any(option.endswith("_factory") for option in self.settings_dict["OPTIONS"]):
             self._touch("the cursor or connection factory in its OPTIONS")
+        earlier_wrappers = tuple(self.execute_wrappers)
         super().connect()
         if lease.session is not None:
+            if self.trusts_sql:
+                self._carry_wrappers(lease.session, earlier_wrappers)
             lease.session.last_user = self._user
         lease.is_busy = False
+
+    def _carry_wrappers(self, session: Session, earlier: tuple[Any, ...]) -> None:
+        """Give this connection the execute wrappers that receivers installed when ``session`` was opened."""
+        if session.last_user is None:
+            installed = tuple(each for each in self.execute_wrappers if each not in earlier)
+            self._installed_wrappers = installed or self._installed_wrappers  # a receiver may skip what is there
+            session.execute_wrappers = self._installed_wrappers
+        elif not self._installed_wrappers:
+            self._installed_wrappers = session.execute_wrappers
+            # In front, because the end of an ``execute_wrapper`` block removes the last one.
+            self.execute_wrappers[:0] = [each for each in session.execute_wrappers if each not in earlier]
+
+    def open_unshared(self, **options: Any) -> Any:
+        """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
+        plain = self.__class__(self.settings_dict, self.alias)
+        return plain.get_new_connection({**plain.get_connection_params(), **options})
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         lease = self._lease
@@ -306,9 +415,19 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def init_connection_state(self) -> None:
         """Run once for each session, and once for each connection. With MySQL it costs a round trip."""
         session = self._lease.session
+        if session is not None and session.last_user is None and self.vendor == "postgresql":
+            self._wait_for_server(session)
         if session is None or session.last_user is None or not self._is_initialized:
             super().init_connection_state()
             self._is_initialized = True
+
+    def _wait_for_server(self, session: Session) -> None:
+        """Send a new session's first query, unless it is known that no pooler can make it wait."""
+        pool = self.shared_pool
+        server = self._permit.holders[self]
+        if pool.is_pooler.get(server, True):
+            with pool.connecting(server):
+                pool.is_pooler[server] = is_behind_pooler(session.connection)
 
     def get_autocommit(self) -> bool:
         if self._lease.connection is None and self.settings_dict["AUTOCOMMIT"]:
@@ -337,10 +456,10 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def _track(self, cursor: Any, caller: FrameType) -> Any:
         module = caller.f_globals.get("__name__", "")
         if self._lease.is_busy:
-            if not module.startswith(SETUP_MODULES):
+            if not (self.trusts_sql or module.startswith(SETUP_MODULES)):
                 self._touch(f"SQL while connecting, from {_describe(caller)}")
             return cursor
-        if module not in ORM_MODULES:
+        if not (self.trusts_sql or module in ORM_MODULES):
             self._touch(f"raw SQL in {_describe(caller)}", by_task_sql=True)
         if cursor not in self._open_cursors:  # ``chunked_cursor`` may have called ``cursor``
             self._open_cursors.add(cursor)
@@ -359,21 +478,25 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
                 self._give_back()
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *args: Any, **kwargs: Any) -> Any:
-        if self.execute_wrappers:
+        if self.execute_wrappers and not self.trusts_sql:
             wrapper = self.execute_wrappers[0]
             wrapper = wrapper if hasattr(wrapper, "__qualname__") else type(wrapper)
             self._touch(f"the execute wrapper {wrapper.__module__}.{wrapper.__qualname__}")
         elif not self._lease.is_pinned:
-            text = str(sql).lower()
-            for name in SESSION_FUNCTIONS:
-                if name in text:
-                    self._touch(f"a query with {name!r} in it", by_task_sql=True)
+            self._check_sql(str(sql).lower())
         try:
             return execute(sql, *args, **kwargs)
         except BaseException as exc:
             if not isinstance(exc, Exception) or self._status() == ACTIVE:  # a time limit, for one
                 self._cancel_query()
             raise
+
+    def _check_sql(self, text: str) -> None:
+        for name in SESSION_LOCKS if self.trusts_sql else SESSION_FUNCTIONS:
+            if name in text:
+                self._touch(f"a query with {name!r} in it, from {_describe(sys._getframe())}", by_task_sql=True)
+        if self.trusts_sql and self.vendor != "postgresql" and BEGINS_TRANSACTION.match(text):
+            self._touch(f"a transaction that SQL has begun in {_describe(sys._getframe())}", by_task_sql=True)
 
     def _status(self) -> int | None:
         """Return PostgreSQL's transaction status, if the driver has one."""
@@ -420,6 +543,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         lease = self._lease
         in_use = lease.is_busy or lease.is_pinned or self._open_cursors or self.in_atomic_block or not self.autocommit
         if lease.connection is None or in_use:
+            return
+        if self.trusts_sql and self._status() in (IN_TRANSACTION, IN_ERROR):  # after a raw BEGIN
             return
         if lease.touched_by:
             self.close()
@@ -483,10 +608,11 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
 
 def _describe(frame: FrameType) -> str:
-    """Name the innermost function on the stack that is not Django's, and so probably the project's."""
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("django."):
+    """Name the innermost line on the stack that is neither Django's nor ours, and so probably the project's."""
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("django.", __name__)):
         frame = frame.f_back
-    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
+    code = frame.f_code
+    return f"{frame.f_globals.get('__name__')}.{code.co_qualname} ({code.co_filename}:{frame.f_lineno})"
 
 
 def _address(parameters: Mapping[str, Any]) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from greenworker.execution.interruption import OvertimeError, TimedCalls, discar
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 from greenworker.middleware.django_caches import on_cache_created
+from greenworker.middleware.django_connections import session_reused
 from greenworker.pool.base import Run
 from greenworker.settings.model import Settings
 
@@ -87,6 +88,7 @@ class DjangoRelease(AsyncRelease):
         self.use = DjangoUse()
         self.use.note()  # this thread has imported the project, and may run its tasks
         importlib.import_module("django.db.backends.signals").connection_created.connect(self.use.note, weak=False)
+        session_reused().connect(self.use.note, weak=False)
         on_cache_created(self.use.note)
 
     def _close(self) -> None:

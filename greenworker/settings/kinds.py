@@ -23,6 +23,8 @@ T = TypeVar("T")
 
 MAX_DURATION = 3_650 * units.DAY  # longer timeouts overflow the clocks of some libraries
 
+ALWAYS = "always"
+
 _TRUE = ("yes", "true", "on", "1")
 _FALSE = ("no", "false", "off", "0")
 
@@ -297,6 +299,20 @@ class Boolean(_OneLine):
 
     def format(self, value: bool) -> str:
         return "yes" if value else "no"
+
+
+@record
+class BooleanOrAlways(Boolean):
+    """Yes, no, or ALWAYS."""
+
+    metavar: str = "yes|no|always"
+    expected: str = "yes, no or always"
+
+    def parse(self, text: str) -> Any:
+        return ALWAYS if text.lower() == ALWAYS else Boolean.parse(self, text)
+
+    def format(self, value: bool | str) -> str:
+        return ALWAYS if value == ALWAYS else Boolean.format(self, bool(value))
 
 
 @record

@@ -11,6 +11,7 @@ from greenworker.settings.kinds import (
     MAX_SLOTS,
     AutoSlots,
     Boolean,
+    BooleanOrAlways,
     Choice,
     Duration,
     Integer,
@@ -235,13 +236,16 @@ class WorkerSettings:
         20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
         "How many tasks may hold connections to Django's databases at once. They borrow one for a query or a "
-        "transaction, and wait if none is free. See docs/connections.md for the extra ones of threads and stalls.",
+        "transaction, and wait if none is free. Unless this is set, a concurrency of up to 64 raises it for tasks that "
+        "keep their connections, while the server has room. See docs/connections.md.",
     )
-    share_database_connections: bool = setting(
+    share_database_connections: bool | str = setting(
         True,
-        Boolean(),
+        BooleanOrAlways(),
         "With no, each task opens its own Django connections and keeps them until it ends, as in Celery. Use that if "
-        "ORM queries leave state in the session, as in create() followed by SELECT lastval().",
+        "ORM queries leave state in the session, as in create() followed by SELECT lastval(). With always, "
+        "connections are shared even after raw SQL. Use that only if no task leaves state in its session, as behind "
+        "PgBouncer in transaction mode.",
     )
     steps: tuple[str, ...] = setting(
         (),

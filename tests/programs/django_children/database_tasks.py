@@ -5,6 +5,7 @@ import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import psycopg2
 from celery import shared_task
@@ -151,6 +152,27 @@ def wait_for_own_thread():
     time.sleep(0.2)
     with ThreadPoolExecutor(1) as executor:
         return executor.submit(run_sql, "SELECT 1").result()
+
+
+@shared_task(name="tests.query_and_wait")
+def query_and_wait(number):
+    """Run raw SQL, and wait until the test creates the file ``go``."""
+    run_sql("SELECT 1")
+    Path(f"queried-{number}").touch()
+    while not Path("go").exists():
+        time.sleep(0.05)
+
+
+@shared_task(name="tests.call_then_hold")
+def call_then_hold(seconds):
+    time.sleep(seconds)
+    run_sql(f"SELECT pg_sleep({seconds})")
+
+
+@shared_task(name="tests.leave_transaction_open")
+def leave_transaction_open():
+    transaction.atomic().__enter__()
+    return Order.objects.create().pk
 
 
 @shared_task(name="tests.hold_connection")

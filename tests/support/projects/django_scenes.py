@@ -53,8 +53,8 @@ database_pool.CHECK_INTERVAL = 0.05
 get_backend(sys.argv[1]).install_context_inheritance()
 
 
-def share(timeout: float) -> None:
-    share_connections(get_backend(sys.argv[1]), PERMITS, timeout=timeout)
+def share(timeout: float, mode: bool | str = True) -> None:
+    share_connections(get_backend(sys.argv[1]), PERMITS, timeout=timeout, share=mode)
 
 
 class Thread(threading.Thread):
@@ -352,9 +352,75 @@ def what_touches_every_session_is_named() -> None:
         for _ in range(MIN_STREAK):
             assert session_touchers() == {}
             as_task(Order.objects.count)
-    assert session_touchers() == {"default": "SQL while connecting, from __main__.run_sql"}
+    line = f"{__file__}:{run_sql.__code__.co_firstlineno + 1}"
+    assert session_touchers() == {"default": f"SQL while connecting, from __main__.run_sql ({line})"}
     as_task(Order.objects.count)
     assert session_touchers() == {}
+    with others(with_a_setting):
+        assert session_touchers()["default"].startswith("raw SQL in __main__.with_a_setting")
+
+
+def after_raw_sql(pause: Callable[[], None]) -> None:
+    run_sql("SELECT 1")
+    with transaction.atomic(), connection.execute_wrapper(lambda execute, *args: execute(*args)):
+        run_sql("SELECT set_config('app.tenant', 'a', true)")
+    pause()
+    run_sql("SELECT 1")
+
+
+def after_a_raw_begin(pause: Callable[[], None]) -> None:
+    run_sql("BEGIN")
+    order = Order.objects.create()
+    pause()
+    run_sql("COMMIT")
+    assert Order.objects.filter(pk=order.pk).exists()
+
+
+def with_an_advisory_lock(pause: Callable[[], None]) -> None:
+    run_sql("SELECT pg_advisory_lock_shared(2)")
+    pause()
+    assert evaluate("pg_advisory_unlock_shared(2)")
+
+
+def with_the_drivers_connection(pause: Callable[[], None]) -> None:
+    Order.objects.count()
+    own = connection.connection
+    Order.objects.count()
+    pause()
+    assert connection.connection is own
+
+
+def always_shares_after_raw_sql() -> None:
+    share(REFUSED, "always")
+    with others(after_raw_sql):
+        assert not is_refused()
+    kept = in_a_transaction, after_a_raw_begin, with_an_iterator, with_an_advisory_lock, with_the_drivers_connection
+    for body in kept:
+        with others(body):
+            assert is_refused(), body
+
+
+def always_sets_up_each_session_once() -> None:
+    """An execute wrapper that the receiver installs still sees the queries of all tasks, once."""
+    sessions, queries = [], []
+
+    def count_query(execute: Callable[..., Any], *args: Any) -> Any:
+        queries.append(args[0])
+        return execute(*args)
+
+    def set_up() -> None:
+        run_sql("SET statement_timeout = 54321")
+        sessions.append(connection.connection)
+        connection.execute_wrappers.append(count_query)
+
+    def body() -> list[str]:
+        return [evaluate("current_setting('statement_timeout')") for _ in range(2)]
+
+    share(TIMEOUT, "always")
+    with receiver(set_up):
+        assert [as_task(body) for _ in range(5)] == [["54321ms"] * 2] * 5
+    assert len(sessions) == 1
+    assert len(queries) == 10
 
 
 def idle_sessions_are_counted_per_server() -> None:
@@ -542,10 +608,12 @@ SCENES = [
     two_databases_crosswise,
     an_error_within_a_query,
     green_threads_that_end_without_closing,
+    always_shares_after_raw_sql,
 ]
 if not HAS_OWN_POOL:
     SCENES += [
         receivers_set_up_each_task_that_gets_a_session,
+        always_sets_up_each_session_once,
         sessions_that_the_server_has_ended_are_replaced,
         idle_sessions_are_closed,
         a_forked_process_opens_its_own_session,
