@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import posix
 import stat
@@ -100,6 +101,8 @@ def fork_keeping_hub(backend: Backend, *, again: bool = False) -> int:
     """
     is_gevent = backend.name == "gevent"
     if is_gevent and not again:
+        # The first connection would import this. Patching it reads all of sys.modules, which would copy their pages.
+        importlib.import_module("gevent.resolver.thread")
         time.sleep(1e-6)  # a timer resumes this greenlet, so the hub has no callback half done
     gc.freeze()  # or every collection would copy the pages that the two processes share
     _ForkState.keeps_hub = True

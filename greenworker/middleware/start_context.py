@@ -20,9 +20,10 @@ import gettext
 import numbers
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import takewhile
 from pathlib import PurePath
 from types import NoneType, SimpleNamespace
 from typing import Any
@@ -59,6 +60,8 @@ class StartContext(Middleware):
         """With ``keep``, only a slot's first task gets that state. The others get what the one before has left."""
         self._keep = keep
         self._slot = threading.local()
+        self._surveyed: list[str] = []  # the modules that may have thread-locals
+        self._last_surveyed = ""  # the last key of sys.modules then
         self._values: list[tuple[Callable[[Any], object], Any, Callable[[Any], Any] | None]] = []  # set, value, copy
 
     @property
@@ -67,6 +70,27 @@ class StartContext(Middleware):
 
     def uses_hook(self, hook: Hook) -> bool:
         return self._keep if hook is Middleware.after_run else super().uses_hook(hook)
+
+    def survey_modules(self, task_modules: Collection[str]) -> None:
+        """Note which modules may have thread-locals, so that ``capture`` reads only those and any newer ones.
+
+        Call before forking. Reading a module's globals changes their reference counts, and reading all would copy a
+        quarter of the memory that the processes share. A library that has no thread-local yet is taken to get none.
+        """
+        kinds = _local_classes()
+        packages = {name.partition(".")[0] for name in task_modules}
+        for name, module in list(sys.modules.items()):
+            members = _attributes(module)
+            has_local = any(issubclass(type(value), kinds) for value in members.values())
+            is_per_thread = name.partition(".")[0] in PER_THREAD_PACKAGES
+            if not is_per_thread and (has_local or _is_projects(name, members, packages)):
+                self._surveyed.append(name)
+            self._last_surveyed = name
+
+    def _modules(self) -> list[str]:
+        # No Python code runs in this expression, so no other thread can import a module meanwhile.
+        newer = list(takewhile(self._last_surveyed.__ne__, reversed(sys.modules)))
+        return [*self._surveyed, *reversed(newer)]
 
     def capture(self, task_modules: Collection[str] = (), *, alone: bool = False) -> list[str]:
         """Record the calling thread's state, replacing any earlier record. Return the names of what tasks will miss.
@@ -111,7 +135,7 @@ class StartContext(Middleware):
                 yield f"context variable {variable.name}"
 
     def _capture_locals(self, packages: Collection[str]) -> Iterator[str]:
-        for name, local, is_own in _find_locals(packages):
+        for name, local, is_own in _find_locals(self._modules(), packages):
             for attribute, value in _local_values(local).items():
                 if not _is_plain(value):
                     # Libraries reconnect in each thread, and so does a subclass's __init__.
@@ -167,22 +191,24 @@ def _has_connection(value: Any, depth: int = 2) -> bool:
 # --- thread-locals
 
 
-def _find_locals(packages: Collection[str]) -> Iterator[tuple[str, Any, bool]]:
+def _local_classes() -> tuple[type, ...]:
+    return threading.local, getattr(sys.modules.get("asgiref.local"), "Local", threading.local)
+
+
+def _is_projects(name: str, members: dict[str, Any], packages: Collection[str]) -> bool:
+    return name.partition(".")[0] in packages or "-packages/" not in str(members.get("__file__") or "-packages/")
+
+
+def _find_locals(names: Iterable[str], packages: Collection[str]) -> Iterator[tuple[str, Any, bool]]:
     """Yield the name of each thread-local, the object, and whether it is the project's rather than a library's.
 
-    This looks at the globals of all modules, and at the attributes of the project's global classes and objects.
+    This looks at the globals of these modules, and at the attributes of the project's global classes and objects.
     """
-    kinds = (threading.local, getattr(sys.modules.get("asgiref.local"), "Local", threading.local))
+    kinds = _local_classes()
     modules = {
-        name: _attributes(module)
-        for name, module in list(sys.modules.items())
-        if name.partition(".")[0] not in PER_THREAD_PACKAGES
+        name: _attributes(sys.modules.get(name)) for name in names if name.partition(".")[0] not in PER_THREAD_PACKAGES
     }
-    own = {
-        name
-        for name, members in modules.items()
-        if name.partition(".")[0] in packages or "-packages/" not in str(members.get("__file__") or "-packages/")
-    }
+    own = {name for name, members in modules.items() if _is_projects(name, members, packages)}
     seen = set()
     for module in sorted(modules, key=own.__contains__):  # libraries first: the project may import their thread-locals
         members = modules[module]

@@ -204,6 +204,8 @@ class WorkController:
             self.blueprint.apply(self)
         else:  # as in Celery, children see what steps do when they are created, but no other process's initialization
             self.blueprint.apply(self)
+            tasks = [getattr(task, "celery", task) for task in self.app.tasks.values()]
+            self.execution.start_context.survey_modules([task.__module__ for task in tasks])
             self.isolation.server.start()
             if self.isolation.in_worker:
                 worker_process_init.send(self.hostname)
