@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from functools import lru_cache
 from sys import intern
 from typing import Any
 
@@ -29,6 +30,10 @@ _scan = json.JSONDecoder().raw_decode
 _decode = fast_decoder(lambda text: _scan(text)[0])
 _decode_typed = json.JSONDecoder(object_hook=object_hook).decode
 _TYPED = '"__type__"'  # kombu's JSON marker for datetimes and similar types, which are rare in headers
+
+# Returns an equal string that was seen lately, if there is one. With ``intern``, each task's id would enlarge the
+# interpreter's table.
+shared_string = lru_cache(maxsize=256)(str)
 
 
 def encode_message(message: Mapping[str, Any]) -> str:
@@ -78,9 +83,9 @@ def envelope_of(message: dict[str, Any], body: str | bytes) -> Envelope:
 
 
 def _interned(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``fields`` with their strings interned, so that messages in memory share equal strings.
+    """Return ``fields`` with the strings that other messages in memory already have.
 
     This saves 2 KB per message. (A JSON decoder hook would also intern strings that are discarded immediately, and take
     as long as the decoding itself.)
     """
-    return {intern(name): intern(value) if type(value) is str else value for name, value in fields.items()}
+    return {intern(name): shared_string(value) if type(value) is str else value for name, value in fields.items()}

@@ -36,7 +36,6 @@ from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError,
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.green.roots.contexts import install_lazy_roots
-from greenworker.middleware.django_connections import check_sharing, share_connections
 from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
@@ -136,6 +135,8 @@ def _run(
         ),
     )
     if uses_django():  # after the fork server has started: its children use plain connections
+        from greenworker.middleware.django_connections import share_connections  # lazy: only Django projects need it
+
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
         database = share_connections(
             backend,
@@ -168,6 +169,8 @@ def _run(
 
 def _check_database_sharing(settings: Settings) -> None:
     if uses_django():
+        from greenworker.middleware.django_connections import check_sharing  # lazy: only Django projects need it
+
         check_sharing(settings.worker.share_database_connections)
 
 

@@ -11,7 +11,6 @@ from greenworker.control.node import Node
 from greenworker.green.patching import blocking_drivers
 from greenworker.isolation.process_use import process_use
 from greenworker.isolation.profiles import isolation_modes
-from greenworker.middleware.django_connections import session_touchers
 from greenworker.middleware.release import uses_django
 
 MAX_TASKS = 500
@@ -25,12 +24,20 @@ def facts(node: Node) -> dict[str, Any]:
         "file_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "open_files": len(list(Path("/proc/self/fd").iterdir())),
         "database_connections": _database_connections(node),
-        "unshared_databases": session_touchers(),
+        "unshared_databases": _unshared_databases(),
         "blocking_drivers": [str(finding) for finding in blocking_drivers(node.settings.worker.pool)],
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
         "tasks": _tasks(node),
         "failures": [{**group, "traceback": None} for group in node.history.failures()[:MAX_TASKS]],
     }
+
+
+def _unshared_databases() -> dict[str, str]:
+    if not uses_django():
+        return {}
+    from greenworker.middleware.django_connections import session_touchers  # lazy: only Django projects need it
+
+    return session_touchers()
 
 
 def _database_connections(node: Node) -> int | None:

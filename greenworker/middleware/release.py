@@ -32,7 +32,6 @@ from greenworker.execution.interruption import OvertimeError, TimedCalls, discar
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 from greenworker.middleware.django_caches import on_cache_created
-from greenworker.middleware.django_connections import session_reused
 from greenworker.pool.base import Run
 from greenworker.settings.model import Settings
 
@@ -83,6 +82,8 @@ class DjangoRelease(AsyncRelease):
 
     def __init__(self, *, keep_connections: bool = False) -> None:
         """With ``keep_connections``, it closes only those that the next task could not use."""
+        from greenworker.middleware.django_connections import session_reused  # lazy: only Django projects need it
+
         tuple(importlib.import_module("django.db").connections)  # fail at startup if Django's settings are missing
         super().__init__(self._in_own_thread, close_broken_connections if keep_connections else self._close)
         self.use = DjangoUse()

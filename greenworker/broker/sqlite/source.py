@@ -23,7 +23,7 @@ from greenworker.broker.sqlite.database import CHUNK
 from greenworker.broker.sqlite.maintenance import Maintenance
 from greenworker.broker.sqlite.projects import ForeignMessage, ProjectRouter, reclaim_side_queues
 from greenworker.broker.sqlite.store import CLAIM_BYTES, ClaimedMessage, QueueStore, Transaction, declare, parse_tag
-from greenworker.broker.virtual import decode_message, envelope_of
+from greenworker.broker.virtual import decode_message, envelope_of, shared_string
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.green.base import LoopWaiter
 from greenworker.settings.state_files import BROKER_FILE, cannot_open, wakeup_directory
@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 # Seconds that ``close`` waits for the write lock. Messages whose settlements cannot be written are redelivered.
 OUTBOX_TIMEOUT = 2.0
 SIDE_QUEUE_INTERVAL = 0.05  # seconds between polls of our side queues (projects.py) while the source is busy
+ID_MARK = "\x00"  # like the next, a character that JSON text cannot contain
+ARGUMENTS_MARK = "\x01"
 
 # Tag, settlement, queue. For REPLACED there is nothing to write: the row is deleted, or another consumer's.
 _Settled = tuple[int | str, Settlement, str]
@@ -42,14 +44,24 @@ _RETURNING = (Settlement.REQUEUE, Settlement.RELEASE)
 
 
 class SqliteStoredMessage(PredecodedMessage):
-    """A message kept in its stored form, which takes half the memory of the decoded message."""
+    """A message kept in its stored form, which takes half the memory of the decoded message.
 
-    __slots__ = ("_body", "_head")
+    The heads of one sender's messages mostly differ only in the task's id and ``argsrepr``. With marks in their place,
+    they share one string, which saves 600 bytes each.
+    """
+
+    __slots__ = ("_arguments", "_body", "_id", "_template")
 
     def __init__(self, envelope: Envelope, head: str, body: str | bytes) -> None:
         super().__init__(envelope)
-        self._head = head
+        self._id = str(envelope.headers.get("id") or ID_MARK)
+        self._arguments = str(envelope.headers.get("argsrepr") or ARGUMENTS_MARK)
+        self._template = shared_string(head.replace(self._id, ID_MARK).replace(self._arguments, ARGUMENTS_MARK))
         self._body = body
+
+    @property
+    def _head(self) -> str:
+        return self._template.replace(ARGUMENTS_MARK, self._arguments).replace(ID_MARK, self._id)
 
     @property
     def size(self) -> int:
