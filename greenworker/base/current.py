@@ -23,6 +23,7 @@ class CurrentRun(Protocol):
 def current_run() -> CurrentRun | None:
     """Return the worker's run, also within a direct or eager call of another task. None outside a worker's tasks."""
     current = CURRENT.get()
-    while hasattr(current, "outer"):
+    # Asking the object would make a Celery task's request build Celery's own, to which it delegates.
+    while hasattr(type(current), "outer"):
         current = current.outer
     return getattr(current, "run", None)

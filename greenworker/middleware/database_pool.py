@@ -435,8 +435,9 @@ class DatabasePool:
             waiting.remove(since)
 
     def _is_queueing(self, server: Hashable, now: float) -> bool:
-        oldest = min(self._connecting[server], default=now)
-        return now - oldest >= POOLER_WAIT and self.is_pooler.get(server, False)
+        if not self.is_pooler.get(server):
+            return False
+        return now - min(self._connecting[server], default=now) >= POOLER_WAIT
 
     def note_closed(self, server: Hashable) -> None:
         self._closed_at[server] = time.monotonic()

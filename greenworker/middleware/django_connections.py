@@ -191,9 +191,11 @@ def share_connections(
         }
         return type(plain.__name__, (PooledConnection, plain), members)
 
+    load_backend = functools.cache(db.utils.load_backend)
+
     def create_connection(alias: str) -> Any:
         settings = db.connections.settings[alias]
-        plain = db.utils.load_backend(settings["ENGINE"]).DatabaseWrapper
+        plain = load_backend(settings["ENGINE"]).DatabaseWrapper
         is_plain = plain.vendor in SERVERLESS_VENDORS or threading.get_ident() == main_thread
         return (plain if is_plain else pooled(plain))(settings, alias)
 
@@ -361,8 +363,6 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             if session.last_user is self._user:
                 lease.is_busy = False
                 return True
-            if session.address != _address(self.get_connection_params()):
-                return False
             self._open(lease)
         except (sys.modules["django.db"].Error, self.Database.Error) as exc:
             logger.debug("Cannot reuse a connection to database %r: %r", self.alias, exc)
@@ -408,6 +408,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             address = _address(conn_params)  # first, because some backends remove what they use
             connection = super().get_new_connection(conn_params)
             lease.session = Session(connection, self.alias, address, getattr(self, "isolation_level", None))
+        elif lease.session.address != _address(conn_params):
+            raise sys.modules["django.db"].InterfaceError("the idle session leads elsewhere")  # ``_reuse`` catches it
         elif self.vendor == "postgresql":
             self.isolation_level = lease.session.isolation_level
         return lease.session.connection
@@ -531,6 +533,12 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
         super().set_autocommit(*args, **kwargs)
         self._give_back()
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        lease = self._lease
+        is_unchanged = lease.is_busy and self.vendor == "postgresql" and lease.connection.autocommit == autocommit
+        if not is_unchanged:  # even then psycopg 3 would take 20 us
+            super()._set_autocommit(autocommit)
 
     def run_and_clear_commit_hooks(self) -> None:
         hooks, self.run_on_commit = self.run_on_commit, []  # type: ignore[has-type]

@@ -114,7 +114,8 @@ def close_django_connections() -> None:
         if hasattr(connection, "on_task_end"):  # it is pooled
             connection.on_task_end()
         _close_connection(db, connection)
-    importlib.import_module("django.core.cache").close_caches()
+    if caches := sys.modules.get("django.core.cache"):
+        caches.close_caches()
 
 
 def close_broken_connections() -> None:
