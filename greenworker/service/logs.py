@@ -23,6 +23,7 @@ from greenworker.settings.model import LogSettings
 
 COLORS = {logging.WARNING: "\033[33m", logging.ERROR: "\033[31m", logging.CRITICAL: "\033[1;31m"}
 OWN_LOGGERS = ("greenworker", "celery")  # including their children
+OUTCOME_LOGGER = "celery.app.trace"
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
 CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
@@ -300,12 +301,21 @@ class _AlwaysEnabled:
     """A logger mixin that prevents ``logging.config`` from disabling the logger.
 
     By default (``disable_existing_loggers``), dictConfig and fileConfig disable every logger that they do not mention.
-    Apps rarely intend that, and it would hide why tasks fail.
+    Apps rarely intend that, and it would hide why tasks fail. But such a project has never had a line for each success
+    in Celery, so OUTCOME_LOGGER keeps only its warnings and errors.
     """
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name != "disabled" or not value or sys._getframe(1).f_globals.get("__name__") != "logging.config":
+        if name != "disabled" or sys._getframe(1).f_globals.get("__name__") != "logging.config":
             super().__setattr__(name, value)
+        elif not value:
+            super().__setattr__(name, value)
+            vars(self).pop("isEnabledFor", None)
+        elif vars(self)["name"] == OUTCOME_LOGGER:  # not by its level, which a later configuration may set
+            vars(self)["isEnabledFor"] = self._is_enabled_for_problem
+
+    def _is_enabled_for_problem(self, level: int) -> bool:
+        return level >= logging.WARNING and bool(super().isEnabledFor(level))  # type: ignore[misc]
 
 
 @functools.cache

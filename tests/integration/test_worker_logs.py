@@ -126,6 +126,15 @@ def test_app_logging_config_does_not_hide_errors(open_scene: OpenScene) -> None:
         assert worker.stop() == 0
 
 
+def test_a_project_that_disables_celerys_logger_gets_only_its_errors(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", log={"format": "text"})
+    (scene.folder / "shop.py").write_text(load_program("worker_logs/disabling"))
+    with scene.worker(app="shop:app", arguments=["-c", "1"]) as worker:
+        scene.send_each("shop.divide", [(1,), (0,)])
+        worker.wait_for_line(r"ERROR .*Task shop.divide\[.* raised unexpected: ZeroDivisionError")
+    assert "succeeded" not in worker.output
+
+
 # --- passwords --------------------------------------------------------------------------------------------------------
 
 
