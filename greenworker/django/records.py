@@ -152,7 +152,10 @@ def _rename_markers(value: Any, rename: Callable[[str], str]) -> Any:
 
 
 def _text(time: datetime | None) -> str | None:
-    return None if time is None else time.astimezone().isoformat()
+    if time is None:
+        return None
+    aware = time.astimezone() if time.tzinfo is None else time
+    return aware.isoformat()
 
 
 def _time(text: str | None) -> datetime | None:

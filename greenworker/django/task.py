@@ -41,6 +41,17 @@ class DjangoTask(Task):
             shared["task_result"] = records.result_of(self.definition, str(context.id), call)
         return shared["task_result"]
 
+    @functools.cached_property
+    def _backend_classes(self) -> dict[str, type]:
+        return {}
+
+    def _sender(self, result: Any) -> type:
+        """Return the class of a run's backend. Asking Django would create a backend for each task."""
+        alias = result.task.backend
+        if alias not in self._backend_classes:
+            self._backend_classes[alias] = type(result.task.get_backend())
+        return self._backend_classes[alias]
+
     def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         context, now = self.request, timezone.now()
         result = self.task_result(context)
@@ -59,12 +70,12 @@ class DjangoTask(Task):
             self.app.result_store.store(records.record_of(result), stored.set)
             if not self.app.result_store.fault:  # a body that never yields would keep the writer from running
                 any(map(stored.wait, RUNNING_WAITS))
-        api.signals.task_started.send(type(result.task.get_backend()), task_result=result)
+        api.signals.task_started.send(self._sender(result), task_result=result)
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         result = self.task_result(self.request)
         records.finish(result, ResultMeta(task_id, SUCCESS, retval))
-        api.signals.task_finished.send(type(result.task.get_backend()), task_result=result)
+        api.signals.task_finished.send(self._sender(result), task_result=result)
 
     def on_retry(
         self,
@@ -91,7 +102,7 @@ class DjangoTask(Task):
             raise exc
         except BaseException:  # receivers, Django's own included, read the error from sys.exc_info()
             exc.__traceback__ = frames
-            api.signals.task_finished.send(type(result.task.get_backend()), task_result=result)
+            api.signals.task_finished.send(self._sender(result), task_result=result)
 
 
 def keeps_results(settings: Settings) -> bool:
