@@ -68,7 +68,7 @@ class DjangoUse:
         self._local = threading.local()  # keeps a thread's entry alive until the thread exits
         self.threads: WeakValueDictionary[int, set[None]] = WeakValueDictionary()
 
-    def note(self, **kwargs: Any) -> None:
+    def note(self) -> None:
         if (thread := threading.get_ident()) not in self.threads:
             self.threads[thread] = self._local.marker = set()
 
@@ -88,8 +88,8 @@ class DjangoRelease(AsyncRelease):
         super().__init__(self._in_own_thread, close_broken_connections if keep_connections else self._close)
         self.use = DjangoUse()
         self.use.note()  # this thread has imported the project, and may run its tasks
-        importlib.import_module("django.db.backends.signals").connection_created.connect(self.use.note, weak=False)
-        session_reused().connect(self.use.note, weak=False)
+        _call_before_send(importlib.import_module("django.db.backends.signals").connection_created, self.use.note)
+        _call_before_send(session_reused(), self.use.note)
         on_cache_created(self.use.note)
 
     def _close(self) -> None:
@@ -105,6 +105,17 @@ class DjangoRelease(AsyncRelease):
             yield
             if context in SyncToAsync.context_to_thread_executor:  # it was used
                 await sync_to_async(close_django_connections)()
+
+
+def _call_before_send(signal: Any, call: Callable[[], None]) -> None:
+    """Have one of Django's signals make ``call`` first. Sentry would wrap a receiver in a span, for each task."""
+    send = signal.send
+
+    def call_and_send(sender: Any, **named: Any) -> Any:
+        call()
+        return send(sender, **named)
+
+    signal.send = call_and_send
 
 
 def close_django_connections() -> None:

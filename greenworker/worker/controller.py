@@ -31,6 +31,7 @@ from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
+from greenworker.middleware.start_context import StartContext
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
 from greenworker.scheduling.gates.database import DatabaseGate
@@ -74,6 +75,7 @@ class TaskExecution(Protocol):
 
     running: RunningTasks
     database_gate: DatabaseGate | None  # None unless the pool is green
+    start_context: StartContext
 
     def prepare_project(self) -> None: ...
 

@@ -432,6 +432,13 @@ def idle_sessions_are_counted_per_server() -> None:
     wait_until(lambda: evaluate("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'aliases'") <= PERMITS)
 
 
+def a_session_is_not_reused_after_the_settings_have_changed() -> None:
+    share(TIMEOUT)
+    assert as_task(lambda: evaluate("current_setting('application_name')")) != "other"
+    with mock.patch.dict(connection.settings_dict, OPTIONS={"application_name": "other"}):
+        assert as_task(lambda: evaluate("current_setting('application_name')")) == "other"
+
+
 def a_refusal_is_an_error_if_no_connection_is_ours() -> None:
     share(TIMEOUT)
     with (
@@ -621,6 +628,7 @@ if not HAS_OWN_POOL:
         the_overflow_is_bounded,
         a_backend_that_gets_the_drivers_connection_shares_nothing,
         idle_sessions_are_counted_per_server,
+        a_session_is_not_reused_after_the_settings_have_changed,
         a_refusal_is_an_error_if_no_connection_is_ours,
         the_connections_of_threads_have_a_ceiling,
         threads_that_outlive_their_tasks_count_as_one,
