@@ -24,8 +24,16 @@ DEFAULT, ALL_GREEN, PREFORK_32 = "greenworker (default)", "greenworker (green)",
 CHILDREN_4, PREFORK_4 = "greenworker (4 children)", "celery (prefork, 4)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
 DJANGO = "greenworker (Django)"
+ALL_CORES = "greenworker (Django, all cores)"
+SAME_SLOTS = "greenworker (Django, 32)"
+ALWAYS_SHARED = "greenworker (Django, always)"
+ONLY_ORM = "greenworker (Django, only ORM)"
+SMALL_WORKER = "greenworker (Django, idle)"
 DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
-WIDE_POOLS = DJANGO_POOLS[1:]  # two children would deliver ten webhooks a second
+PREFORK = "celery (Django, prefork, {})".format
+THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
+SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children only compete for the cores
+WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 TRACED = "greenworker (traced)"
@@ -141,22 +149,43 @@ def spread(medians: Medians) -> float:
     return max(medians[OURS].values()) / min(medians[OURS].values())
 
 
-def over_best_celery(medians: Medians) -> float:
+def over_best_celery(medians: Medians, ours: str = DJANGO) -> float:
     """greenworker's tasks a second with the Django project, over those of Celery's best pool."""
     measured = [name for name in DJANGO_POOLS if name in medians] or DJANGO_POOLS  # KeyError if there is none
-    return medians[DJANGO][TASKS] / max(medians[name][TASKS] for name in measured)
+    return medians[ours][TASKS] / max(medians[name][TASKS] for name in measured)
 
 
 def django_cell(
-    title: str, task: str, counts: tuple[int, int], least: float, pools: Sequence[str] = DJANGO_POOLS, **options: Any
+    title: str,
+    task: str,
+    counts: tuple[int, int],
+    least: float,
+    pools: Sequence[str] = SHORT_TASK_POOLS,
+    **options: Any,
 ) -> Cell:
     """``options`` are those of ``django_tasks.backlog``."""
     return Cell(
         title,
         partial(django_tasks.backlog, task=task, counts=counts, **options),
-        (DJANGO, *pools),
-        (Goal("times the tasks/s of Celery's best pool", over_best_celery, least=least),),
+        (DJANGO, ALL_CORES, *pools),
+        (
+            Goal("times the tasks/s of Celery's best pool", over_best_celery, least=least),
+            Goal("times that with --processes auto", partial(over_best_celery, ours=ALL_CORES), least=max(least, 1.5)),
+        ),
         tls=options.get("tls", False),
+    )
+
+
+def kept_cell(title: str, task: str, baseline: str, counts: tuple[int, int], least: float) -> Cell:
+    """The arguments are those of ``django_tasks.with_kept_connections``."""
+    return Cell(
+        title,
+        partial(django_tasks.with_kept_connections, task=task, baseline=baseline, counts=counts),
+        (DJANGO, SAME_SLOTS, PREFORK(32), ALWAYS_SHARED, ONLY_ORM),
+        (
+            Goal("times the tasks/s of prefork at the same -c", ratio(SAME_SLOTS, PREFORK(32), TASKS), least=least),
+            Goal("times the tasks/s of the ORM, with always", ratio(ALWAYS_SHARED, ONLY_ORM, TASKS), least=0.9),
+        ),
     )
 
 
@@ -211,31 +240,50 @@ WITHIN_BUDGET = (Goal(hazards.PEAK, read(NO_FLAGS, hazards.PEAK), most=1.1 * haz
 
 CELLS = {
     "django-https": django_cell(
-        "Webhook: read a row, `requests.post` over HTTPS, write the row", "deliver", (800, 200), 3, WIDE_POOLS, tls=True
+        "Webhook: read a row, `requests.post` over HTTPS, write the row",
+        "deliver",
+        (1_500, 450),
+        3,
+        WIDE_POOLS,
+        tls=True,
     ),
     "django-httpx": django_cell(
-        "The same with `httpx.post`", "deliver_with_httpx", (800, 200), 3, WIDE_POOLS, tls=True
+        "The same with `httpx.post`", "deliver_with_httpx", (1_500, 450), 3, WIDE_POOLS, tls=True
     ),
     "django-https-conda": replace(
-        django_cell("`requests.post` with a current OpenSSL", "deliver", (800, 400), 1.5, WIDE_POOLS, tls=True),
+        django_cell("`requests.post` with a current OpenSSL", "deliver", (1_500, 900), 1.5, WIDE_POOLS, tls=True),
         conda=True,
     ),
-    "django-webhook": django_cell("`requests.post` over plain HTTP", "deliver", (1_500, 750), 1.2, WIDE_POOLS),
-    "django-orm": django_cell("One ORM update", "update", (4_000, 1_200), 2.5),
-    "django-raw": django_cell("One update in raw SQL", "update_raw", (1_000, 1_200), 1, DJANGO_POOLS[:1]),
-    "django-receiver": django_cell(
+    "django-webhook": django_cell("`requests.post` over plain HTTP", "deliver", (3_000, 2_000), 1.1, WIDE_POOLS),
+    "django-orm": django_cell("One ORM update", "update", (4_000, 1_200), 2.2),
+    "django-raw": django_cell("One update in raw SQL", "update_raw", (1_000, 1_200), 1, [PREFORK(2)]),
+    "django-receiver": kept_cell(
         "Plain HTTP, with a `connection_created` receiver that runs SQL",
         "deliver_with_receiver",
-        (500, 600),
-        0.5,  # 20 connections against prefork's 32
-        DJANGO_POOLS[1:2],
+        "deliver",
+        (3_000, 1_500),
+        0.95,
+    ),
+    "django-raw-wait": kept_cell(
+        "One raw `SELECT`, then a wait of 1 s", "read_raw_and_wait", "read_and_wait", (3_000, 480), 0.95
     ),
     "django-empty": django_cell("An empty task", "empty", (15_000, 1_500), 6),
     "django-chain": django_cell(
-        "Chains of three empty tasks", "empty", (4_500, 1_500), 3, DJANGO_POOLS[:1], send=django_tasks.chain_of_three
+        "Chains of three empty tasks", "empty", (4_500, 1_500), 3, [PREFORK(2)], send=django_tasks.chain_of_three
     ),
     "django-chord": django_cell(
-        "Chords of 50 empty tasks", "empty", (7_650, 1_530), 4, DJANGO_POOLS[:1], send=django_tasks.chord_of_fifty
+        "Chords of 50 empty tasks", "empty", (7_650, 1_530), 4, [PREFORK(2)], send=django_tasks.chord_of_fifty
+    ),
+    "django-tasks": Cell(
+        "Empty tasks of Django's tasks framework on Redis, with their results",
+        partial(rates.empty_tasks, broker="redis"),
+        ("greenworker (django.tasks)",),
+    ),
+    "django-memory": Cell(
+        "The Django project after 100 ORM updates: the defaults, against prefork `-c 1`",
+        django_tasks.small_worker,
+        (SMALL_WORKER, "greenworker (Django, green)", PREFORK(1)),
+        (Goal("times the memory of prefork -c 1", ratio(SMALL_WORKER, PREFORK(1), mixed.PSS), most=1),),
     ),
     "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
     "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),

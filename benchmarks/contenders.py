@@ -32,6 +32,7 @@ class Contender:
     ``package`` is the one whose version is told, where it is not named as the environment.
     ``processes``: how many its command says; then it may use all processors, also those of the brokers.
     ``all_processors``: it may use them although its command says no such number.
+    ``is_baseline``: it runs a cell's simpler task, which shows the most that the others could reach.
     """
 
     environment: str
@@ -43,6 +44,7 @@ class Contender:
     package: str = ""
     processes: int = 0
     all_processors: bool = False
+    is_baseline: bool = False
 
     def with_events(self) -> Contender:
         """The same with task events, if it has flags for them."""
@@ -69,9 +71,27 @@ _CELERY = Contender(
     # With gevent, it else waits 0.1 s after each message for heartbeats on the connection that carries events.
     events="-E broker.heartbeat=0",
 )
-SHOP_POOLS = {"prefork": (2, 32), "threads": (64,), "gevent": (90,)}  # PostgreSQL would refuse a hundred connections
+_SHOP = Contender("greenworker", f"greenworker {SHOP}", all_processors=True)
+# Without the test tools of .venv, of which httpcore and redis-py would import trio and OpenTelemetry
+_LEAN_SHOP = replace(_SHOP, environment="greenworker-lean", package="greenworker")
+# PostgreSQL would refuse a hundred connections.
+SHOP_POOLS = {"prefork": (1, 2, 32, 48, 64, 90), "threads": (64,), "gevent": (90,)}
 CONTENDERS = {
-    "greenworker (Django)": Contender("greenworker", f"greenworker {SHOP}", all_processors=True),
+    "greenworker (Django)": _SHOP,
+    "greenworker (Django, all cores)": replace(_SHOP, command=f"{_SHOP.command} --processes auto"),
+    "greenworker (Django, 32)": replace(_SHOP, command=f"{_SHOP.command} -c 32"),
+    "greenworker (Django, always)": replace(
+        _SHOP, command=f"{_SHOP.command} --worker-share-database-connections always"
+    ),
+    "greenworker (Django, only ORM)": replace(_SHOP, is_baseline=True),
+    "greenworker (Django, idle)": _LEAN_SHOP,
+    "greenworker (Django, green)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --isolation green"),
+    "greenworker (django.tasks)": Contender(
+        "greenworker",
+        "greenworker worker -A benchmarks.apps.native_django.settings -l WARNING",
+        app="native_django.client",
+        tasks=8_000,
+    ),
     **{
         f"celery (Django, {pool}, {size})": Contender(
             "celery-django",

@@ -18,6 +18,7 @@ from benchmarks.stand import Stand
 from benchmarks.trial import Figures, Trial
 
 ROWS = 1_000
+SMALL_BACKLOG = 100
 MEASURED_SHARE = 0.97  # of the backlog; Celery's gevent pool leaves its last few messages for a long time
 TIMEOUT = 120.0
 
@@ -65,6 +66,21 @@ def backlog(
                 before = Sample.take(worker, tally)
                 worker.expect("the backlog to end", lambda: tally.ended >= count * MEASURED_SHARE, TIMEOUT)
                 return {**before.until(Sample.take(worker, tally)), PSS: worker.pss_bytes() / MEGABYTE}
+
+
+def with_kept_connections(trial: Trial, *, task: str, baseline: str, counts: tuple[int, int]) -> Figures:
+    """Drain a backlog of a task that runs raw SQL, or of ``baseline``, which does the same with only the ORM.
+
+    ``counts`` are its sizes for workers that share their connections in that task, and for those that do not.
+    """
+    contender = trial.contender
+    count = counts[0 if contender.is_baseline or contender.command.endswith("always") else 1]
+    return backlog(trial, task=baseline if contender.is_baseline else task, counts=(count, count))
+
+
+def small_worker(trial: Trial) -> Figures:
+    """The memory of all processes of a worker that has run a few short tasks."""
+    return {PSS: backlog(trial, task="update", counts=(SMALL_BACKLOG, SMALL_BACKLOG))[PSS]}
 
 
 def _send_copies(stand: Stand, task: str, count: int) -> None:

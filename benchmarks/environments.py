@@ -25,7 +25,8 @@ OWN = "greenworker"
 CONDA = "+conda"
 FOLDER = REPOSITORY / ".bench"
 DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
-FOR_COMMITS = ("packaging", "redis", *DJANGO)  # not the extra "redis", which may refuse the version in .venv
+# Not the extra "redis", which may refuse the version in .venv
+FOR_COMMITS = ("packaging", "redis", "django-tasks", *DJANGO)
 REQUIREMENTS = {
     "arq": ("arq",),
     "celery": ("celery[redis]", "gevent"),

@@ -7,7 +7,17 @@ from functools import partial
 from html import escape
 
 from benchmarks import record
-from benchmarks.cells import CELLS, DJANGO, DJANGO_POOLS, NO_FLAGS, OURS, over_best_celery
+from benchmarks.cells import (
+    ALL_CORES,
+    CELLS,
+    DJANGO,
+    DJANGO_POOLS,
+    NO_FLAGS,
+    OURS,
+    SAME_SLOTS,
+    THREADED_POOLS,
+    over_best_celery,
+)
 from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
 from benchmarks.mixed import PSS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
@@ -42,8 +52,9 @@ TEXT = """\
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
 It sets `CONN_MAX_AGE` and `CELERY_DB_REUSE_MAX`, so that Celery reuses its database connections. Celery's gevent pool
-runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults; the other
-columns are Celery's pools. Tasks per second, and the memory of all processes (PSS):
+runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults, in one
+process or in one for each core. The other columns are Celery's pools, with the best `-c` that was tried for prefork: up
+to 90 for the webhooks. Tasks per second, and the memory of all processes (PSS):
 
 {django}
 
@@ -56,9 +67,10 @@ avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, i
 
 Every worker runs with OpenSSL's default configuration, so the key exchange is X25519, and the server sends one P-256
 certificate. Costlier handshakes narrow the lead: with an `OPENSSL_CONF` that prefers P-384, the first two rows are 2.8
-and 2.7 times Celery's best (medians of five rounds). greenworker runs these tasks on one core, and Celery's prefork and
-thread pools use both.
-{overload}{hazards}
+and 2.7 times Celery's best (medians of five rounds). One process of greenworker runs these tasks on one core, and
+Celery's prefork and thread pools use both. With more cores and enough memory, prefork overtakes one process: set
+`--processes auto` there.
+{kept}{overload}{hazards}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
@@ -88,6 +100,17 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
   and the Django projects.
 
 Measured on {places}.
+"""
+KEPT = """
+## Tasks that keep their connection
+
+Raw SQL makes a task keep its database connection, unless you set `share_database_connections = always`: see
+[Connection pools](connections.md#tasks-that-keep-their-connections). The last column is the same task without raw SQL.
+Tasks per second, from the start of the first:
+
+| Task | greenworker | greenworker `-c 32` | prefork `-c 32` | greenworker, `always` | only the ORM | `scripts/bench` |
+|---|---:|---:|---:|---:|---:|---|
+{rows}
 """
 OVERLOAD = """
 ## Tasks written for prefork
@@ -133,10 +156,13 @@ def _page(cells: Mapping[str, Measured]) -> str:
     others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
     hazards = {name: cell for name, cell in overload.items() if LOST in cell.medians().get(NO_FLAGS, ())}
     overload = {name: cell for name, cell in overload.items() if name not in hazards}
+    kept = {name: cell for name, cell in django.items() if SAME_SLOTS in cell.contenders}
+    django = {name: cell for name, cell in django.items() if name not in kept}
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     return TEXT.format(
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         django="\n".join(_django_rows(django)),
+        kept=KEPT.format(rows="\n".join(_kept_rows(kept))) if kept else "",
         overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
         drawn=CELLS[DRAWN].title,
         table="\n".join(_rows(others)),
@@ -158,18 +184,34 @@ def _title(name: str, cell: Measured) -> str:
 
 def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
     """A row for each task of the Django project, and a column for each of Celery's pools."""
-    pools = [
-        name.removeprefix("celery (Django, ").removesuffix(")").replace(", ", " `-c ") + "`" for name in DJANGO_POOLS
-    ]
-    yield f"| Task | greenworker | {' | '.join(pools)} | times Celery's best | `scripts/bench` |"
-    yield f"|---|{'---:|' * (len(pools) + 2)}---|"
+    pools = " | ".join(_pool(name) for name in THREADED_POOLS)
+    yield f"| Task | greenworker | `--processes auto` | prefork | {pools} | times Celery's best | `scripts/bench` |"
+    yield f"|---|{'---:|' * (len(THREADED_POOLS) + 4)}---|"
     for name, cell in measured.items():
         medians = cell.medians()
-        if DJANGO in medians and len(medians) > 1:
-            failed = dict.fromkeys(cell.contenders, "failed")
-            ran = {who: f"{number(each[TASKS])} ({number(each[PSS])} MB)" for who, each in medians.items()}
-            figures = [(failed | ran).get(who, "") for who in (DJANGO, *DJANGO_POOLS)]
-            yield f"| {_title(name, cell)} | {' | '.join(figures)} | {over_best_celery(medians):.1f} | `{name}` |"
+        if DJANGO not in medians or medians.keys().isdisjoint(DJANGO_POOLS):
+            continue
+        failed = dict.fromkeys(cell.contenders, "failed")
+        ran = {who: f"{number(each[TASKS])} ({number(each[PSS])} MB)" for who, each in medians.items()}
+        prefork = max((who for who in medians if "prefork" in who), key=lambda who: medians[who][TASKS], default="")
+        if prefork:
+            ran[prefork] += _pool(prefork).replace("prefork", " at")
+        figures = [(failed | ran).get(who, "") for who in (DJANGO, ALL_CORES, prefork, *THREADED_POOLS)]
+        ratios = [f"{over_best_celery(medians, who):.1f}" for who in (DJANGO, ALL_CORES) if who in medians]
+        yield f"| {_title(name, cell)} | {' | '.join(figures)} | {' and '.join(ratios)} | `{name}` |"
+
+
+def _pool(contender: str) -> str:
+    """One of Celery's pools with its concurrency, as a heading."""
+    return contender.removeprefix("celery (Django, ").removesuffix(")").replace(", ", " `-c ") + "`"
+
+
+def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    """A row for each task that keeps its connection."""
+    for name, cell in measured.items():
+        rates = {who: number(each[TASKS]) for who, each in cell.medians().items()}
+        figures = [rates.get(who, "failed") for who in CELLS[name].contenders]
+        yield f"| {_title(name, cell)} | {' | '.join(figures)} | `{name}` |"
 
 
 def _overload_rows(

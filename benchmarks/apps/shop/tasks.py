@@ -1,5 +1,6 @@
 """The measured tasks. Each gets the primary key of a row."""
 
+import time
 from typing import Any
 
 import httpcore  # noqa: F401 - or httpx would import it in each child, within the measured time
@@ -41,6 +42,24 @@ def set_timeout(connection: Any, **kwargs: Any) -> None:
 def deliver_with_receiver(pk: int) -> int:
     connection_created.connect(set_timeout)  # here, so that it affects no other benchmark
     return deliver.run(pk)
+
+
+@shared_task(name="read_and_wait")
+def read_and_wait(pk: int) -> None:
+    tally.begin()
+    Webhook.objects.get(pk=pk)
+    time.sleep(1)
+    tally.end()
+
+
+@shared_task(name="read_raw_and_wait")
+def read_raw_and_wait(pk: int) -> None:
+    tally.begin()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT url FROM shop_webhook WHERE id = %s", (pk,))
+        cursor.fetchone()
+    time.sleep(1)
+    tally.end()
 
 
 @shared_task(name="update_raw")

@@ -108,19 +108,21 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("rounds", [2, 3])
 def test_row_shows_openssl_and_memory_and_needs_three_rounds(rounds: int) -> None:
-    ours, prefork, threads, gevent = CELLS["django-https"].contenders
+    ours, all_cores, prefork, best_prefork, *_, threads, gevent = CELLS["django-https"].contenders
     contenders = {
         who: Rounds("1.0", who, [{TASKS: rate, mixed.PSS: megabytes}] * count, openssl="3.0.19")
         for who, rate, megabytes, count in [
             (ours, 90, 150, 3),
-            (prefork, 20, 900, 3),
+            (all_cores, 120, 250, 3),
+            (prefork, 18, 600, 3),
+            (best_prefork, 20, 900, 3),
             (threads, 30, 80, rounds),
             (gevent, 0, 0, 0),
         ]
     }
     cell = Measured("2026-01-01", "a machine", "", contenders)
     text = page.files({**record.read(), "django-https": cell})[page.PAGE]()
-    row = " (OpenSSL 3.0.19) | 90 (150 MB) |  | 20 (900 MB) | 30 (80 MB) | failed | 3.0 | `django-https` |"
+    row = "3.0.19) | 90 (150 MB) | 120 (250 MB) | 20 (900 MB) at `-c 48` | 30 (80 MB) | failed | 3.0 and 4.0 |"
     assert (row in text) == (rounds == 3)
 
 
