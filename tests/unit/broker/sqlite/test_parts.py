@@ -12,10 +12,10 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
-from greenworker.broker.sqlite.source import QueueOrder
+from greenworker.broker.sqlite.source import QueueOrder, SqliteStoredMessage
 from greenworker.broker.sqlite.store import parse_tag, topic_matches
 from greenworker.broker.sqlite.wakeup import WakeupNotifier, WakeupSocket
-from greenworker.broker.virtual import decode_message, envelope_of
+from greenworker.broker.virtual import decode_message, encode_message, envelope_of
 from greenworker.errors import EncodeError
 from tests.support.queue_file import envelope
 
@@ -168,3 +168,11 @@ def test_notify_removes_socket_of_dead_process(tmp_path: Path) -> None:
     ringer.notify()
     ringer.close()
     assert list(tmp_path.iterdir()) == [tmp_path / "no socket"]
+
+
+@pytest.mark.parametrize("task_id", ["a1", "id", "", None, 7, "\x00", "\x01", 'with "quotes"'])
+@pytest.mark.parametrize("argsrepr", ["(1,)", "('a1',)", "", None, "\x00", "\x01", ":"])
+def test_a_held_message_returns_its_head_unchanged(task_id: object, argsrepr: object) -> None:
+    head = encode_message({"headers": {"id": task_id, "root_id": task_id, "argsrepr": argsrepr}, "properties": {}})
+    held = SqliteStoredMessage(envelope_of(decode_message(head), b"body"), head, b"body")
+    assert held.raw == (head, b"body")
