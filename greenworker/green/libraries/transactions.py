@@ -38,9 +38,6 @@ class TransactionOwner:
         # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
         if not self._is_global and run.frame() is not None:
             return
-        if self._owner is None and not self._queue.locked():
-            self._owner = run
-            return
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
             if run is self._owner:
                 return
