@@ -404,6 +404,8 @@ class DatabasePool:
         """Return the most recently used idle session of ``alias``. The caller must have a permit."""
         with self._lock:
             idle = self._idle[server]
+            if idle and idle[-1].alias == alias:
+                return idle.pop()
             session = next((each for each in reversed(idle) if each.alias == alias), None)
             if session is not None:
                 idle.remove(session)

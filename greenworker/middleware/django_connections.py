@@ -56,6 +56,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_POOL_SIZE = 4  # psycopg_pool's default size for Django's own pool
 OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
+POLL_AFTER = 0.002  # seconds of idleness after which a session's socket is checked for the server's goodbye
 PING_AFTER = 1.0  # seconds of idleness after which a session is tested before it is used
 CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 MIN_STREAK = 10  # sessions in a row that the same code must touch to be reported
@@ -355,10 +356,11 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         """Connect with an idle session. Return False if it is dead or does not suit this task."""
         self._lease = lease = Lease(session.connection, session, is_busy=True)
         fileno = getattr(session.connection, "fileno", None)
+        idle_for = time.monotonic() - session.idle_since
         try:
-            if fileno is not None and self.shared_pool.has_input(fileno()):
+            if fileno is not None and idle_for > POLL_AFTER and self.shared_pool.has_input(fileno()):
                 return False
-            if (fileno is None or time.monotonic() - session.idle_since > PING_AFTER) and not super().is_usable():
+            if (fileno is None or idle_for > PING_AFTER) and not super().is_usable():
                 return False
             if session.last_user is self._user:
                 lease.is_busy = False
