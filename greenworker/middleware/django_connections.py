@@ -429,7 +429,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         """Send a new session's first query, unless it is known that no pooler can make it wait."""
         pool = self.shared_pool
         server = self._permit.holders[self]
-        if pool.is_pooler.get(server, True):
+        if pool.is_pooler.get(server, True) and hasattr(session.connection, "info"):  # both psycopgs have it
             with pool.connecting(server):
                 pool.is_pooler[server] = is_behind_pooler(session.connection)
 
