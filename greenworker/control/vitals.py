@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import greenworker
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Timer
-from greenworker.base.resources import resident_bytes
+from greenworker.base.resources import cpu_count, resident_bytes
 from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
@@ -159,7 +159,8 @@ class Vitals:
         """Return the vitals as JSON-compatible data. Times are in seconds.
 
         ``queues`` has the history of each consumed queue, latest first: how long ago, the backlog then, and the tasks
-        that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately.
+        that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately,
+        and ``spare_cpus`` the number of CPUs beyond one for each worker process.
         """
         assert self._isolation is not None
         node, now, children = self._node, time.monotonic(), self._isolation()
@@ -180,6 +181,7 @@ class Vitals:
             "busy": node.pool.busy,
             "waiting_for_child": children["waiting"],
             "cpu": (points[0].cpu - earlier.cpu) / max(points[0].time - earlier.time, INTERVAL),
+            "spare_cpus": max(0, cpu_count() - (node.settings.worker.processes or 1)),
             "long_runs": self._long_runs.check(longest),
             "queues": queues,
             "tasks": self._tasks(ended_at, longest, children["tasks"]),

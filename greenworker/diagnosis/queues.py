@@ -32,13 +32,15 @@ BOTTLENECKS = {
     "limit_store": ("the limit store, which does not answer", "restore it; the workers' logs have the error"),
     "pool": (
         "the database pool",
-        "shorten the transactions, or raise [worker] database_connections or the pool's size",
+        "shorten the transactions, or raise [worker] database_connections or the pool's size. After raw SQL, see "
+        "share_database_connections",
     ),
     "database": ("a row lock or a slow query", "shorten that transaction or query; more workers will not help"),
     "both": (
         "a row lock or a slow query that fills the database pool",
         "shorten it; enlarge the pool if it is no lock",
     ),
+    "loop": ("the event loop, which uses only one core", "set --processes auto, to run one on each core"),
     "cpu": ("CPU", "add cores or machines, and use them with --processes or more workers"),
     "children": ("the number of child processes", "raise [worker] children, or add workers"),
     "slots": ("the number of slots", "raise concurrency (-c), or add workers"),
@@ -181,10 +183,12 @@ def _cause(found: Deployment, node: Row, queue: str, sample: Mapping[str, int]) 
         name = max(tasks, key=lambda key: (tasks[key]["waiting"].get(queue, 0), sample.get(key, 0)))
     task = tasks[name]
     signs = {task["held_by"], task["waits_for"]}
+    is_loop_busy = node["cpu"] >= CPU_BOUND and not task["in_children"]
     holds = {
         "rate": "rate" in signs,
         "stuck": level_of(task, found.usual(name)) == PROBLEM,
-        "cpu": "cpu" in signs or (node["cpu"] >= CPU_BOUND and not task["in_children"]),
+        "loop": is_loop_busy and node.get("spare_cpus"),  # older nodes do not say
+        "cpu": "cpu" in signs or is_loop_busy,
         "both": signs == {"pool", "database"},
         "pool": "pool" in signs,
         "database": "database" in signs,

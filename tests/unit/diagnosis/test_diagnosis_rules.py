@@ -164,6 +164,8 @@ def test_backlog(case):
     [
         ({}, {}, "the number of slots"),
         ({}, {"cpu": 0.97}, "CPU"),
+        ({}, {"cpu": 0.97, "spare_cpus": 0}, "CPU"),
+        ({}, {"cpu": 0.97, "spare_cpus": 7}, "the event loop"),
         ({"in_children": True, "waits_for": "cpu"}, {"slots": 99, "waiting_for_child": 8}, "CPU"),
         ({"in_children": True}, {"slots": 99, "waiting_for_child": 8}, "the number of child processes"),
         ({"held_by": "limit"}, {"slots": 99}, "the concurrency limit of a"),
