@@ -35,12 +35,12 @@ class RedisMessage:
 class RedisStoredMessage(PredecodedMessage):
     """Holds a message as its raw text, which takes half the memory of the decoded form."""
 
-    __slots__ = ("_queue", "_raw")
+    __slots__ = ("_raw", "queue")
 
     def __init__(self, envelope: Envelope, raw: bytes, queue: str) -> None:
         super().__init__(envelope)
         self._raw = raw
-        self._queue = queue
+        self.queue = queue
 
     @property
     def size(self) -> int:
@@ -48,10 +48,10 @@ class RedisStoredMessage(PredecodedMessage):
 
     @property
     def raw(self) -> tuple[bytes, str]:
-        return self._raw, self._queue
+        return self._raw, self.queue
 
     def decode_again(self) -> Envelope:
-        return unpack(self._raw, self._queue).envelope
+        return unpack(self._raw, self.queue).envelope
 
 
 def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:

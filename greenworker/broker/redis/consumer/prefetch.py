@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from greenworker.broker.delivery import Channel, Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.redis.consumer.connections import KeyErrorLog
 from greenworker.broker.redis.consumer.session import QueueQuota, RedisSession, TakeCall, TakenMessage, TakeResult
 from greenworker.broker.redis.message import RedisStoredMessage, unpack
@@ -39,7 +39,7 @@ class Prefetcher:
         self._separate = strict_order and not by_priority
         self._specs: dict[str, QueueSpec] = {}  # the consumed queues, in order
         self._credits: dict[str, int] = {}  # queue -> credit in the weighted round robin (see scripts.TAKE)
-        self._unsettled: dict[str, TakenMessage] = {}  # by tag
+        self._unsettled: dict[str, TakenMessage | RedisStoredMessage] = {}  # by tag
         self._bytes = 0  # total size of the unsettled messages
         self._unsettled_by_queue: Counter[str] = Counter()  # queue -> number of its unsettled messages
         self._arrived: deque[TakenMessage] = deque()  # taken from Redis, but not dispatched yet
@@ -99,7 +99,7 @@ class Prefetcher:
         leaving = [self._unsettled[tag] for tag in settling if tag in self._unsettled]
         free_bytes = self.prefetch_bytes - self._bytes
         if free_bytes <= 0:
-            free_bytes += sum(len(message.raw) for message in leaving)
+            free_bytes += sum(message.size for message in leaving)
             if free_bytes <= 0:
                 return None
         capacities = self._capacities(Counter(message.queue for message in leaving))
@@ -144,12 +144,16 @@ class Prefetcher:
             taken = self._arrived.popleft()
             received = unpack(taken.raw, taken.queue)
             envelope = received.envelope
-            readable = envelope.body is not taken.raw  # if not, keep the envelope: decoding again would log again
+            content: Envelope | RedisStoredMessage = envelope
+            if envelope.body is not taken.raw:  # otherwise it is unreadable, and decoding again would log again
+                content = RedisStoredMessage(envelope, taken.raw, taken.queue)
+                if taken.tag in self._unsettled:
+                    self._unsettled[taken.tag] = content  # which frees ``taken``
             on_delivery(
                 Delivery(
                     tag=taken.tag,
                     queue=taken.queue,
-                    content=RedisStoredMessage(envelope, taken.raw, taken.queue) if readable else envelope,
+                    content=content,
                     exchange=received.exchange,
                     routing_key=taken.fetched_from or received.routing_key,
                     redelivered=received.redelivered,
@@ -199,7 +203,7 @@ class Prefetcher:
             message = self._unsettled.pop(tag, None)
             if message is not None:
                 self._unsettled_by_queue[message.queue] -= 1
-                self._bytes -= len(message.raw)
+                self._bytes -= message.size
 
     def clear(self) -> None:
         """Forget all messages, because the session has ended."""

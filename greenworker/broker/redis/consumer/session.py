@@ -62,6 +62,10 @@ class TakenMessage:
     raw: bytes
     fetched_from: str = ""
 
+    @property
+    def size(self) -> int:
+        return len(self.raw)
+
 
 @record
 class TakeCall:
