@@ -9,7 +9,6 @@ from __future__ import annotations
 import heapq
 import logging
 import re
-import sysconfig
 import threading
 import time
 from collections import Counter, defaultdict, deque
@@ -30,7 +29,6 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
 from greenworker.green.block_timer import cpu_wait
 from greenworker.green.stacks import Location
-from greenworker.isolation.children import ChildProcess
 from greenworker.protocol.results import SUCCESS
 from greenworker.watchdog.loop_monitor import locations
 
@@ -53,7 +51,8 @@ _WAITS = {
     ),
 }
 _NOT_THE_TASK = (f"{Path(greenworker.__file__).parent}/", "-packages/celery/")
-_NOT_THE_PROJECT = (*_NOT_THE_TASK, "-packages/", f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+_STANDARD_LIBRARY = f"{Path(heapq.__file__).parent}/"  # importing sysconfig would take 160 KB
+_NOT_THE_PROJECT = (*_NOT_THE_TASK, "-packages/", _STANDARD_LIBRARY, "<frozen ")
 
 
 class Point(NamedTuple):
@@ -256,7 +255,7 @@ def _where(requests: Sequence[Request]) -> dict[str, str | None]:
     for request in requests:
         stack = locations(request)
         causes = (cause for cause, paths in _WAITS.items() if any(paths.search(each[0]) for each in stack))
-        is_computing = isinstance(request.child, ChildProcess) and request.child.is_computing()
+        is_computing = request.child is not None and request.child.is_computing()
         seen["cpu" if is_computing else next(causes, None), _line(stack)] += 1
     if not seen:
         return {"waits_for": None, "line": None}

@@ -120,6 +120,8 @@ class Child(Protocol):
 
     def throw(self, exc: BaseException) -> bool: ...
 
+    def is_computing(self) -> bool: ...
+
 
 class Request:
     """A task message in this worker. A task may name a subclass as its ``Request``.

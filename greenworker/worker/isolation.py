@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from greenworker.app.app import App
 from greenworker.base.clock import Timer
@@ -17,20 +17,21 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Stage
 from greenworker.green.backends import get_backend
 from greenworker.isolation.allowance import ChildAllowance
-from greenworker.isolation.children import ChildPool, ChildServices
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.placement import ChildLimits, Placement
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
-from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
 from greenworker.worker.engine import Engine
+
+if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
+    from greenworker.isolation.placement import ChildLimits, Placement
+    from greenworker.scheduling.gates.child import ChildGate
 
 CHILDREN_PER_CPU = 4
 MAX_PREFORK_CONCURRENCY = 64  # a larger -c is meant for green threads
@@ -77,6 +78,9 @@ class Isolation:
         """Create the gate, or return None if all tasks are green. Workers with one ``key`` share profiles."""
         if self.server is None:
             return None
+        from greenworker.isolation.children import ChildPool, ChildServices
+        from greenworker.scheduling.gates.child import ChildGate
+
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         placement = self._make_placement(pool, timer, key)
@@ -91,6 +95,8 @@ class Isolation:
         return self._gate
 
     def _make_placement(self, pool: Pool, timer: Timer, key: str) -> Placement:
+        from greenworker.isolation.placement import Placement
+
         file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
         profiles = file.load(self.modes, process_uses(self._app, self.modes))
         worker = self.settings.worker
@@ -110,6 +116,8 @@ class Isolation:
         )
 
     def _limits(self, pool: Pool) -> ChildLimits:
+        from greenworker.isolation.placement import ChildLimits
+
         settings = self.settings
         may_spread = cpu_limit() / (settings.worker.processes or 1) >= MIN_SPREAD_CPUS and AUTO in self.modes.values()
         limits = partial(ChildLimits, may_spread=may_spread)
