@@ -6,7 +6,6 @@ Run times may vary tenfold by nature, so only the quickest recent runs count: a 
 from __future__ import annotations
 
 import math
-from statistics import median
 
 SLOWER = 1.5  # times the usual run time
 JITTER = 0.05  # seconds that a busy event loop adds to any run
@@ -25,7 +24,9 @@ TEST_INTERVAL_RUNS = 12  # run times between two tests, each of which costs abou
 def _typical(samples: list[float]) -> float:
     """Return the median, without runs that have skipped the work. Those end first, and would fill the sample."""
     shortest = max(samples) / SKIPPED
-    return median(seconds for seconds in samples if seconds >= shortest)
+    ordered = sorted(seconds for seconds in samples if seconds >= shortest)
+    middle = len(ordered) // 2
+    return (ordered[middle] + ordered[-middle - 1]) / 2  # importing statistics would take 180 KB
 
 
 class RunTimes:

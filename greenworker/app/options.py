@@ -7,13 +7,13 @@ in Celery.
 
 from __future__ import annotations
 
-import difflib
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Generic, Protocol, TypedDict, TypeVar
 
 from greenworker.base.records import record
+from greenworker.base.spelling import close_matches
 from greenworker.protocol.fields import MAX_SECONDS
 from greenworker.settings.model import Settings
 
@@ -213,7 +213,7 @@ def check_names(where: str, given: Iterable[str], known: Collection[str]) -> Non
     for name in given:
         if name not in known:
             names = sorted(known)
-            near = difflib.get_close_matches(name, names, n=1)
+            near = close_matches(name, names)
             hint = f"did you mean {near[0]!r}?" if near else f"the options are {', '.join(names)}"
             raise TypeError(f"{where}: unknown option {name!r}; {hint}")
 

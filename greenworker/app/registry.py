@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator
 from typing import Generic, Protocol, TypeVar
 
+from greenworker.base.spelling import close_matches
 from greenworker.errors import AppError, NotRegistered
 
 MAIN = "__main__"
@@ -70,7 +70,7 @@ class Registry(Generic[Task]):
 
     def unknown(self, name: str) -> str:
         """Return an error message for an unknown task name, with the closest matches."""
-        near = difflib.get_close_matches(name, self._tasks, n=3) or self._same_function_name(name)[:3]
+        near = close_matches(name, self._tasks, count=3) or self._same_function_name(name)[:3]
         hint = f"; did you mean {' or '.join(repr(other) for other in near)}?" if near else ""
         return f"no task is named {name!r} ({len(self._tasks)} registered){hint}"
 

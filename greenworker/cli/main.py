@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import difflib
 import importlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,6 +10,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import greenworker
+from greenworker.base.spelling import close_matches
 from greenworker.cli.order import command_first
 from greenworker.cli.output import print_stderr, run_and_flush
 from greenworker.errors import EXIT_OK, EXIT_USAGE, GreenworkerError, SettingsError
@@ -79,7 +79,7 @@ def _unknown_command(name: str, arguments: Sequence[str]) -> str:
         return f"{name!r} is a command of Celery; keep running it as: celery -A APP {name}"
     if name == "multi":
         return _multi_advice(arguments)
-    matches = difflib.get_close_matches(name, COMMANDS, 1)
+    matches = close_matches(name, COMMANDS)
     hint = f"did you mean {matches[0]!r}?" if matches else f"the commands are: {', '.join(COMMANDS)}"
     return f"unknown command {name!r}; {hint}"
 

@@ -8,7 +8,6 @@ unique      = by args for 1h | by argument order for 10m
 
 from __future__ import annotations
 
-import difflib
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +18,7 @@ from kombu.utils.json import dumps
 
 from greenworker.base import units
 from greenworker.base.records import record
+from greenworker.base.spelling import close_matches
 from greenworker.errors import EncodeError
 from greenworker.protocol.serialization import AdvisingEncoder, needs_conversion
 
@@ -160,7 +160,7 @@ def check_scope(where: str, scope: str) -> None:
 def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> LimitKey:
     signature = inspect.signature(function) if kind in {"argument", "args"} else inspect.Signature()
     if kind == "argument" and name not in signature.parameters:
-        near = difflib.get_close_matches(name, signature.parameters, n=1)
+        near = close_matches(name, signature.parameters)
         hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(signature.parameters) or 'none'}"
         raise ValueError(f"{where}: the function has no argument {name!r}; {hint}")
     return LimitKey(kind, name, signature)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import difflib
 import importlib.util
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from greenworker.base.records import record
+from greenworker.base.spelling import close_matches
 from greenworker.errors import UsageError
 from greenworker.settings import table
 from greenworker.settings.early import is_prefork_pool
@@ -162,7 +162,7 @@ def unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
     names = [name.partition("=")[0] if name.startswith("--") else name[:2] for name in unknown if name.startswith("-")]
     if not names:
         return "unexpected argument (not shown: it may be a secret); see --help"
-    hints = {name: next(iter(difflib.get_close_matches(name, known, 1)), "") for name in names}
+    hints = {name: next(iter(close_matches(name, known)), "") for name in names}
     return "; ".join(
         f"unknown option {name}" + (f", did you mean {hint}?" if hint else ", see --help")
         for name, hint in hints.items()

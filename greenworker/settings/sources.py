@@ -6,7 +6,6 @@ quoted, because the name may be a misspelled secret setting.
 
 from __future__ import annotations
 
-import difflib
 import enum
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from greenworker.base.records import record
+from greenworker.base.spelling import close_matches
 from greenworker.settings import table
 from greenworker.settings.ini import COMMENT, CONTROL, Document, IniEntry, SourceFile, normalize_key, read_ini
 from greenworker.settings.model import Origin
@@ -251,4 +251,4 @@ def _section(header: str) -> table.Section:
 
 
 def _closest_match(name: str, names: Iterable[str], cutoff: float = 0.6) -> str:
-    return next(iter(difflib.get_close_matches(name, list(names), 1, cutoff)), "")
+    return next(iter(close_matches(name, names, cutoff=cutoff)), "")

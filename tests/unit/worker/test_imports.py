@@ -12,11 +12,15 @@ from tests.support.programs import load_program
 WHERE_NEEDED = (
     "asyncio",
     "cronsim",
+    "difflib",
     "greenworker.beat.scheduler",
     "greenworker.broker.redis.limits",
+    "greenworker.isolation.placement",
+    "greenworker.middleware.django_connections",
     "hashlib",
     "http.client",
     "redis",
+    "statistics",
     "zoneinfo",
     "zstandard",
 )
