@@ -36,6 +36,7 @@ from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError,
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.green.roots.contexts import install_lazy_roots
+from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
@@ -47,7 +48,6 @@ from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
-from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
@@ -130,9 +130,7 @@ def _run(
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
-        make_fork_server=partial(
-            make_fork_server, serve=_serve, close=[each for each in own_descriptors if each is not None]
-        ),
+        make_fork_server=partial(_make_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
     if uses_django():  # after the fork server has started: its children use plain connections
         from greenworker.middleware.django_connections import share_connections  # lazy: only Django projects need it
@@ -183,6 +181,12 @@ def _prefork_connections(settings: Settings) -> int:
     return worker.slots.maximum
 
 
+def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
+    from greenworker.worker.child import make_fork_server  # lazy: a worker with only green tasks has no children
+
+    return make_fork_server(worker, close, _serve)
+
+
 def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
     """The main function of a child of the fork server."""
     if index == BEAT_INDEX:
@@ -190,6 +194,8 @@ def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
 
         serve_beat(worker, *descriptors)
     else:
+        from greenworker.worker.child import serve_child
+
         serve_child(worker, index, *descriptors)
 
 

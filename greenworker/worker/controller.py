@@ -9,8 +9,10 @@ import math
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import FileFinder
 from typing import Any, Generic, Protocol, TypeVar
 
 from greenworker.app.app import App
@@ -396,8 +398,12 @@ def freeze_and_trim_memory() -> None:
 
     * Existing objects are permanent, so they are frozen and full collections skip them. That halves the duration of a
       full collection, during which no task can run.
-    * Memory that only the imports needed is returned to the OS, if the C library supports it.
+    * Memory that only the imports needed is returned to the OS, if the C library supports it. That includes their
+      listings of all package folders, which a later import reads again.
     """
+    for path, finder in list(sys.path_importer_cache.items()):
+        if type(finder) is FileFinder:
+            sys.path_importer_cache.pop(path, None)
     gc.collect()
     gc.freeze()
     trim_memory()
