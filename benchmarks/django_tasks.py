@@ -74,7 +74,7 @@ def with_kept_connections(trial: Trial, *, task: str, baseline: str, counts: tup
     ``counts`` are its sizes for workers that share their connections in that task, and for those that do not.
     """
     contender = trial.contender
-    count = counts[0 if contender.is_baseline or contender.command.endswith("always") else 1]
+    count = counts[0 if contender.is_baseline or "always" in contender.command else 1]
     return backlog(trial, task=baseline if contender.is_baseline else task, counts=(count, count))
 
 
