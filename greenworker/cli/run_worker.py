@@ -36,7 +36,7 @@ from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError,
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.green.roots.contexts import install_lazy_roots
-from greenworker.middleware.django_connections import share_connections
+from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
@@ -48,10 +48,10 @@ from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
-from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
+from greenworker.worker.isolation import MAX_PREFORK_CONCURRENCY
 from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
 
@@ -114,6 +114,7 @@ def _run(
     use_native_handler_locks(backend)
     settings = app.begin_worker(settings)
     check_broker_directory(settings)
+    _check_database_sharing(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
@@ -129,11 +130,11 @@ def _run(
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
-        make_fork_server=partial(
-            make_fork_server, serve=_serve, close=[each for each in own_descriptors if each is not None]
-        ),
+        make_fork_server=partial(_make_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
     if uses_django():  # after the fork server has started: its children use plain connections
+        from greenworker.middleware.django_connections import share_connections  # lazy: only Django projects need it
+
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
         database = share_connections(
             backend,
@@ -141,6 +142,7 @@ def _run(
             controller.isolation.child_connections,
             share=settings.worker.share_database_connections,
             reuse_max=controller.engine.connection_reuse(controller.app),
+            ceiling=_prefork_connections(settings),
         )
         if controller.execution.database_gate is not None:
             controller.execution.database_gate.guard(database)
@@ -163,6 +165,28 @@ def _run(
     return exit_code
 
 
+def _check_database_sharing(settings: Settings) -> None:
+    if uses_django():
+        from greenworker.middleware.django_connections import check_sharing  # lazy: only Django projects need it
+
+        check_sharing(settings.worker.share_database_connections)
+
+
+def _prefork_connections(settings: Settings) -> int:
+    """Return how many connections prefork would open for this process's share of ``-c``, or 0 if that is no guide."""
+    worker = settings.worker
+    is_prefork_sized = worker.slots.maximum * (worker.processes or 1) <= MAX_PREFORK_CONCURRENCY
+    if not is_prefork_sized or not settings.origin("worker", "database_connections").is_default:
+        return 0
+    return worker.slots.maximum
+
+
+def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
+    from greenworker.worker.child import make_fork_server  # lazy: a worker with only green tasks has no children
+
+    return make_fork_server(worker, close, _serve)
+
+
 def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
     """The main function of a child of the fork server."""
     if index == BEAT_INDEX:
@@ -170,6 +194,8 @@ def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
 
         serve_beat(worker, *descriptors)
     else:
+        from greenworker.worker.child import serve_child
+
         serve_child(worker, index, *descriptors)
 
 
@@ -201,6 +227,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     app = _load(settings, namespace.extra)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
+    _check_database_sharing(settings)
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 

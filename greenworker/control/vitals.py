@@ -9,7 +9,6 @@ from __future__ import annotations
 import heapq
 import logging
 import re
-import sysconfig
 import threading
 import time
 from collections import Counter, defaultdict, deque
@@ -21,7 +20,7 @@ from typing import Any, NamedTuple
 import greenworker
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Timer
-from greenworker.base.resources import resident_bytes
+from greenworker.base.resources import cpu_count, resident_bytes
 from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
@@ -30,7 +29,6 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
 from greenworker.green.block_timer import cpu_wait
 from greenworker.green.stacks import Location
-from greenworker.isolation.children import ChildProcess
 from greenworker.protocol.results import SUCCESS
 from greenworker.watchdog.loop_monitor import locations
 
@@ -53,7 +51,8 @@ _WAITS = {
     ),
 }
 _NOT_THE_TASK = (f"{Path(greenworker.__file__).parent}/", "-packages/celery/")
-_NOT_THE_PROJECT = (*_NOT_THE_TASK, "-packages/", f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+_STANDARD_LIBRARY = f"{Path(heapq.__file__).parent}/"  # importing sysconfig would take 160 KB
+_NOT_THE_PROJECT = (*_NOT_THE_TASK, "-packages/", _STANDARD_LIBRARY, "<frozen ")
 
 
 class Point(NamedTuple):
@@ -159,7 +158,8 @@ class Vitals:
         """Return the vitals as JSON-compatible data. Times are in seconds.
 
         ``queues`` has the history of each consumed queue, latest first: how long ago, the backlog then, and the tasks
-        that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately.
+        that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately,
+        and ``spare_cpus`` the number of CPUs beyond one for each worker process.
         """
         assert self._isolation is not None
         node, now, children = self._node, time.monotonic(), self._isolation()
@@ -180,6 +180,7 @@ class Vitals:
             "busy": node.pool.busy,
             "waiting_for_child": children["waiting"],
             "cpu": (points[0].cpu - earlier.cpu) / max(points[0].time - earlier.time, INTERVAL),
+            "spare_cpus": max(0, cpu_count() - (node.settings.worker.processes or 1)),
             "long_runs": self._long_runs.check(longest),
             "queues": queues,
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
@@ -254,7 +255,7 @@ def _where(requests: Sequence[Request]) -> dict[str, str | None]:
     for request in requests:
         stack = locations(request)
         causes = (cause for cause, paths in _WAITS.items() if any(paths.search(each[0]) for each in stack))
-        is_computing = isinstance(request.child, ChildProcess) and request.child.is_computing()
+        is_computing = request.child is not None and request.child.is_computing()
         seen["cpu" if is_computing else next(causes, None), _line(stack)] += 1
     if not seen:
         return {"waits_for": None, "line": None}

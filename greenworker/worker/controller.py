@@ -9,8 +9,10 @@ import math
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import FileFinder
 from typing import Any, Generic, Protocol, TypeVar
 
 from greenworker.app.app import App
@@ -31,6 +33,7 @@ from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
+from greenworker.middleware.start_context import StartContext
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
 from greenworker.scheduling.gates.database import DatabaseGate
@@ -74,6 +77,7 @@ class TaskExecution(Protocol):
 
     running: RunningTasks
     database_gate: DatabaseGate | None  # None unless the pool is green
+    start_context: StartContext
 
     def prepare_project(self) -> None: ...
 
@@ -204,6 +208,8 @@ class WorkController:
             self.blueprint.apply(self)
         else:  # as in Celery, children see what steps do when they are created, but no other process's initialization
             self.blueprint.apply(self)
+            tasks = [getattr(task, "celery", task) for task in self.app.tasks.values()]
+            self.execution.start_context.survey_modules([task.__module__ for task in tasks])
             self.isolation.server.start()
             if self.isolation.in_worker:
                 worker_process_init.send(self.hostname)
@@ -392,8 +398,12 @@ def freeze_and_trim_memory() -> None:
 
     * Existing objects are permanent, so they are frozen and full collections skip them. That halves the duration of a
       full collection, during which no task can run.
-    * Memory that only the imports needed is returned to the OS, if the C library supports it.
+    * Memory that only the imports needed is returned to the OS, if the C library supports it. That includes their
+      listings of all package folders, which a later import reads again.
     """
+    for path, finder in list(sys.path_importer_cache.items()):
+        if type(finder) is FileFinder:
+            sys.path_importer_cache.pop(path, None)
     gc.collect()
     gc.freeze()
     trim_memory()
