@@ -14,10 +14,12 @@ from benchmarks.cells import (
     DJANGO_POOLS,
     NO_FLAGS,
     OURS,
+    PREFORK,
     SAME_SLOTS,
     THREADED_POOLS,
     over_best_celery,
 )
+from benchmarks.contenders import SHOP_POOLS
 from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
 from benchmarks.mixed import PSS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
@@ -52,9 +54,9 @@ TEXT = """\
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
 It sets `CONN_MAX_AGE` and `CELERY_DB_REUSE_MAX`, so that Celery reuses its database connections. Celery's gevent pool
-runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults, in one
-process or in one for each core. The other columns are Celery's pools, with the best `-c` that was tried for prefork: up
-to 90 for the webhooks. Tasks per second, and the memory of all processes (PSS):
+runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults, so one
+process. The other columns are Celery's pools, with the best `-c` that was tried for prefork, up to {most_children}.
+Tasks per second, and the memory of all processes (PSS):
 
 {django}
 
@@ -162,6 +164,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     return TEXT.format(
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         django="\n".join(_django_rows(django)),
+        most_children=_most_children(django),
         kept=KEPT.format(rows="\n".join(_kept_rows(kept))) if kept else "",
         overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
         drawn=CELLS[DRAWN].title,
@@ -185,8 +188,11 @@ def _title(name: str, cell: Measured) -> str:
 def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
     """A row for each task of the Django project, and a column for each of Celery's pools."""
     pools = " | ".join(_pool(name) for name in THREADED_POOLS)
-    yield f"| Task | greenworker | `--processes auto` | prefork | {pools} | times Celery's best | `scripts/bench` |"
-    yield f"|---|{'---:|' * (len(THREADED_POOLS) + 4)}---|"
+    ours = {DJANGO: "greenworker"}
+    if any(ALL_CORES in cell.contenders for cell in measured.values()):
+        ours[ALL_CORES] = "with `--processes auto`"
+    yield f"| Task | {' | '.join(ours.values())} | prefork | {pools} | times Celery's best | `scripts/bench` |"
+    yield f"|---|{'---:|' * (len(ours) + len(THREADED_POOLS) + 2)}---|"
     for name, cell in measured.items():
         medians = cell.medians()
         if DJANGO not in medians or medians.keys().isdisjoint(DJANGO_POOLS):
@@ -196,9 +202,15 @@ def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         prefork = max((who for who in medians if "prefork" in who), key=lambda who: medians[who][TASKS], default="")
         if prefork:
             ran[prefork] += _pool(prefork).replace("prefork", " at")
-        figures = [(failed | ran).get(who, "") for who in (DJANGO, ALL_CORES, prefork, *THREADED_POOLS)]
-        ratios = [f"{over_best_celery(medians, who):.1f}" for who in (DJANGO, ALL_CORES) if who in medians]
+        figures = [(failed | ran).get(who, "") for who in (*ours, prefork, *THREADED_POOLS)]
+        ratios = [f"{over_best_celery(medians, who):.1f}" for who in ours if who in medians]
         yield f"| {_title(name, cell)} | {' | '.join(figures)} | {' and '.join(ratios)} | `{name}` |"
+
+
+def _most_children(measured: Mapping[str, Measured]) -> int:
+    """The largest prefork pool that was measured with the Django project."""
+    names = {who for cell in measured.values() for who in cell.contenders}
+    return max((size for size in SHOP_POOLS["prefork"] if PREFORK(size) in names), default=0)
 
 
 def _pool(contender: str) -> str:

@@ -105,7 +105,7 @@ class LookAhead:
         by_queue: defaultdict[str, list[Backlog]] = defaultdict(list)
         for row in backlogs:
             by_queue[row.queue].append(row)
-        held = {queue: [row for row in rows if self._is_held(row)] for queue, rows in by_queue.items()}
+        held = {queue: [row for row in rows if self._is_held(row, len(rows))] for queue, rows in by_queue.items()}
         self._queues = {queue: self._queues.get(queue) or HeldQueue(now) for queue in held if held[queue]}
         plan = Plan()
         unsettled = functools.cache(count_unsettled)
@@ -122,10 +122,11 @@ class LookAhead:
         self._received = {row.task: row.received for row in backlogs}
         return plan
 
-    def _is_held(self, row: Backlog) -> bool:
+    def _is_held(self, row: Backlog, task_names: int) -> bool:
+        """``task_names`` is how many of them the row's queue has carried."""
         if not row.waiting:
             return False
-        if row.held_by is RATE and self._returning is not Returning.RELEASE:
+        if row.held_by is RATE and (task_names > 1 or self._returning is not Returning.RELEASE):
             return False  # as in Celery, a rate limit never holds up other tasks: see scheduling/dispatch
         if row.held_by is None or row.held_by is SLOT:
             return not self._is_fixed and (row.held_by is SLOT or row.waited >= HELD_AFTER)

@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import pytest
 
@@ -26,6 +27,12 @@ SECONDS = {"query": 0.4, "query_in_child": 0.8}  # ten start in a second, on two
 REASONS = {"query": "a connection pool", "query_in_child": "a child process"}
 LIMIT = "the concurrency limit"  # which settles near what the pool allows, and may be reached first
 CASES = [(broker, task) for broker in (*BROKERS, "quorum") for task in SECONDS]
+
+
+class Backlog(NamedTuple):
+    scene: Scene
+    task: str
+    ids: list[str]
 
 
 def start(scene: Scene, name: str, *arguments: str, **settings: object) -> Worker:
@@ -55,34 +62,34 @@ def starts_before(scene: Scene, task: str, *args: object, **options: object) -> 
     ],
     ids="-".join,
 )
-def backlog(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[Scene, str]]:
+def backlog(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Backlog]:
     """The worker has no flags but its queues. The tests share the backlog, and the last one ends it."""
     broker, task = request.param
     queues = {"queue celery": {"max_priority": 9}} if broker == "rabbitmq" else {}
     with open_module_scene(broker, **queues) as scene:
         start(scene, "first")
-        scene.send(task, SECONDS[task], count=BACKLOG, priority=6)
+        ids = scene.send(task, SECONDS[task], count=BACKLOG, priority=6)
         wait_until(lambda: len(scene.ids("end")) >= 30, 60)
-        yield scene, task
+        yield Backlog(scene, task, ids)
 
 
-def test_urgent_tasks_pass_the_backlog(backlog: tuple[Scene, str]) -> None:
-    scene, task = backlog
+def test_urgent_tasks_pass_the_backlog(backlog: Backlog) -> None:
+    scene, task, _ = backlog
     assert starts_before(scene, task, queue="urgent", priority=6) <= 25
     if "quorum" not in (scene.folder / "client.ini").read_text():
         assert starts_before(scene, task, priority=0 if scene.url.startswith("redis") else 9) <= 25
 
 
-def test_another_queue_flows_past_the_backlog(backlog: tuple[Scene, str]) -> None:
-    scene, _ = backlog
+def test_another_queue_flows_past_the_backlog(backlog: Backlog) -> None:
+    scene = backlog.scene
     before = len(scene.ids("begin"))
     light = scene.send("light", count=200, queue="urgent")
     wait_until(lambda: set(light) <= set(scene.ids("end")), 30)
     assert len(scene.ids("begin")) - before < 100
 
 
-def test_the_commands_say_what_a_task_waits_for(backlog: tuple[Scene, str]) -> None:
-    scene, task = backlog
+def test_the_commands_say_what_a_task_waits_for(backlog: Backlog) -> None:
+    scene, task, _ = backlog
     (scene.folder / "lock").touch()
     try:
         inspect = scene.client.control.inspect(timeout=20, limit=1)
@@ -101,8 +108,8 @@ def test_the_commands_say_what_a_task_waits_for(backlog: tuple[Scene, str]) -> N
         (scene.folder / "lock").unlink()
 
 
-def test_a_second_worker_gets_its_share_and_no_task_counts_as_redelivered(backlog: tuple[Scene, str]) -> None:
-    scene, _ = backlog
+def test_a_second_worker_gets_its_share_and_no_task_counts_as_redelivered(backlog: Backlog) -> None:
+    scene = backlog.scene
     start(scene, "second")
     wait_until(lambda: len(lines(scene, "begin", node="second")) >= 30, 30)
     assert len(lines(scene, "begin", node="first")) < BACKLOG - 100
@@ -111,17 +118,14 @@ def test_a_second_worker_gets_its_share_and_no_task_counts_as_redelivered(backlo
     assert max(Counter(scene.ids("begin")).values()) == 1
 
 
-def test_a_purge_reaches_every_waiting_task(backlog: tuple[Scene, str]) -> None:
-    scene, _ = backlog
+def test_a_purge_reaches_every_waiting_task(backlog: Backlog) -> None:
+    scene, _, ids = backlog
     deleted = scene.client.control.purge([QUEUE])
     for worker in scene.workers:
         assert worker.stop() == 0
     assert scene.waiting() == 0
     assert deleted > 0
-    assert deleted + len([line for line in lines(scene, "end") if line["task"] != "tests.light"]) in {
-        BACKLOG + 1,
-        BACKLOG + 2,
-    }
+    assert len(set(ids) - set(scene.ids("end"))) == deleted
 
 
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet", "threads"], "gevent"))

@@ -98,14 +98,11 @@ def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: 
 
 
 @pytest.mark.full
-def test_without_release_setting_first_tasks_keep_all_connections(orders: Postgres, tmp_path: Path) -> None:
-    """The control for the tests above: this happens if connections are not released."""
+def test_a_scoped_session_needs_no_release_setting(orders: Postgres, tmp_path: Path) -> None:
     count = CONNECTIONS + 5
     with make_worker(tmp_path, orders, count, "", pool_timeout=1.0), client(tmp_path) as app:
         sent = app.bulk(("database.sqlalchemy", (number,)) for number in range(count))
-        for result in sent:
-            result.get(20.0, propagate=False)
-        assert sum(result.failed() for result in sent) == 5
+        assert [result.get(20.0) for result in sent] == [1] * count
 
 
 @pytest.mark.parametrize("kind", quick_only(RELEASES | ASYNC_RELEASES, "django", "async_sqlalchemy", "sqlalchemy"))

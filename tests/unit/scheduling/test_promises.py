@@ -93,6 +93,17 @@ def test_other_names_pass_the_backlog_in_its_own_queue(world: World, reason: str
     assert world.started(OTHER) == first + second
 
 
+def test_a_rate_limit_never_delays_other_names(world: World) -> None:
+    world.start_worker("rate")
+    tasks = world.send(OTHER, seconds=0)
+    world.send(HELD, BACKLOG)
+    world.run(2)
+    for _ in range(round(20 / STEP)):
+        tasks += world.send(OTHER, seconds=0)
+        world.run(STEP)
+        assert world.started(OTHER) == tasks
+
+
 # --- 2. A worker holds only what it will start soon. Crash suspects are needed together, to find the cause.
 
 
