@@ -22,6 +22,7 @@ PROJECTS = {
     "changes handlers": "signals.after_setup_logger.connect(change); signals.after_setup_task_logger.connect(change)",
     "not hijacked": "app.conf.worker_hijack_root_logger = False; logging.config.dictConfig(OWN)",
     "hijacked": "logging.config.dictConfig(OWN)",
+    "keeps loggers": "logging.config.dictConfig({**OWN, 'disable_existing_loggers': False})",
     "formats": "app.conf.update(worker_log_format='all %(message)s', worker_task_log_format='tasks %(message)s')",
 }
 
@@ -45,13 +46,15 @@ def logs() -> Mapping[str, list[tuple[str, str]]]:
     ("project", "formats"),
     [
         ("nothing", ["json"] * 4),
-        ("sets up", ["own"] * 4),
+        ("sets up", ["own", "own", "own", None]),
         ("wants nothing", ["json"] * 4),
         ("changes handlers", ["celery.task", "root", "root", "root"]),
-        ("not hijacked", ["json", "own", "own", "own"]),  # as in Celery, whose task loggers do not propagate
-        ("hijacked", ["json"] * 4),  # as in Celery, which removes the root logger's handlers
+        ("not hijacked", ["json", "own", "own", None]),  # as in Celery, whose task loggers do not propagate
+        ("hijacked", ["json", "json", "json", None]),  # as in Celery, which removes the root logger's handlers
+        ("keeps loggers", ["json"] * 4),
         ("formats", ["tasks", "all", "all", "all"]),
     ],
 )
-def test_each_line_is_logged_once(project: str, formats: list[str], logs: Mapping[str, list[tuple[str, str]]]) -> None:
-    assert logs[project] == list(zip(formats, LINES, strict=True))
+def test_each_line_is_logged_once(project: str, formats: list, logs: Mapping[str, list[tuple[str, str]]]) -> None:
+    """None stands for an INFO line of celery.app.trace after dictConfig has disabled it, which Celery omits too."""
+    assert logs[project] == [(kind, line) for kind, line in zip(formats, LINES, strict=True) if kind]

@@ -126,15 +126,20 @@ def test_waking_consumer_takes_few_commands(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
     with RedisServer(tmp_path) as server, fleet_at(server.new_database()) as fleet:
         consumers = [fleet.add() for _ in range(3)]
+
+        def is_idle() -> bool:
+            return not fleet.redis.hlen("unacked") and fleet.redis.zcount(line_key("q"), 0, "inf") == len(consumers)
+
         fleet.deliver().ack()
+        wait_until(is_idle)  # or the commands of this first message would be counted too
         message = '{"body": "", "properties": {"delivery_tag": "1"}, "content-type": "application/json"}'
         fleet.redis.config_resetstat()
         for _ in range(20):
             fleet.redis.lpush("q", message)
             fleet._deliveries.get(timeout=DEADLINE).ack()
-            wait_until(lambda: fleet.redis.zcount(line_key("q"), 0, "inf") == len(consumers))
+            wait_until(is_idle)
         calls = {name[8:]: each["calls"] for name, each in fleet.redis.info("commandstats").items()}
-        assert sum(calls.values()) - calls["zcount"] <= 21 * 20, calls
+        assert sum(calls.values()) - calls["zcount"] - calls["hlen"] <= 21 * 20, calls
 
 
 def test_round_robin_continues_while_redis_is_out_of_memory(

@@ -17,7 +17,6 @@ import pytest
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ
-from tests.support.reliability.brokers import set_consumer_timeout
 from tests.support.scene import BROKERS, QUEUE, OpenScene, Scene
 from tests.support.tiers import quick_only
 from tests.support.worker import Worker
@@ -158,12 +157,12 @@ def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScen
 @pytest.mark.full
 def test_a_backlog_does_not_reach_the_consumer_timeout(open_scene: OpenScene, rabbitmq: RabbitMQ) -> None:
     scene = open_scene("rabbitmq")
-    set_consumer_timeout(rabbitmq, 15_000, 500)
+    rabbitmq.set_consumer_timeout(15_000, 500)
     try:
         worker = start(scene, "first", task_acks_late=True)
         scene.send("query", SECONDS["query"], count=BACKLOG)
         wait_until(lambda: len(set(scene.ids("end"))) == BACKLOG, 180)
     finally:
-        set_consumer_timeout(rabbitmq, 1_800_000, 60_000)
+        rabbitmq.set_consumer_timeout(1_800_000, 60_000)
     assert "consumer_timeout" not in worker.output
     assert len(scene.ids("begin")) == BACKLOG

@@ -163,6 +163,13 @@ class RabbitMQ:
         )
         return port
 
+    def set_consumer_timeout(self, timeout_ms: int, tick_interval_ms: int) -> None:
+        """Change it for the channels that are opened from now on."""
+        self.evaluate(
+            f"application:set_env(rabbit, consumer_timeout, {timeout_ms}),"
+            f"application:set_env(rabbit, channel_tick_interval, {tick_interval_ms})."
+        )
+
     def set_password(self, user: str, password: str) -> None:
         """Create the user if necessary, and set the password. Use ``allow`` to grant permissions."""
         self.evaluate(

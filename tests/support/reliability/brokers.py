@@ -238,15 +238,8 @@ def _alarm(server: RabbitMQ) -> Iterator[None]:
 @contextmanager
 def _short_consumer_timeout(server: RabbitMQ) -> Iterator[None]:
     """Lower RabbitMQ's consumer timeout from 30 minutes to one second for channels opened in the block."""
-    set_consumer_timeout(server, 1_000, 300)
+    server.set_consumer_timeout(1_000, 300)
     try:
         yield
     finally:
-        set_consumer_timeout(server, 1_800_000, 60_000)
-
-
-def set_consumer_timeout(server: RabbitMQ, consumer_timeout_ms: int, tick_interval_ms: int) -> None:
-    server.evaluate(
-        f"application:set_env(rabbit, consumer_timeout, {consumer_timeout_ms}),"
-        f"application:set_env(rabbit, channel_tick_interval, {tick_interval_ms})."
-    )
+        server.set_consumer_timeout(1_800_000, 60_000)

@@ -88,5 +88,6 @@ def test_task_listing_is_limited_to_the_oldest_tasks() -> None:
     for request in requests:
         request.move(Move.SUBMIT)
     node: Any = SimpleNamespace(ledger=SimpleNamespace(at=lambda *stages: requests), hostname="here")
+    node.scheduler = SimpleNamespace(waits_for=lambda request: None)
     told = [task["id"] for task in inspect_commands.reserved(node)]
     assert told == [request.id for request in requests[:MAX_LISTED_TASKS]], "the oldest"
