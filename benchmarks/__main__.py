@@ -71,7 +71,9 @@ def read_arguments() -> argparse.Namespace:
         metavar="N",
         help="how often each contender is measured; once in some cells, except for --report (default: 5)",
     )
-    parser.add_argument("--report", action="store_true", help="keep the figures, and write docs/performance.md anew")
+    parser.add_argument(
+        "--report", action="store_true", help="keep the figures, and write docs/explanation/performance.md anew"
+    )
     parser.add_argument("--check", action="store_true", help="what CI does: fail if greenworker has become slow")
     arguments = parser.parse_args()
     arguments.commits = []

@@ -74,7 +74,7 @@ class Cell:
     ``events``: workers run with the flags that turn task events on.
     ``tls``: its figures depend on the version of OpenSSL.
     ``conda``: workers run on conda-forge's Python, which has a current OpenSSL.
-    ``shown``: the figures that docs/performance.md has a row for, where one is not enough.
+    ``shown``: the figures that docs/explanation/performance.md has a row for, where one is not enough.
     ``note``: what a reader has to know to judge its figures.
     """
 

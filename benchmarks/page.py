@@ -1,4 +1,4 @@
-"""docs/performance.md and its plot, made of docs/performance.json alone."""
+"""docs/explanation/performance.md and its plot, made of docs/explanation/performance.json alone."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from benchmarks.record import Measured
 from benchmarks.tables import number
 from tests.support.worker import REPOSITORY
 
-PAGE = "docs/performance.md"
-PLOT = "docs/performance.svg"
+PAGE = "docs/explanation/performance.md"
+PLOT = "docs/explanation/performance.svg"
 DRAWN = "django-https"
 PEERS = ("celery", "dramatiq")
 MIN_ROUNDS = 3  # of a published row
@@ -64,8 +64,9 @@ Tasks per second, and the memory of all processes (PSS):
 
 The web server takes 200 ms, and shares the cores with the worker, PostgreSQL and Redis. Celery's concurrency stays
 below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certifi's plus the server's own CA. Celery
-parses it for each call, and greenworker [does not](connections.md#http-clients); a project that shares one client
-avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at it.
+parses it for each call, and greenworker [does not](../how-to/connections.md#http-clients); a project that shares
+one client avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow
+at it.
 
 Every worker runs with OpenSSL's default configuration, so the key exchange is X25519, and the server sends one P-256
 certificate. Costlier handshakes narrow the lead: with an `OPENSSL_CONF` that prefers P-384, the first two rows are 2.8
@@ -107,8 +108,8 @@ KEPT = """
 ## Tasks that keep their connection
 
 Raw SQL makes a task keep its database connection, unless you set `share_database_connections = always`: see
-[Connection pools](connections.md#tasks-that-keep-their-connections). The last column is the same task without raw SQL.
-Tasks per second, from the start of the first:
+[Connection pools](../how-to/connections.md#tasks-that-keep-their-connections). The last column is the same task
+without raw SQL. Tasks per second, from the start of the first:
 
 | Task | greenworker | greenworker `-c 32` | prefork `-c 32` | greenworker, `always` | only the ORM | `scripts/bench` |
 |---|---:|---:|---:|---:|---:|---|

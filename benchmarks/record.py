@@ -1,4 +1,7 @@
-"""What was measured, kept in docs/performance.json: a cell can be measured anew, and the others stay as they are."""
+"""What was measured, kept in docs/explanation/performance.json.
+
+A cell can be measured anew, and the others stay as they are.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from statistics import median
 from benchmarks.trial import Figures
 from tests.support.worker import REPOSITORY
 
-FILE = REPOSITORY / "docs" / "performance.json"
+FILE = REPOSITORY / "docs" / "explanation" / "performance.json"
 
 
 @dataclass(slots=True)

@@ -22,7 +22,8 @@ MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n)(?:.+\n)+")
 
 def files() -> dict[str, Callable[[], str]]:
     """Return the generator function of each page that has such a table, by path."""
-    return {f"docs/{page.name}": partial(_filled, page) for page in PAGES.glob("*.md") if MARK.search(page.read_text())}
+    pages = [page for page in PAGES.rglob("*.md") if MARK.search(page.read_text())]
+    return {str(page.relative_to(PAGES.parent)): partial(_filled, page) for page in pages}
 
 
 def _filled(page: Path) -> str:

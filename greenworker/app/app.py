@@ -278,7 +278,8 @@ class App(Client):
     def inspect_command(self, function: Function) -> Function:
         """Decorator: register a read-only remote-control command, named after the function.
 
-        The function receives the node and the arguments (see docs/extending.md). Raises AppError if the name is taken.
+        The function receives the node and the arguments (see docs/how-to/extending.md). Raises AppError if the name
+        is taken.
         """
         return self.node_commands.inspect(function)
 

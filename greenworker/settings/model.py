@@ -389,7 +389,7 @@ class GuardianSettings:
 
 @dataclass(frozen=True, slots=True)
 class HttpSettings:
-    """Dashboard, metrics and health checks (docs/operating.md). A supervisor serves them, so no task can stall them."""
+    """Dashboard, metrics and health checks. A supervisor serves them, so no task can stall them."""
 
     listen: SocketAddress | None = optional(  # noqa: RUF009 - immutable
         ListenAddress(),

@@ -203,7 +203,7 @@ class LimitSettings:
     """Limits for tasks whose names match PATTERN, where * matches any characters and ? matches one.
 
     [limit PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. These
-    limits override the ones in the task's definition. docs/limits.md explains each limit.
+    limits override the ones in the task's definition. docs/how-to/rate-limits.md explains each limit.
     """
 
     shared: bool | None = optional(

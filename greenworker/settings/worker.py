@@ -237,7 +237,7 @@ class WorkerSettings:
         Integer(1, 10_000),
         "How many tasks may hold connections to Django's databases at once. They borrow one for a query or a "
         "transaction, and wait if none is free. Unless this is set, a concurrency of up to 64 raises it for tasks that "
-        "keep their connections, while the server has room. See docs/connections.md.",
+        "keep their connections, while the server has room. See docs/how-to/connections.md.",
     )
     share_database_connections: bool | str = setting(
         True,
@@ -250,12 +250,13 @@ class WorkerSettings:
     steps: tuple[str, ...] = setting(
         (),
         _CLASSES,
-        "Custom boot steps that start once. See docs/extending.md.",
+        "Custom boot steps that start once. See docs/how-to/extending.md.",
     )
     middleware: tuple[str, ...] = setting(
         (),
         _CLASSES,
-        "Subclasses of greenworker.TaskMiddleware that run around every task, outermost first. See docs/extending.md.",
+        "Subclasses of greenworker.TaskMiddleware that run around every task, outermost first. "
+        "See docs/how-to/extending.md.",
     )
     reload: bool = setting(
         False,
@@ -309,5 +310,5 @@ class ConsumerSettings:
     steps: tuple[str, ...] = setting(
         (),
         _CLASSES,
-        "Custom boot steps that start with each broker connection. See docs/extending.md.",
+        "Custom boot steps that start with each broker connection. See docs/how-to/extending.md.",
     )

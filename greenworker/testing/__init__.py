@@ -1,4 +1,4 @@
-"""A pytest plugin for projects that use greenworker. docs/testing.md describes its fixtures.
+"""A pytest plugin for projects that use greenworker. docs/how-to/testing.md describes its fixtures.
 
 pytest discovers the plugin automatically and loads it in every run where greenworker is installed, so this module
 imports only pytest.

@@ -1,4 +1,4 @@
-"""Every promise of docs/reliability.toml, on every broker and in every pool that it names."""
+"""Every promise of docs/explanation/reliability.toml, on every broker and in every pool that it names."""
 
 from __future__ import annotations
 
@@ -112,4 +112,4 @@ def test_every_promise_has_a_case_in_the_quick_tier() -> None:
     quick = {case.values[0].promise for case in cells() if full not in case.marks}
     slow = {"sqs"}  # brokers that only the full tier has
     names = {promise.name for promise in PROMISES if not set(promise.brokers) <= slow}
-    assert names - quick == ONLY_FULL, "name a broker in `quick` in docs/reliability.toml"
+    assert names - quick == ONLY_FULL, "name a broker in `quick` in docs/explanation/reliability.toml"

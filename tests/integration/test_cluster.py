@@ -47,7 +47,7 @@ def _numbers(scene: Scene) -> list[int]:
 
 
 def _elect_with_celery(scene: Scene, number: int) -> None:
-    """Retry the election: Celery's node sometimes picks another winner, so no node acts (docs/several-workers.md)."""
+    """Retry the election: Celery's node sometimes picks another winner, so no node acts."""
     for name in ("first", "second", "third"):
         scene.celery.control.election(f"{name} {number}", "task", scene.celery.signature("shop.note", (number,)))
         with contextlib.suppress(AssertionError) if name != "third" else contextlib.nullcontext():

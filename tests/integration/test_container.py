@@ -1,4 +1,4 @@
-"""The Dockerfile and the Kubernetes Deployment of docs/deployment.md, read from that page and run without an engine.
+"""The Dockerfile and the Kubernetes Deployment of the manual, read from its page and run without an engine.
 
 The image's paths are moved into a temporary folder. Its command runs as PID 1 and as its user, in namespaces.
 """
@@ -28,7 +28,7 @@ from tests.support.polling import wait_until
 from tests.support.programs import PROGRAMS
 from tests.support.rabbitmq import free_port
 
-PAGE = {block.language: block.text for block in blocks(REPOSITORY / "docs" / "deployment.md")}
+PAGE = {block.language: block.text for block in blocks(REPOSITORY / "docs" / "how-to" / "deployment.md")}
 POD = yaml.safe_load(PAGE["yaml"])["spec"]["template"]["spec"]
 [CONTAINER] = POD["containers"]
 TOKEN = "0123456789abcdef0123"

@@ -95,7 +95,7 @@ def tls_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple
 def test_tls_connection_survives_long_block(
     pool: str, tls_broker: tuple[str, dict[str, object]], tmp_path: Path
 ) -> None:
-    """The guarantee blocking_task in docs/reliability.toml covers connections without TLS."""
+    """The guarantee blocking_task in docs/explanation/reliability.toml covers connections without TLS."""
     url, by_tls = tls_broker
     broker = {"heartbeat": "10s", **by_tls}
     there = Scene(tmp_path, url, worker={"pool": pool, "concurrency": 50}, broker=broker)

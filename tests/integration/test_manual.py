@@ -24,7 +24,7 @@ from tests.conftest import new_broker_url
 from tests.support.manual import REPOSITORY, Reader, blocks
 from tests.support.rabbitmq import free_port
 
-PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
+PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
 WITH_CODE = [page for page in PAGES if not all(block.excuse for block in blocks(page))]
 
 
@@ -98,10 +98,10 @@ def test_inline_commands_on_page_parse(page: Path) -> None:
 def test_pages_referenced_in_code_exist() -> None:
     files = [path for name in ("greenworker", "conf", "scripts", "systemd") for path in (REPOSITORY / name).rglob("*")]
     texts = [path.read_text(errors="replace") for path in files if path.is_file() and path.suffix != ".pyc"]
-    named = {name for text in texts for name in re.findall(r"\bdocs/[\w-]+\.\w+", text)}
+    named = {name for text in texts for name in re.findall(r"\bdocs/[\w/-]+\.\w+", text)}
     assert named and {name for name in named if not (REPOSITORY / name).exists()} == set()
 
 
 def test_every_task_option_is_documented() -> None:
-    text = (REPOSITORY / "docs" / "tasks.md").read_text()
+    text = (REPOSITORY / "docs" / "getting-started" / "first-tasks.md").read_text()
     assert {name for name in TaskOptions.__annotations__ if f"`{name}`" not in text} == set()

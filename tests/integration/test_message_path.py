@@ -1,4 +1,4 @@
-"""The path of a plain task's message is short, and docs/architecture.md names each file on it."""
+"""The path of a plain task's message is short, and docs/explanation/architecture.md names each file on it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def modules_entered(scene: Scene, **options: Any) -> set[str]:
 
 
 def documented(heading: str) -> set[str]:
-    page = (REPOSITORY / "docs/architecture.md").read_text()
+    page = (REPOSITORY / "docs/explanation/architecture.md").read_text()
     table = page.split(f"| Module | {heading} |")[1].partition("\n\n")[0]
     return set(re.findall(r"^\| `([\w/]+)`", table, flags=re.MULTILINE))
 

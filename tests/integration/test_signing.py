@@ -110,7 +110,7 @@ def test_altered_message_is_dead_lettered(scene: Scene) -> None:
 
 @contextlib.contextmanager
 def celery_signing() -> Iterator[None]:
-    """Make Celery's clients sign their messages within this block, as described in docs/deployment.md."""
+    """Make Celery's clients sign their messages within this block, as described in docs/how-to/deployment.md."""
 
     def signs(body: Any, headers: Any, properties: Any, **rest: Any) -> None:
         sign_before_publish(body, headers, properties, NEW)

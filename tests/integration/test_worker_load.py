@@ -124,7 +124,7 @@ def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
 @pytest.mark.timing
 @pytest.mark.timeout(600)
 def test_cold_shutdown_requeues_fifty_thousand_running_tasks(scene: Scene, marks: Marks) -> None:
-    """The number that docs/reliability.md promises. No other worker helps, and no lease has to expire."""
+    """The number that docs/explanation/reliability.md promises. No other worker helps, and no lease has to expire."""
     count = 50_000
     with scene.worker(worker={"concurrency": count, "prefetch_multiplier": 1}) as worker:
         scene.send("sleep_for_good", count=count)

@@ -92,7 +92,7 @@ class Postgres:
         command = ["postgres", "-D", str(data), "-p", str(self.port), "-k", "", "-h", "127.0.0.1", "-F"]
         command += ["-c", f"max_connections={self.connections + RESERVED}"]
         command += ["-c", f"superuser_reserved_connections={RESERVED}"]
-        # Cancel a query as soon as its client disconnects: see docs/connections.md.
+        # Cancel a query as soon as its client disconnects: see docs/how-to/connections.md.
         command += ["-c", "client_connection_check_interval=100ms"]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(

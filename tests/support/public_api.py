@@ -59,7 +59,7 @@ def _python() -> Iterator[Entry]:
     for module in (importlib.import_module(f"greenworker{name}") for name in MODULES):
         own = [name for name, value in vars(module).items() if _is_own(name, value, module.__name__)]
         paths |= {f"{module.__name__}.{name}" for name in (*own, *getattr(module, "__all__", ()))}
-    for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")):
+    for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         for module, names in re.findall(r"from (greenworker[\w.]*) import ([\w, ]+)", page.read_text()):
             paths |= {f"{module}.{name.split()[0]}" for name in names.split(",") if name.strip()}
     paths |= {f"{subject.split()[1]}.{item}" for subject, item in read_snapshot() if subject.startswith("module ")}

@@ -46,7 +46,8 @@ class RedisServer:
     def start(self, timeout: float = 30.0) -> None:
         """Start the server and wait until it responds. Raise RuntimeError, with its log, after ``timeout`` seconds."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        # After a kill in the middle of a write, Redis itself would keep half of a script: see docs/reliability.md.
+        # After a kill in the middle of a write, Redis itself would keep half of a script. See
+        # docs/explanation/reliability.md.
         for manifest in self.folder.glob("appendonlydir/*.manifest"):
             repair = [shutil.which("valkey-check-aof") or "redis-check-aof", "--fix", str(manifest)]
             subprocess.run(repair, input=b"y\n", capture_output=True, timeout=timeout, check=True)

@@ -87,7 +87,9 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     with Container(tmp_path_factory.mktemp("systemd")) as container:
         container.install_greenworker()
         container.write("/opt/shop/shop.py", (HERE / "shop.py").read_text())
-        [commands] = [each.text for each in blocks(REPOSITORY / "docs" / "deployment.md") if "systemctl" in each.text]
+        [commands] = [
+            each.text for each in blocks(REPOSITORY / "docs" / "how-to" / "deployment.md") if "systemctl" in each.text
+        ]
         for name in ("systemd", "examples"):  # the repository may be in /tmp, which the container has for itself
             container.copy(REPOSITORY / name, f"/opt/source/{name}")
         container.write("/manual.sh", BY_HAND + commands)
@@ -221,7 +223,7 @@ Restart=always
 def test_manuals_drop_in_replaces_all_commands_of_a_celery_unit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """systemd reports each unknown line and each missing program."""
     skip_or_fail(request, missing())
-    page = blocks(REPOSITORY / "docs" / "from-celery.md")
+    page = blocks(REPOSITORY / "docs" / "getting-started" / "from-celery.md")
     [lines] = [each.text for each in page if each.text.startswith("[Service]")]
     unit, drop_in = tmp_path / "celery.service", tmp_path / "celery.service.d" / "override.conf"
     drop_in.parent.mkdir()

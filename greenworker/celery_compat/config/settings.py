@@ -186,7 +186,7 @@ WITHOUT_EFFECT = {
 
 # Settings for custom classes that greenworker does not support, each with advice. Celery's defaults are accepted.
 REFUSED = {
-    "worker_agent": "rewrite it as a greenworker agent (docs/extending.md)",
+    "worker_agent": "rewrite it as a greenworker agent (docs/how-to/extending.md)",
     "worker_consumer": "move its additions into a boot step ([consumer] steps)",
 }
 
