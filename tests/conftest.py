@@ -44,6 +44,9 @@ NOT_FAST = (
     "worker/process/test_signals",
 )
 
+# Slow tests that share no worker with the rest of their file, and so need not run in the same process
+INDEPENDENT = ("/test_reliability.py::", "/test_manual.py::test_examples_on_page_run")
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
@@ -80,7 +83,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """With ``--dist loadfile``, spread the reliability tests over all processes: they are slow and share no worker."""
+    """With ``--dist loadfile``, distribute the tests in ``INDEPENDENT`` over all processes."""
     if config.getoption("dist") != "loadfile":
         return None
     from xdist.scheduler import LoadFileScheduling
@@ -88,8 +91,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     class Scheduling(LoadFileScheduling):
         # xdist documents this method as the one to override. If it were renamed, the run would only be slower.
         def _split_scope(self, nodeid: str) -> str:
-            path = nodeid.partition("::")[0]
-            return nodeid if path.endswith("/test_reliability.py") else path
+            if any(part in nodeid for part in INDEPENDENT):
+                return nodeid
+            return nodeid.partition("::")[0]
 
     return Scheduling(config, log)
 

@@ -28,6 +28,11 @@ PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPO
 WITH_CODE = [page for page in PAGES if not all(block.excuse for block in blocks(page))]
 
 
+def page_id(page: Path) -> str:
+    """Return the id of a page's tests, such as ``how-to/retries``: two folders can have pages of the same name."""
+    return str(page.relative_to(REPOSITORY).with_suffix("")).removeprefix("docs/")
+
+
 class Answering(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
@@ -48,7 +53,7 @@ def web_url() -> Iterator[str]:
     server.server_close()
 
 
-@pytest.mark.parametrize("page", WITH_CODE, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", WITH_CODE, ids=page_id)
 def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
     """They run in a copy of the repository, in a copy of ``examples`` if the page says so, or in an empty folder."""
 
@@ -66,7 +71,7 @@ def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request:
         Reader(folder, url_of).follow(page)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_links_and_settings_on_page_exist(page: Path) -> None:
     """Link targets include headings."""
     text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
@@ -82,7 +87,7 @@ def test_links_and_settings_on_page_exist(page: Path) -> None:
         assert find_row(section, key), f"[{section}] {key}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_inline_commands_on_page_parse(page: Path) -> None:
     text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
     for command in re.findall(r"`greenworker ([^`]+)`", text):
@@ -103,5 +108,5 @@ def test_pages_referenced_in_code_exist() -> None:
 
 
 def test_every_task_option_is_documented() -> None:
-    text = (REPOSITORY / "docs" / "getting-started" / "first-tasks.md").read_text()
+    text = (REPOSITORY / "docs" / "reference" / "task-options.md").read_text()
     assert {name for name in TaskOptions.__annotations__ if f"`{name}`" not in text} == set()
