@@ -22,9 +22,9 @@ import logging
 import os
 import signal
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from types import FrameType
 from typing import Any
@@ -101,10 +101,15 @@ class OngoingBlock:
 
     task: str
     id: str
-    location: str
     began: float
     seen: float
     logged: bool = False
+    samples: Counter[str] = field(default_factory=Counter)  # by location
+
+    @property
+    def location(self) -> str:
+        """Where most samples found the task. The last one may only have caught the log line about its success."""
+        return max(self.samples, key=self.samples.__getitem__)
 
     @property
     def description(self) -> str:
@@ -232,15 +237,16 @@ class BlockWatch:
             signal.pthread_kill(loop_thread, SIGNAL)
         ongoing = self._ongoing
         if ongoing is not None and (ongoing.task, ongoing.id) == (task, id):
-            ongoing.seen, ongoing.location = now, location
-            self._log_ongoing(ongoing)
+            ongoing.seen = now
+            ongoing.samples[location] += 1
+            self._log_ongoing(ongoing, location)
             return
         since = max(self._lag.due, self._free_at) if ongoing is None else ongoing.seen
         self._end_block(now)
         if task:
             # A task that started after the last beat has blocked the loop since its start.
             began = started_at if since - BEAT_INTERVAL < started_at < now else since
-            self._ongoing = OngoingBlock(task, id, location, began, now)
+            self._ongoing = OngoingBlock(task, id, began, now, samples=Counter([location]))
 
     def _inspect_stack(self, stack: Sequence[FrameType], *, long: bool) -> tuple[str, str, float, str, float, bool]:
         """Return details of the task on ``stack``.
@@ -259,8 +265,8 @@ class BlockWatch:
             return "", "", 0.0, "", NEVER, False
         return NO_TASK, "", 0.0, format_frame(stack[0]), NEVER, long and self._policy.expire(None)
 
-    def _log_ongoing(self, ongoing: OngoingBlock) -> None:
-        """Log a long block while it is in progress, since it may never end."""
+    def _log_ongoing(self, ongoing: OngoingBlock, location: str) -> None:
+        """Log a long block while it is in progress, since it may never end. ``location`` is where it is now."""
         seconds = ongoing.seen - ongoing.began
         if seconds >= self._policy.block_after and not ongoing.logged:
             ongoing.logged = True
@@ -271,7 +277,7 @@ class BlockWatch:
                 "Event loop blocked for %.1f s: %s is at %s",
                 seconds,
                 ongoing.description,
-                ongoing.location,
+                location,
                 extra={"task_name": ongoing.task, "task_id": ongoing.id},
             )
 

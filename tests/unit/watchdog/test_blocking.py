@@ -24,6 +24,11 @@ def test_heartbeats_stop_when_block_lasts_too_long(pool: str) -> None:
 
 
 @in_both
+def test_block_is_reported_at_the_line_that_took_longest_and_not_the_last(pool: str) -> None:
+    assert "(compute)" in run_patched(pool, load_program("blocks/two_lines"))
+
+
+@in_both
 @pytest.mark.parametrize("reader", ["gone", "stuck"])
 def test_native_threads_survive_unread_stderr(pool: str, reader: str) -> None:
     printed = run_patched(
