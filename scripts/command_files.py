@@ -73,7 +73,7 @@ def overview_text() -> str:
         "files",
         "=",
         f"Paths are relative to the installation prefix, such as /usr or a virtual environment:\n"
-        f".TP\n.I {folder}/docs\nthe manual, with all settings in settings.md\n"
+        f".TP\n.I {folder}/docs\nthe manual, with all settings in reference/settings.md\n"
         f".TP\n.I {folder}/conf/{NAME}.ini\nan INI file with every setting, its unit and its default\n"
         f".TP\n.I lib/systemd/system/{NAME}@.service\nthe systemd unit",
     )

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterator
 
+from greenworker.celery_compat.config.report import NATIVE_ONLY
+from greenworker.celery_compat.config.servers import LAYOUT, TLS_FILES
+from greenworker.celery_compat.config.settings import TARGETS
 from greenworker.settings import table
 from greenworker.settings.kinds import Boolean, Duration, Integer, Names, Number, Size
 
@@ -16,6 +20,8 @@ _INI_HEAD = """\
 #
 # Uncomment a key to set it. Precedence, highest first: the command line (--section-key), the environment
 # (GREENWORKER_SECTION_KEY), conf.d/*.ini next to this file, this file, the default.
+# A commented-out value is the default of greenworker's own App. A Celery project has other defaults
+# for a few keys, and its own settings apply to the keys that name one, unless the key is set here.
 # Comments must be on their own line, so values can contain # ; and %. An indented line continues the previous value.
 # "greenworker check-config -C FILE" reports every error in a file."""
 
@@ -34,7 +40,27 @@ takes precedence.
   so values can contain `#`, `;` and `%`.
 - `greenworker check-config` reports every error with its line number. `greenworker print-config` shows all values and
   where each comes from.
+
+## Defaults for a Celery project
+
+For a few settings, a Celery project has another default than greenworker's own App:
+
+{celery_defaults}
+
+Where a description names a *Celery setting*, the project's value of that setting replaces the default. A value from an
+INI file, the environment or the command line overrides both. `greenworker print-config -A proj` shows the result.
 """
+_NO_EFFECT = "no effect"
+_PAGE_PATH = re.compile(r"\bdocs/([\w/-]+\.md)")
+_CODE = re.compile(
+    r"""
+    \[[a-z]+\ [A-Z]+\]              # a section: [queue NAME]
+    | \[[a-z]+\]\ [a-z_]+           # a setting: [task] isolation
+    | \b[a-z_]+\ =\ [a-z]+          # a setting with its value: concurrency = auto
+    | (?<![\w$./-])[a-z]+(_[a-z]+)+\b  # a name with underscores
+    """,
+    re.VERBOSE,
+)
 _PLAIN = (Integer, Number, Duration, Size, Boolean)  # kinds whose syntax the page's introduction explains
 
 
@@ -54,9 +80,10 @@ def ini_text() -> str:
 
 def page_text() -> str:
     """Return docs/reference/settings.md."""
-    parts = [_PAGE_HEAD]
+    parts = [_PAGE_HEAD.format(celery_defaults="\n".join(_celery_defaults_table()))]
     for section in (*table.SECTIONS, *table.NAMED_SECTIONS):
-        parts.append(f"## {section.title}\n\n{section.help}\n\n| Setting | Default | Description |\n|---|---|---|")
+        parts.append(f"## {section.title}\n\n{_markdown(section.help)}\n")
+        parts.append("| Setting | Default | Description |\n|---|---|---|")
         parts += [*map(_page_row, section.rows), ""]
     return "\n".join(parts)
 
@@ -64,6 +91,10 @@ def page_text() -> str:
 def _ini_lines(row: table.SettingRow) -> Iterator[str]:
     yield from _comment(row.help)
     yield from _comment(f"Value: {row.kind.expected}. Default: {row.default_text or 'empty'}.")
+    if celery_default := _celery_default(row):
+        yield from _comment(f"For a Celery project: {celery_default}.")
+    if celery_setting := _celery_setting(row):
+        yield from _comment(f"Celery setting: {celery_setting}.")
     default = "" if row.default is None else row.kind.format(row.default)
     yield f"#{row.key} = {default}".rstrip()
 
@@ -81,12 +112,57 @@ def _page_row(row: table.SettingRow) -> str:
     flags = "".join(f" `{flag}`" for flag in (*row.short_flags, *(switch for switch, _ in row.switches)))
     explained = isinstance(row.kind, _PLAIN) or row.kind.expected == Names.expected
     values = "" if explained else f" Value: {row.kind.expected}."
-    cells = f"`{row.key}`{flags}", _default_on_page(row), f"{row.help}{values}"
-    return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
+    description = _markdown(f"{row.help}{values}")
+    if celery_setting := _celery_setting(row):
+        description += f" Celery setting: `{celery_setting}`."
+    default = _default_on_page(row)
+    if celery_default := _celery_default(row, quote="`"):
+        default += f"<br>**Celery project:** {_markdown(celery_default)}"
+    return _table_row(f"`{row.key}`{flags}", default, description)
+
+
+def _table_row(*cells: str) -> str:
+    escaped = [cell.replace("|", "\\|") for cell in cells]
+    return f"| {' | '.join(escaped)} |"
+
+
+def _celery_defaults_table() -> Iterator[str]:
+    yield "| Setting | Own App | Celery project |"
+    yield "|---|---|---|"
+    for row in table.ROWS:
+        if celery_default := row.celery_default_text(quote="`"):
+            yield _table_row(f"`{row.name}`", _default_on_page(row), _markdown(celery_default))
+
+
+def _celery_default(row: table.SettingRow, quote: str = "") -> str:
+    """Return what a Celery project gets in place of the default, or "" if it gets the default."""
+    if row in table.ROWS and (row.section, row.key) in NATIVE_ONLY:
+        return _NO_EFFECT
+    return row.celery_default_text(quote)
+
+
+def _celery_setting(row: table.SettingRow) -> str:
+    """Return the setting of a Celery project that supplies this one's value, or "" if there is none."""
+    if row not in table.ROWS:
+        return ""
+    if row.section == "broker" and row.key in LAYOUT:
+        return "broker_transport_options"
+    if row.section == "broker" and row.key in TLS_FILES.values():
+        return "broker_use_ssl"
+    if row.name == "[worker] queue_order":
+        return 'broker_transport_options["queue_order_strategy"]'
+    names = (name for name, target in TARGETS.items() if target == (row.section, row.key))
+    return next(names, "")
+
+
+def _markdown(text: str) -> str:
+    """Return a help text with the names of settings as code, and the paths of pages as links."""
+    text = _CODE.sub(r"`\g<0>`", text)
+    return _PAGE_PATH.sub(r"[\1](../\1)", text)
 
 
 def _default_on_page(row: table.SettingRow) -> str:
     if row.default_note:
-        return row.default_note
+        return _markdown(row.default_note)
     text = row.kind.format(row.default)
     return f"`{text}`" if text else ""

@@ -71,7 +71,7 @@ class TaskLimit:
         if times.is_slower:
             return "slower", f"more at once make its runs slower: {times.quickest:.2f} s instead of {times.usual:.2f} s"
         if self.limit == self._maximum:
-            return "maximum", "the most for one name, which leaves slots for the others"
+            return "maximum", "the most for one task name, which leaves slots for the others"
         cause = "unrelated_failures" if failures.cause == "unrelated_failures" else "backlog"
         return cause, "it starts at one per core, and grows with each run that ends well"
 

@@ -16,7 +16,6 @@ from celery import signals, states
 from celery.app.trace import setup_worker_optimizations
 
 from greenworker.app.periodic import PeriodicTask
-from greenworker.base import units
 from greenworker.base.node_names import node_name
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.config.queues import project_queues
@@ -33,6 +32,7 @@ from greenworker.celery_compat.tasks import wrap_task
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.results.store import NullResults
 from greenworker.service.agents import connect_new_relic
+from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
 
@@ -47,7 +47,7 @@ UNSTARTED = frozenset({states.PENDING, states.RECEIVED, states.RETRY, states.REJ
 class CeleryApp(CeleryClient):
     """An App whose tasks, queues, schedules and settings come from ``celery``."""
 
-    engine = replace(ENGINE, acked_timeout=units.HOUR)  # Celery's shutdown waits for acked tasks indefinitely
+    engine = replace(ENGINE, acked_timeout=CELERY_DEFAULTS["worker", "shutdown_timeout"].value)
 
     def __init__(self, celery: Any, name: str) -> None:
         super().__init__(celery, name)

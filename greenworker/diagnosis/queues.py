@@ -24,7 +24,10 @@ BOTTLENECKS = {
     "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
     "rate": ("the rate_limit of {task}", "raise it: greenworker control rate_limit {task} RATE"),
     "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
-    "memory": ("the memory budget, which holds back {task}", "raise [worker] memory_budget, or add workers"),
+    "memory": (
+        "the memory budget, which has no room for more of {task}",
+        "raise [worker] memory_budget, or add workers",
+    ),
     "quarantine": (
         "that runs of {task} take turns, because a worker crashed while they ran",
         "the workers' logs name the cause once it is found",

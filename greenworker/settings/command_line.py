@@ -128,7 +128,10 @@ def add_arguments(parser: argparse.ArgumentParser, shown: Collection[str] | None
 
 
 def _help(row: table.SettingRow) -> str:
-    return f"{row.help} Default: {row.default_text or 'none'}.".replace("%", "%%")
+    text = f"{row.help} Default: {row.default_text or 'none'}."
+    if celery_default := row.celery_default_text():
+        text += f" For a Celery project: {celery_default}."
+    return text.replace("%", "%%")
 
 
 def parse_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> argparse.Namespace:

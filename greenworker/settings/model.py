@@ -93,10 +93,10 @@ class TaskSettings:
     isolation: str = setting(
         GREEN,
         Choice(ISOLATIONS),
-        "Where tasks run: in the worker's own process (green), in child processes that run one task at a time "
-        "(process), or in child processes only while their recent runs are CPU-bound or blocking (auto).",
+        "Where tasks run. With green, they run in the worker's own process. With process, they run in child "
+        "processes, one task at a time in each. With auto, the worker moves a task name to child processes while its "
+        "runs are CPU-bound or block the other tasks. See docs/explanation/isolation.md.",
         flags=("--isolation",),
-        default_note="green; auto for a Celery project, unless a pool other than prefork is named",
     )
     time_limit: float | None = optional(
         _DELAY,
@@ -124,7 +124,8 @@ class TaskSettings:
     keep_failed: float = setting(
         3 * units.DAY,
         KEEP_FAILED,
-        "How long a task that has failed is kept on the broker, with its arguments, for greenworker failed.",
+        "How long a task that has failed is kept on the broker with its arguments, so that greenworker failed can "
+        "list it and send it again. With no, it is not kept.",
     )
     ignore_result: bool = setting(False, Boolean(), "Do not store results.")
     track_started: bool = setting(False, Boolean(), "Store the STARTED state when a task starts.")
@@ -189,7 +190,11 @@ class BrokerSettings:
         "How long publishing waits for an unavailable or unresponsive broker. Unless this is set, publishing from "
         "inside a task waits for 5 minutes.",
     )
-    publish_connections: int = setting(4, Integer(1, 1_000), "Size of the connection pool for publishing.")
+    publish_connections: int = setting(
+        4,
+        Integer(1, 1_000),
+        "Size of the connection pool for publishing. A Celery project's own setting can only lower it.",
+    )
     file_group: str | None = optional(
         Text("GROUP", "a group name", r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,63}"),
         "Unix group that may also use the embedded broker's files.",
@@ -209,8 +214,9 @@ class BrokerSettings:
     visibility_timeout: float = setting(
         units.HOUR,
         Duration(minimum=units.SECOND),
-        "Redis only: redeliver messages held by a Celery worker after this time. Match the visibility_timeout of the "
-        "Celery workers on this broker. greenworker renews its own messages for as long as it holds them.",
+        "Redis only: redeliver a message that a Celery worker has received but not acknowledged after this time. "
+        "Match the visibility_timeout of the Celery workers on this broker. It does not limit how long greenworker's "
+        "own tasks may run.",
     )
     global_keyprefix: str | None = optional(
         one_word("PREFIX", "a prefix without spaces"),
@@ -306,8 +312,8 @@ class ClusterSettings:
         15.0,
         Duration(),
         "Interval between heartbeat events; 0 disables them. A node that is silent for twice this time is considered "
-        "lost. Monitors that request a heartbeat get one immediately. Unless it is set, it grows by 15 s for every "
-        "75 nodes.",
+        "lost. Monitors that request a heartbeat get one immediately. If this is not set, the interval grows by 15 s "
+        "for every 75 nodes, and a Celery project's heartbeat_sent signal is sent every 2 s, as in Celery.",
         flags=("--heartbeat-interval",),
         switches=(("--without-heartbeat", "0"),),
     )
@@ -419,7 +425,10 @@ class LogSettings:
 
     level: str = setting("INFO", Choice(LEVELS), "Minimum level to log.", flags=("-l", "--loglevel"))
     format: str = setting(
-        "auto", Choice(("text", "json", "auto")), "Log format. auto means text on a terminal and json otherwise."
+        "auto",
+        Choice(("text", "json", "auto")),
+        "Log format. auto means text on a terminal and json otherwise. If this is not set, a Celery project that has "
+        "changed worker_log_format or worker_task_log_format gets those formats.",
     )
     tasks: str = setting(
         "INFO", Choice(LEVELS), "Level of the two lines logged for each task, when it is received and when it finishes."

@@ -111,7 +111,10 @@ def _json(text: str, expected: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """How a queue is declared and consumed. [queue NAME] sections can only be set in INI files."""
+    """How a queue is declared and consumed. [queue NAME] sections can only be set in INI files.
+
+    A Celery project's queues are declared as the project defines them, except for the keys that are set here.
+    """
 
     type: str = setting("classic", Choice(("classic", "quorum")), "RabbitMQ queue type.")
     durable: bool = setting(
@@ -176,19 +179,33 @@ class TaskPatternSettings:
         "Where these tasks run: see [task] isolation.",
         default_note="the task's own, else [task] isolation",
     )
-    time_limit: float | None = optional(_TIME_LIMIT, "Hard time limit. Also overrides a call's.", default_note=_OWN)
-    soft_time_limit: float | None = optional(_TIME_LIMIT, "Soft time limit, likewise.", default_note=_OWN)
+    time_limit: float | None = optional(
+        _TIME_LIMIT, "Hard time limit. It also overrides a limit that is given with the call.", default_note=_OWN
+    )
+    soft_time_limit: float | None = optional(
+        _TIME_LIMIT, "Soft time limit. It also overrides a limit that is given with the call.", default_note=_OWN
+    )
     autoretry_for: tuple[str, ...] | None = optional(_EXCEPTIONS, "Exceptions that cause a retry.", default_note=_OWN)
-    dont_autoretry_for: tuple[str, ...] | None = optional(_EXCEPTIONS, "Exceptions that do not.", default_note=_OWN)
+    dont_autoretry_for: tuple[str, ...] | None = optional(
+        _EXCEPTIONS, "Exceptions that cause no retry, even if autoretry_for covers them.", default_note=_OWN
+    )
     max_retries: int | None = optional(
         Integer(0, 1_000_000), "Maximum number of retries, unless retry() is given one.", default_note=_OWN
     )
     default_retry_delay: float | None = optional(Duration(), "Delay before a retry without backoff.", default_note=_OWN)
     retry_backoff: float | None = optional(
-        Duration(), "Delay before the first automatic retry, doubling with each. 0 turns it off.", default_note=_OWN
+        Duration(),
+        "Delay before the first automatic retry. It doubles with each further retry. 0 turns backoff off.",
+        default_note=_OWN,
     )
-    retry_backoff_max: float | None = optional(Duration(minimum=units.SECOND), "Its upper bound.", default_note=_OWN)
-    retry_jitter: bool | None = optional(Boolean(), "Wait a random part of that delay.", default_note=_OWN)
+    retry_backoff_max: float | None = optional(
+        Duration(minimum=units.SECOND), "The longest delay that retry_backoff can reach.", default_note=_OWN
+    )
+    retry_jitter: bool | None = optional(
+        Boolean(),
+        "Wait only a random part of the backoff delay, so that tasks do not all retry together.",
+        default_note=_OWN,
+    )
     keep_failed: float | None = optional(
         KEEP_FAILED, "How long these tasks are kept after a failure.", default_note="[task] keep_failed"
     )
@@ -207,7 +224,10 @@ class LimitSettings:
     """
 
     shared: bool | None = optional(
-        Boolean(), "Whether all matching tasks have one budget, instead of one each.", default_note="no"
+        Boolean(),
+        "Whether all task names that match the pattern count against the same limits. With no, each task name is "
+        "limited separately.",
+        default_note="no",
     )
     rate_limit: str | None = optional(
         Text(
@@ -218,7 +238,11 @@ class LimitSettings:
         "Maximum number of task starts per second, minute or hour, in total or per key. 0/s means no limit.",
         default_note="the task's own",
     )
-    burst: int | None = optional(Integer(1, 1_000_000), "Starts allowed at once after a quiet time.", default_note="1")
+    burst: int | None = optional(
+        Integer(1, 1_000_000),
+        "How many tasks may start at once under rate_limit, after a time in which none has started.",
+        default_note="1",
+    )
     rate_scope: str | None = optional(
         _SCOPE, "Whether rate_limit applies per worker or across all workers.", default_note="the task's own"
     )
@@ -240,12 +264,17 @@ class LimitSettings:
             "up to 1000 failures in a time, such as 20 failures in 1m or 5 failures in 30s per argument host",
             r"([1-9]\d{0,2}|1000)\s+failures?\s+in\s+[1-9]\d{0,4}[smh]" + _PER_KEY,
         ),
-        "Failures that open the circuit breaker.",
+        "Open the circuit breaker, which pauses these tasks, after this many failures within this time. See "
+        "docs/how-to/circuit-breaker.md.",
         default_note="no breaker",
     )
-    pause_on: tuple[str, ...] | None = optional(_EXCEPTIONS, "Exceptions that count as failures.", default_note="all")
+    pause_on: tuple[str, ...] | None = optional(
+        _EXCEPTIONS, "Exceptions that count as failures for pause_after.", default_note="all"
+    )
     max_pause: float | None = optional(
-        Duration(minimum=units.SECOND, maximum=units.DAY), "The breaker's longest pause.", default_note="45s"
+        Duration(minimum=units.SECOND, maximum=units.DAY),
+        "The longest time that the circuit breaker waits before it lets a task try again.",
+        default_note="45s",
     )
     unique: str | None = optional(
         Text(
@@ -253,7 +282,8 @@ class LimitSettings:
             "a uniqueness key and a duration, such as by args for 1h or by argument order for 10m",
             r"by\s+(args|argument\s+\S+)\s+for\s+\S+",
         ),
-        "Do not send a task while a duplicate is queued or running. Producers need this setting too.",
+        "Do not send a task while a duplicate is queued or running. The processes that send the task need this "
+        "setting too. See docs/how-to/duplicates.md.",
         default_note="the task's own",
     )
 

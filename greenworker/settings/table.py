@@ -9,6 +9,7 @@ from dataclasses import MISSING, fields
 from typing import Any
 
 from greenworker.base.records import record
+from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.kinds import SettingSpec
 from greenworker.settings.model import (
@@ -91,6 +92,16 @@ class SettingRow(SettingSpec):
     def default_text(self) -> str:
         """The default for display: a value as written in a file, or a description."""
         return self.default_note or self.kind.format(self.default)
+
+    def celery_default_text(self, quote: str = "") -> str:
+        """Return the default of a Celery project for display, with its value in ``quote``; "" if it is the same."""
+        default = CELERY_DEFAULTS.get((self.section, self.key))
+        is_in_named_section = ROW_BY_NAME.get((self.section, self.key)) != self  # [task PATTERN] has an isolation too
+        if default is None or is_in_named_section:
+            return ""
+        if default.value is None:
+            return default.wording
+        return default.wording.format(f"{quote}{self.kind.format(default.value)}{quote}")
 
 
 @record

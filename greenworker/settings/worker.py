@@ -94,23 +94,25 @@ class WorkerSettings:
     concurrency: int = setting(
         1_000,
         SlotCount(1, MAX_SLOTS),
-        "Number of tasks that may run at once (slots in the pool). With auto, that is 1000, and in a green pool each "
-        "task name has a limit that starts at one per core, grows with each run that ends well, and shrinks if load "
-        "does harm.",
+        "Number of tasks that may run at once, which is the number of slots in the pool. With auto, there are 1000 "
+        "slots, and on green threads each task name also gets a limit of its own. That limit starts at one task per "
+        "core, grows while runs succeed, and shrinks if they fail or slow down. See docs/explanation/concurrency.md.",
         flags=("-c", "--concurrency"),
-        default_note="1000; auto for a Celery project",
     )
     memory_budget: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
-        "With concurrency = auto, the memory that the worker may use with all its processes, children and the tasks' "
-        "subprocesses. Near it, concurrency stops growing, but each task name may still run one task per core.",
+        "The memory that the worker may use in total, counting its child processes and the programs that tasks start. "
+        "With concurrency = auto, concurrency stops growing near this amount, but each task name may still run one "
+        "task per core. No task is killed for exceeding it.",
         default_note="three quarters of the cgroup's limit, or else half of the memory available at startup",
     )
     observe_calls: bool = setting(
         True,
         Boolean(),
-        "Watch the tasks' HTTP and SMTP calls and logged errors, for concurrency = auto and inspect services. With no, "
-        "refusals that a task catches go unnoticed, and mail gets no limit of its own. Requires a green pool.",
+        "Watch the tasks' HTTP and SMTP calls, and the errors that they log. concurrency = auto uses this to notice "
+        "an overloaded service, and greenworker inspect services shows it. With no, the worker does not notice a "
+        "refused call if the task catches the error, and does not limit how many tasks use a mail server at once. "
+        "Requires the gevent or eventlet pool.",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
@@ -121,20 +123,25 @@ class WorkerSettings:
         default_note="off: one process, without a supervisor",
     )
     max_tasks: int | None = optional(
-        Integer(1, 1_000_000_000), "Recycle a process after it has run this many tasks. Requires processes."
+        Integer(1, 1_000_000_000),
+        "Replace a worker process after it has run this many tasks. Requires [worker] processes.",
     )
     max_memory: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
-        "Recycle a process when it uses this much memory. Requires processes. Ignored, with a warning, if a fresh "
-        "process already uses that much.",
+        "Replace a worker process when it uses this much memory. Requires [worker] processes. Ignored, with a "
+        "warning, if a fresh process already uses that much.",
     )
-    max_age: float | None = optional(Duration(1.0), "Recycle a process after this time. Requires processes.")
+    max_age: float | None = optional(
+        Duration(1.0), "Replace a worker process after this time. Requires [worker] processes."
+    )
     children: int | None = optional(
         Integer(1, 1_000),
-        "Maximum number of child processes for tasks that [task] isolation takes out of the worker's own process.",
+        "Maximum number of child processes, which run the tasks that [task] isolation takes out of the worker's own "
+        "process. If this is not set, only one child per core may compute at a time, and a concurrency of up to 64 "
+        "allows that many children, as far as the memory budget has room. If it is not set and isolation = process, a "
+        "concurrency that you set is the number of children.",
         flags=("--children",),
-        default_note="four per core, or a larger concurrency of up to 64, of which one per core may compute at a "
-        "time; with isolation = process, concurrency if that is set",
+        default_note="four per core",
     )
     max_tasks_per_child: int | None = optional(
         Integer(0, 1_000_000_000),
@@ -144,8 +151,8 @@ class WorkerSettings:
     )
     max_memory_per_child: int | None = optional(
         Integer(0, 2**40),
-        "Replace a child process after a task that leaves it with this much resident memory, in KiB as in Celery. "
-        "With isolation = auto, tasks that make the worker outgrow it move to child processes.",
+        "Replace a child process once a task leaves it with this much resident memory, in KiB as in Celery. With "
+        "isolation = auto, tasks that make the worker itself grow by more than this move to child processes.",
         flags=("--max-memory-per-child",),
     )
     autoscale: SlotRange | None = optional(  # noqa: RUF009 - an immutable tuple
@@ -161,16 +168,16 @@ class WorkerSettings:
     queue_order: str = setting(
         "shared",
         Choice(("shared", "weighted", "strict")),
-        "How queues share the slots: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in the "
-        "order listed (strict). On Redis, a higher priority in any queue comes first with shared, and always for a "
-        "Celery project.",
+        "How queues share the slots: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in "
+        "the order listed (strict). On Redis with shared, a message of higher priority comes first, whichever queue "
+        "it is in. For a Celery project on Redis, that is so with all three values.",
     )
     name: str = setting(
         "greenworker@%h",
         one_word("NAME", "one word, in which %h is the hostname, %n its first part and %d its domain"),
-        "Node name for remote control and logs. If it is not set, a second worker on the same host is named "
-        "greenworker-2@%h, and a systemd instance uses its instance name. %h is the hostname, %n its first part and %d "
-        "its domain.",
+        "Node name for remote control and logs. %h is the hostname, %n its first part and %d its domain. If this is "
+        "not set, a second worker on the same host is named greenworker-2@%h, a systemd instance uses its instance "
+        "name, and a Celery project's worker also answers to celery@%h.",
         flags=("-n", "--name", "--hostname"),
     )
     shutdown_timeout: float = setting(
@@ -199,7 +206,8 @@ class WorkerSettings:
     deferred_limit: int = setting(
         1_000,
         Integer(0, 1_000_000),
-        "Maximum number of tasks held in memory for their ETA or a rate limit. Any more wait on the broker.",
+        "Maximum number of tasks that wait in the worker's memory for their ETA or a rate limit. Any more are parked "
+        "on the broker.",
     )
     reuse_greenlets: bool = setting(
         True,
@@ -235,17 +243,20 @@ class WorkerSettings:
     database_connections: int = setting(
         20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
-        "How many tasks may hold connections to Django's databases at once. They borrow one for a query or a "
-        "transaction, and wait if none is free. Unless this is set, a concurrency of up to 64 raises it for tasks that "
-        "keep their connections, while the server has room. See docs/how-to/connections.md.",
+        "How many tasks may use connections to Django's databases at once. A task borrows a connection for a query or "
+        "a transaction, and waits if none is free. If this is not set and the concurrency is a number of up to 64, "
+        "that many tasks may keep their connections, as long as the database server has room. See "
+        "docs/how-to/connections.md.",
     )
     share_database_connections: bool | str = setting(
         True,
         BooleanOrAlways(),
-        "With no, each task opens its own Django connections and keeps them until it ends, as in Celery. Use that if "
-        "ORM queries leave state in the session, as in create() followed by SELECT lastval(). With always, "
-        "connections are shared even after raw SQL. Use that only if no task leaves state in its session, as behind "
-        "PgBouncer in transaction mode.",
+        "Whether tasks share Django's database connections. With yes, a task returns its connection after each query "
+        "or transaction, but keeps it once it has run raw SQL that may have left state in the session. With no, each "
+        "task opens its own connections and keeps them until it ends, as in Celery. Use that if ORM queries leave "
+        "state in the session, as in create() followed by SELECT lastval(). With always, connections are shared even "
+        "after raw SQL. Use that only if no task leaves state in its session, as behind PgBouncer in transaction "
+        "mode.",
     )
     steps: tuple[str, ...] = setting(
         (),

@@ -145,9 +145,9 @@ class InspectMethods:
         return self.ask("isolation")
 
     def concurrency(self) -> Any:
-        """Show how many tasks of each name may run at once, and why.
+        """Show the concurrency limit of each task name, and its reason.
 
-        The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each name that has run. It is empty
+        The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that has run. It is empty
         unless ``[worker] concurrency`` is ``auto``. Celery nodes do not support this command.
         """
         return self.ask("concurrency")

@@ -18,9 +18,10 @@ from greenworker.base.records import record
 from greenworker.celery_compat.config import conf, servers
 from greenworker.celery_compat.config.queues import with_queues
 from greenworker.errors import SettingsError
+from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.kinds import AutoSlots, ValueKind
 from greenworker.settings.model import Origin, Settings
-from greenworker.settings.named import AUTO, LimitSettings
+from greenworker.settings.named import LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
 from greenworker.settings.worker import PROCESS_POOLS
@@ -217,6 +218,11 @@ class _Merged:
         self.settings = replace(self.settings, **{section: changed})
         self.origins[section, key] = origin
 
+    def put_default(self, section: str, key: str) -> None:
+        """Give a setting its default for Celery projects, unless the operator has set it."""
+        if self.is_unset(section, key):
+            self.put(section, key, CELERY_DEFAULTS[section, key].value, CELERY_DEFAULT)
+
     def take(self, mapping: SettingMapping, value: Any) -> None:
         """Merge a value from the project, or record a problem if it is invalid."""
         if not self.is_unset(mapping.section, mapping.key):
@@ -252,12 +258,10 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     """
     project, merged = conf.explicit_settings(celery), _Merged(settings)
     merged.problems += _unsupported_classes(project)
-    if merged.is_unset("task", "acks_late"):
-        merged.put("task", "acks_late", False, CELERY_DEFAULT)
-    if merged.is_unset("worker", "max_depth"):
-        merged.put("worker", "max_depth", 900, CELERY_DEFAULT)  # Celery's workers accept nesting deeper than 200
-    if merged.is_unset("task", "isolation") and _expects_prefork(merged, project):
-        merged.put("task", "isolation", AUTO, CELERY_DEFAULT)
+    merged.put_default("task", "acks_late")
+    merged.put_default("worker", "max_depth")
+    if _expects_prefork(merged, project):
+        merged.put_default("task", "isolation")
     for mapping in MAPPED:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:

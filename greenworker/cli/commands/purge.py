@@ -87,7 +87,7 @@ def _describe_waiting(queues: tuple[str, ...], existing: Mapping[str, int]) -> s
     """Describe what would be deleted, as far as it can be counted beforehand."""
     side = sum(count for name, count in existing.items() if name not in queues)
     counts = [f"{existing[name]} in {name}" for name in queues if name in existing]
-    counts += [f"{side} deferred by limits or paused"] if side else []
+    counts += [f"{side} parked by limits or pauses"] if side else []
     return ", ".join([*counts, "plus any that are prefetched or delayed for these queues"])
 
 

@@ -190,22 +190,22 @@ METRICS = (
     MetricRow(
         "greenworker_task_concurrency_limit",
         "gauge",
-        "How many tasks of this name may run at once, with concurrency = auto.",
+        "How many tasks with this task name may run at once, with concurrency = auto.",
         ("task",),
         _concurrency("limit"),
     ),
     MetricRow(
         "greenworker_task_concurrency_info",
         "gauge",
-        "Always 1. What has set that limit: backlog, maximum, service, mail, memory, slower, failures, probe, "
-        "unrelated_failures or subprocesses.",
+        "Always 1. The cause label says what has set the task name's concurrency limit: backlog, maximum, service, "
+        "mail, memory, slower, failures, probe, unrelated_failures or subprocesses.",
         ("task", "cause"),
         lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
     ),
     MetricRow(
         "greenworker_tasks_held",
         "gauge",
-        "Prefetched tasks that wait for their name's concurrency limit or for the database, with concurrency = auto.",
+        "Tasks that wait for the concurrency limit of their task name or for the database, with concurrency = auto.",
         ("task",),
         _concurrency("waiting"),
     ),
@@ -233,7 +233,7 @@ METRICS = (
     MetricRow(
         "greenworker_service_refusals_per_minute",
         "gauge",
-        "Those that it refused: HTTP 429 and 502 to 504, SMTP 4xx, timeouts and refused connections.",
+        "Calls per minute that this host refused: HTTP 429 and 502 to 504, SMTP 4xx, timeouts and refused connections.",
         ("host",),
         _services("refusals_per_minute"),
     ),
@@ -247,7 +247,7 @@ METRICS = (
     MetricRow(
         "greenworker_service_task_info",
         "gauge",
-        "Always 1. This task calls this host.",
+        "Always 1. Tasks with this task name call this host.",
         ("host", "task"),
         _service_tasks,
     ),
@@ -258,7 +258,7 @@ METRICS = (
     MetricRow(
         "greenworker_task_isolated",
         "gauge",
-        "1 for each task that runs in child processes.",
+        "1 for each task name that runs in child processes.",
         ("task",),
         lambda overview: [((each["name"],), 1) for each in overview.isolation()["tasks"]],
     ),
@@ -274,14 +274,16 @@ METRICS = (
     MetricRow(
         "greenworker_queue_demand",
         "gauge",
-        "Waiting, prefetched, running and due tasks on all nodes, without those held by a pause or cluster-wide limit.",
+        "The work that more workers could share: the queue's messages, and its prefetched, running and due tasks on "
+        "all nodes. Tasks that are paused or wait for a cluster-wide limit do not count.",
         ("queue",),
         _backlog("demand"),
     ),
     MetricRow(
         "greenworker_queue_oldest_seconds",
         "gauge",
-        "Age of the oldest message. Without a timestamp, as from Celery, a lower bound from the backlog's history.",
+        "Age of the oldest message. If messages have no timestamp, as with Celery's, this is a lower bound that is "
+        "estimated from the queue's length over time.",
         ("queue",),
         _per_queue("oldest_age"),
     ),
@@ -305,7 +307,11 @@ METRICS = (
         _backlog("breakers_open"),
     ),
     MetricRow(
-        "greenworker_breaker_waiting", "gauge", "Tasks that wait for them.", ("task",), _backlog("breakers_waiting")
+        "greenworker_breaker_waiting",
+        "gauge",
+        "Tasks that wait for a circuit breaker to close.",
+        ("task",),
+        _backlog("breakers_waiting"),
     ),
     MetricRow(
         "greenworker_broker_alarm", "gauge", "1 while the broker is out of memory or disk.", ("resource",), _alarms

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+from celery import Celery
+
+from greenworker.celery_compat.app import CeleryApp
 from greenworker.settings import table
+from greenworker.settings.celery_defaults import CELERY_DEFAULTS
+from greenworker.settings.command_line import add_arguments
 from greenworker.settings.load import load_settings
+from greenworker.settings.model import Settings
 from scripts.settings_reference import ini_text, page_text
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -38,6 +45,39 @@ def test_reference_page_lists_every_setting_and_short_flag() -> None:
     for row in (*table.ROWS, *table.NAMED_ROWS):
         assert f"| `{row.key}`" in page
         assert all(f" `{flag}`" in page for flag in row.short_flags)
+
+
+def shown(row: table.SettingRow, settings: Settings) -> str:
+    """Return a value as text, in which ``auto`` differs from the number of its slots."""
+    value = row.value_in(getattr(settings, row.section))
+    return "" if value is None else row.kind.format(value)
+
+
+def test_celery_defaults_are_those_that_an_empty_project_gets() -> None:
+    own = load_settings(environ=ENVIRON)
+    project = CeleryApp(Celery("empty", set_as_current=False), "empty").use_settings(own)
+    for row in table.ROWS:
+        own_text = shown(row, own)
+        project_text = shown(row, project)
+        listed = CELERY_DEFAULTS.get((row.section, row.key))
+        if listed is None:
+            assert project_text == own_text, row.name
+        elif row.name == "[worker] shutdown_timeout":  # the engine applies it, to some of the tasks
+            assert CeleryApp.engine.acked_timeout == listed.value
+        elif listed.value is not None:
+            assert project_text == row.kind.format(listed.value) != own_text, row.name
+
+
+def test_page_ini_and_help_give_both_defaults() -> None:
+    page = page_text()
+    assert "| `[worker] max_depth` | `200` | `900` |" in page
+    assert "| `acks_late` | `yes`<br>**Celery project:** `no` |" in page
+    assert "| `max_retries` | `3`<br>**Celery project:** no effect |" in page
+    assert "| `max_retries` | the task's own |" in page  # in [task PATTERN], which applies to Celery's tasks too
+    assert "# For a Celery project: no.\n# Celery setting: task_acks_late.\n#acks_late = yes\n" in ini_text()
+    parser = argparse.ArgumentParser()
+    add_arguments(parser)
+    assert "Default: 200. For a Celery project: 900." in " ".join(parser.format_help().split())
 
 
 def test_generated_files_are_up_to_date() -> None:

@@ -1,0 +1,42 @@
+"""The defaults that a Celery project gets in place of those in ``model``.
+
+``celery_compat`` applies them. They are listed here for the command line's help, which must not import Celery. A test
+loads an empty Celery project, and fails if its settings and this table disagree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from greenworker.base import units
+from greenworker.base.records import record
+from greenworker.settings.kinds import AutoSlots
+from greenworker.settings.named import AUTO
+
+
+@record
+class CeleryDefault:
+    """A default for Celery projects. ``value`` is None if Celery's own code decides it."""
+
+    value: Any = None
+    wording: str = "{}"  # for users; the value takes the place of the braces
+
+
+CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
+    # The project's tasks and services have only been tried at prefork's concurrency.
+    ("worker", "concurrency"): CeleryDefault(AutoSlots(1_000)),
+    ("worker", "queues"): CeleryDefault(wording="the project's task_queues, or else its task_default_queue"),
+    # Celery's shutdown waits for these tasks indefinitely, and they are lost if they do not finish.
+    ("worker", "shutdown_timeout"): CeleryDefault(
+        units.HOUR, "the same, but {} for tasks that were acknowledged early"
+    ),
+    # Celery's workers accept nesting deeper than our default.
+    ("worker", "max_depth"): CeleryDefault(900),
+    # As in Celery: the project's tasks may not be safe to run twice.
+    ("task", "acks_late"): CeleryDefault(False),
+    # Tasks that were written for prefork may block.
+    ("task", "isolation"): CeleryDefault(AUTO, "{}, unless a pool other than prefork is named"),
+    ("broker", "url"): CeleryDefault(wording="the project's broker_url, or else RabbitMQ on localhost"),
+    ("results", "url"): CeleryDefault(wording="the project's result_backend, or else none"),
+}
