@@ -1,4 +1,5 @@
-# The checks and the quick tests, on each supported Python. nightly.yml and release.yml call this workflow too.
+# The checks and the quick tests, on each supported Python, and the manual's site. nightly.yml and release.yml call this
+# workflow too.
 name: Tests
 
 on:
@@ -45,6 +46,13 @@ jobs:
       # The threshold of the benchmark in .ci/run was measured on Python 3.11.
       - if: ${{ !inputs.full && matrix.python == '3.11' }}
         run: .ci/run
+      - name: Keep the manual's site, which .ci/run has built
+        if: ${{ !inputs.full && matrix.python == '3.11' }}
+        uses: actions/upload-artifact@v6
+        with:
+          name: manual
+          path: build/site/
+          if-no-files-found: error
       - if: ${{ !inputs.full && matrix.python != '3.11' }}
         run: scripts/check && scripts/test -ra
       - if: ${{ inputs.full }}
