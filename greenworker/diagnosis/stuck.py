@@ -35,7 +35,7 @@ def _check_oldest(found: Deployment, node: str, name: str, task: Row) -> Iterato
     if level_of(run, usual) != PROBLEM or run["age"] < HANGING_FACTOR * (usual or 0.0):
         return
     text = f"The oldest of {run['running']:,} run(s) of {name} on {node} has lasted {_describe(run, usual)}"
-    fix = f"add a timeout there, or a time_limit; to stop it now: greenworker control terminate SIGTERM {run['id']}"
+    fix = f"add a timeout there, or a time_limit; to stop it now: greenworker control terminate {run['id']}"
     if usual is None:
         fix = f"if that is too long, {fix}"
     yield Finding(WARNING, "stuck", text, fix, "hanging", f"{name} on {node}", ("stack", run["id"], node))

@@ -124,6 +124,7 @@ def test_one_hanging_run_among_healthy_ones_is_a_warning():
     [found] = check_deployment(deployment(node({"push": task(oldest=oldest)}, slots=1_000)))
     assert (found.level, found.kind, found.action) == ("warning", "hanging", ("stack", "1", "n0"))
     assert found.text.endswith("of push on n0 has lasted 90 s (normally up to 200 ms), at shop.py:9 (push)")
+    assert found.fix.endswith("greenworker control terminate 1")  # a signal's name would be taken for another id
 
 
 # --- backlogs
