@@ -24,7 +24,7 @@ from tests.support.worker import REPOSITORY, Worker, write_ini
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
-# docs/getting-started/from-celery.md lists these versions
+# docs/reference/celery.md lists these versions
 AGENTS = (
     "ddtrace==4.16.1",
     "newrelic==14.1.0",

@@ -1,4 +1,4 @@
-"""The Dockerfile and the Kubernetes Deployment of the manual, read from its page and run without an engine.
+"""The manual's Dockerfile, Kubernetes Deployment and autoscaler, read from its page and run without an engine.
 
 The image's paths are moved into a temporary folder. Its command runs as PID 1 and as its user, in namespaces.
 """
@@ -28,8 +28,10 @@ from tests.support.polling import wait_until
 from tests.support.programs import PROGRAMS
 from tests.support.rabbitmq import free_port
 
-PAGE = {block.language: block.text for block in blocks(REPOSITORY / "docs" / "how-to" / "deployment.md")}
-POD = yaml.safe_load(PAGE["yaml"])["spec"]["template"]["spec"]
+BLOCKS = list(blocks(REPOSITORY / "docs" / "how-to" / "containers.md"))
+[DOCKERFILE] = [block.text for block in BLOCKS if block.language == "dockerfile"]
+[DEPLOYMENT, AUTOSCALER] = [yaml.safe_load(block.text) for block in BLOCKS if block.language == "yaml"]
+POD = DEPLOYMENT["spec"]["template"]["spec"]
 [CONTAINER] = POD["containers"]
 TOKEN = "0123456789abcdef0123"
 TIMEOUT = 60.0
@@ -37,7 +39,7 @@ TIMEOUT = 60.0
 
 class Image:
     def __init__(self, root):
-        text = re.sub(r"(?<=[ =])/(?=(opt|var|app)\b)", f"{root}/", PAGE["dockerfile"])
+        text = re.sub(r"(?<=[ =])/(?=(opt|var|app)\b)", f"{root}/", DOCKERFILE)
         self.instructions = [line.split(" ", 1) for line in text.splitlines() if line]
         [user] = self.arguments("USER")
         self.as_user = ["unshare", f"--map-user={user}", f"--map-group={user}"]
@@ -92,6 +94,18 @@ def probe(name, port):
         return None
 
 
+def demand(port):
+    """Return the value that the autoscaler's query would get from this pod, or None if the pod does not serve it."""
+    [trigger] = AUTOSCALER["spec"]["triggers"]
+    series = re.fullmatch(r"max\((.+)\)", trigger["metadata"]["query"])[1]
+    headers = {"Authorization": f"Bearer {TOKEN}"}
+    metrics = httpx.get(f"http://127.0.0.1:{port}/metrics", headers=headers, timeout=TIMEOUT, trust_env=False)
+    for line in metrics.text.splitlines():
+        if line.startswith(f"{series} "):
+            return float(line.removeprefix(series))
+    return None
+
+
 @pytest.mark.parametrize(
     "install",
     [False, pytest.param(True, marks=[pytest.mark.full, pytest.mark.timeout(600)])],
@@ -112,6 +126,7 @@ def test_a_pod_waits_for_its_broker_and_finishes_its_task(install, tmp_path, req
 
         with broker, celery_client(broker.url()) as client:
             wait_until(lambda: probe("readiness", port) == 200, TIMEOUT)
+            wait_until(lambda: demand(port) == 0, TIMEOUT)
             client.send_task("proj.spin", [str(tmp_path)])
             wait_until((tmp_path / "started").exists, TIMEOUT)
             assert probe("liveness", port) == 200
@@ -135,3 +150,13 @@ def test_the_manifest_matches_the_image():
     assert not settings.http.listen.is_local
     assert POD["terminationGracePeriodSeconds"] >= settings.worker.shutdown_timeout + 30
     assert [each["mountPath"] for each in CONTAINER["volumeMounts"]] == [str(settings.worker.state_directory)]
+
+
+def test_the_pod_leaves_its_concurrency_to_the_worker():
+    environ = {**Image("").environ, **pod_environ(), "GREENWORKER_HTTP_TOKEN": TOKEN}
+    assert load_settings(environ=environ).origin("worker", "concurrency").is_default
+
+
+def test_the_autoscaler_scales_the_deployment():
+    assert AUTOSCALER["spec"]["scaleTargetRef"] == {"name": DEPLOYMENT["metadata"]["name"]}
+    assert "replicas" not in DEPLOYMENT["spec"], "each kubectl apply would undo the autoscaler's choice"

@@ -223,7 +223,7 @@ Restart=always
 def test_manuals_drop_in_replaces_all_commands_of_a_celery_unit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """systemd reports each unknown line and each missing program."""
     skip_or_fail(request, missing())
-    page = blocks(REPOSITORY / "docs" / "getting-started" / "from-celery.md")
+    page = blocks(REPOSITORY / "docs" / "how-to" / "deployment.md")
     [lines] = [each.text for each in page if each.text.startswith("[Service]")]
     unit, drop_in = tmp_path / "celery.service", tmp_path / "celery.service.d" / "override.conf"
     drop_in.parent.mkdir()

@@ -2,7 +2,7 @@
 
 The methods have Celery's names and arguments. Most are generated, in ``app/remote/generated``, from the functions that
 implement the commands on a node. The ones here have arguments that greenworker's nodes ignore or name differently.
-docs/how-to/monitoring.md describes each command.
+docs/reference/commands.md describes each command.
 """
 
 from __future__ import annotations
