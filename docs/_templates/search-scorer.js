@@ -9,10 +9,13 @@ var Scorer = {
   term: 5,
   partialTerm: 2,
 
-  /** Put guides first among equals, and favour a page whose file is named after the words that were searched for. */
+  /** Favor a page whose file is named after the query. Among equals, put guides first, unless it is a setting. */
   score: ([page, _title, _anchor, _description, score]) => {
     const query = new URLSearchParams(location.search).get("q") ?? "";
     const words = query.toLowerCase().match(/[a-z]{3,}/g) ?? [];
+    if (query.includes("_")) {
+      return score + Number(page === "docs/reference/settings" || page === "docs/reference/task-options");
+    }
     const file = page.split("/").pop();
     const named = words.filter((word) => file.includes(word.slice(0, 4))).length; // "retry" finds retries.md
     const isGuide = page.startsWith("docs/how-to/") || page.startsWith("docs/getting-started/");
