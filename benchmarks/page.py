@@ -64,7 +64,7 @@ Tasks per second, and the memory of all processes (PSS):
 
 The web server takes 200 ms, and shares the cores with the worker, PostgreSQL and Redis. Celery's concurrency stays
 below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certifi's plus the server's own CA. Celery
-parses it for each call, and greenworker [does not](../how-to/connections.md#http-clients); a project that shares
+parses it for each call, and greenworker [does not](../how-to/http-clients.md); a project that shares
 one client avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow
 at it.
 
