@@ -103,7 +103,7 @@ A chord ends either by running its body or with `ChordError`, with these excepti
 
 Each row below is a test in `tests/fault/test_reliability.py`, which disconnects, freezes or kills real brokers and
 workers under load. The guarantees are for late acks. `scripts/fault-report` records the measured figures in
-[`reliability_figures.json`](reliability_figures.json).
+`docs/explanation/reliability_figures.json`.
 
 On Redis and the embedded broker, a worker has a *lease* on the messages that it has received, and keeps renewing it. If
 the lease runs out, other workers take over those messages.

@@ -1,8 +1,8 @@
 """The remote-control commands that describe a node and its tasks.
 
-The client methods, the command line and docs/how-to/monitoring.md are generated from each command's signature and
-docstring (see app/remote/commands for the rules), in file order. Run scripts/check --fix after a change. Generation
-needs evaluated annotations, so this module has no ``from __future__ import annotations``.
+The client methods and the command line are generated from each command's signature and docstring (see
+app/remote/commands for the rules), in file order. Run scripts/check --fix after a change. Generation needs evaluated
+annotations, so this module has no ``from __future__ import annotations``.
 """
 
 import heapq
