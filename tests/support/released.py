@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.worker import REPOSITORY
 
-COMMITS = {"0.1.0": "e9318fd", "0.2.0": "f77a41f", "0.3.0": "5720cf40"}  # oldest first
+COMMITS = {"0.1.0": "e9318fd", "0.2.0": "f77a41f", "0.3.0": "5720cf40", "0.4.0": "e91f66e7"}  # oldest first
 RELEASES = tuple(COMMITS)
 
 
