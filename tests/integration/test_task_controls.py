@@ -147,6 +147,8 @@ def test_purge_deletes_one_task_wherever_it_waits(shop: Incident, capsys: pytest
     shop.control("pause_task", LATE)
     doomed = scene.send(LATE, count=3) + scene.fill(EARLY, count=2, countdown=300)
     wait_until(lambda: shop.paused() == {LATE: 3})
+    shop.cli("task", doomed[0])
+    assert f"because {LATE} is paused" in capsys.readouterr().out
     kept = scene.send(OTHER, str(gate), count=10)
     shop.wait_seen("start", kept)
     doomed += scene.send(EARLY, count=300)

@@ -85,9 +85,20 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
     ]
     if native_only:
         yield f"No effect on a Celery project, which uses its own task options and settings: {', '.join(native_only)}"
+    if sender_keys := list(_sender_keys(settings)):
+        yield f"No effect on tasks that Celery's delay() or apply_async() sends: {', '.join(sender_keys)}"
     ineffective = [name for name in customized_names(celery) if without_effect(name) and name != "worker_pool"]
     if ineffective:
         yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
+
+
+def _sender_keys(settings: Settings) -> Iterator[str]:
+    """Yield the keys that only greenworker's senders read, such as its beat and ``greenworker call``."""
+    for pattern in settings.routes:
+        yield f"[route {pattern}]"
+    for pattern, limits in settings.limits.items():
+        if limits.unique is not None:
+            yield f"[limit {pattern}] unique"
 
 
 def _connection_note(settings: Settings, limit: Any) -> Iterator[str]:

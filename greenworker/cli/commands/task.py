@@ -25,6 +25,7 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_elapsed, make_console
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, ResultsError, UsageError
+from greenworker.limits.store import paused_queue
 from greenworker.middleware.history import SCHEDULED, WAITING
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.results import (
@@ -138,6 +139,7 @@ class TaskSearch:
             "dead_letter": None,
             "chord": None,
             "limit": None,
+            "paused_by": None,
             **dict.fromkeys(FIELDS),
         }
         task |= _from_history(history)
@@ -194,6 +196,7 @@ class TaskSearch:
                             "name": headers.get("task"),
                             "queue": side.origin,
                             "limit": side.task,
+                            "paused_by": side.task if side == paused_queue(side.origin, side.task) else None,
                             "due": None,
                         }
             if not left:
@@ -302,6 +305,14 @@ def _progress_text(reported: Progress | None) -> str | None:
     return f"{reported['state']} [{done.ljust(BAR_WIDTH, '-')}] {reported['text']}"
 
 
+def _why_parked(task: Mapping[str, Any]) -> str | None:
+    if task["paused_by"]:
+        return f"waiting on the broker, because {task['paused_by']} is paused"
+    if task["limit"]:
+        return f"waiting on the broker for a limit of {task['limit'].removesuffix(' per task')}"
+    return None
+
+
 def _summary(task: Mapping[str, Any]) -> str:
     state, now = task["state"], time.time()
     if state == UNKNOWN:
@@ -313,8 +324,7 @@ def _summary(task: Mapping[str, Any]) -> str:
         when = f"in {format_elapsed(due - now)}" if due > now else f"{format_elapsed(now - due)} ago"
         return f"{state}: due {when}, at {datetime.fromtimestamp(due).astimezone():%Y-%m-%d %H:%M:%S %Z}"
     if task["at"] is None or task["limit"]:
-        held = task["limit"] and f"waiting on the broker for a limit of {task['limit'].removesuffix(' per task')}"
-        detail = held or (task["workflow"] and progress(task["workflow"]))
+        detail = _why_parked(task) or (task["workflow"] and progress(task["workflow"]))
         return f"{state}: {detail}" if detail else str(state)
     age = format_elapsed(now - task["at"])
     if state in {STARTED, RECEIVED, SCHEDULED}:

@@ -159,6 +159,11 @@ def test_generated_ini_preserves_worker_behaviour(project: str, tmp_path: Path) 
     assert "celery." not in "".join(after.settings.periodic), "greenworker's own App has no such task"
 
 
+def test_native_app_keeps_the_automatic_concurrency(tmp_path: Path) -> None:
+    file = written(served("nothing"), tmp_path)
+    assert load_settings(config_files=[file], environ={"HOME": "/home/someone"}).worker.has_auto_concurrency
+
+
 def test_broadcast_queue_is_written_by_its_alias(tmp_path: Path) -> None:
     """The real queue name is generated per process."""
     file = written(served("broadcast"), tmp_path)

@@ -329,6 +329,13 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
 
 
+def test_startup_note_names_the_keys_that_celerys_senders_do_not_read(tmp_path: Path) -> None:
+    ini = "[route mail.*]\nqueue = mail\n[limit a]\nunique = by args for 1h\n[limit b]\nrate_limit = 1/s\n"
+    app = project(task_acks_late=True, broker_url="redis://h")
+    [note] = startup_notes(merged(app, ini, folder=tmp_path), app)
+    assert note.endswith("delay() or apply_async() sends: [route mail.*], [limit a] unique")
+
+
 def test_no_startup_notes_when_settings_are_explicit() -> None:
     app = project(worker_pool="prefork", task_acks_late=True, worker_concurrency=4)
     app.task(name="proj.add", shared=False)(work)
