@@ -67,6 +67,7 @@ from greenworker.worker.engine import Engine
 
 logger = logging.getLogger(__name__)
 
+# The fields of a refused message that Celery's backend gets in the request with which it stores the failure.
 REFUSED_FIELDS = ("id", "root_id", "group", "group_index", "reply_to", "correlation_id")
 ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first Celery version whose Request.on_timeout sends task_failure
 
@@ -105,12 +106,17 @@ class CeleryExecutor(TaskExecutor):
                 celery = request.celery
                 value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.tracer_request())
         except BaseException as exc:
-            return stopped(request, run) or _escaped_outcome(request, exc)
+            stopped_outcome = stopped(request, run)
+            if stopped_outcome is not None:
+                return stopped_outcome
+            return _escaped_outcome(request, exc)
         request.trace.reported = True
         if info is None:
             if not is_fast:
                 request.celery.on_success((False, text, runtime))
-            return RETURNED_NONE if value is None else Succeeded(value)
+            if value is None:
+                return RETURNED_NONE
+            return Succeeded(value)
         if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
             request.celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
@@ -129,8 +135,11 @@ def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
     That happens for SystemExit and the like, which would kill a prefork child, and when the result cannot be stored. If
     it still cannot be stored, this raises and the message is requeued.
     """
-    if isinstance(exc, MemoryError) or not isinstance(exc, Exception):
-        status = human_status(_exit_code(exc)) if isinstance(exc, SystemExit) else type(exc).__name__
+    would_kill_child = isinstance(exc, MemoryError) or not isinstance(exc, Exception)
+    if would_kill_child:
+        status = type(exc).__name__
+        if isinstance(exc, SystemExit):
+            status = human_status(_exit_code(exc))
         exc = celery_errors.WorkerLostError(f"Worker exited prematurely: {status}.")
     einfo = exception_info(exc)
     request.trace.reported = True
@@ -140,15 +149,19 @@ def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
 
 def _exit_code(exc: SystemExit) -> int:
     """Return the exit code that the process would have had."""
-    return exc.code if isinstance(exc.code, int) else int(exc.code is not None)
+    if isinstance(exc.code, int):
+        return exc.code
+    if exc.code is None:
+        return 0
+    return 1
 
 
 def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
     """Return the outcome for an exception, taking into account whether Celery's Request rejected the message."""
-    if isinstance(exc, celery_errors.Reject) and (
-        exc.requeue or request.acks_late
-    ):  # otherwise it is an ordinary failure
-        return Rejected(str(exc.reason), exc.requeue)
+    if isinstance(exc, celery_errors.Reject):
+        can_reject = exc.requeue or request.acks_late  # otherwise it is an ordinary failure
+        if can_reject:
+            return Rejected(str(exc.reason), exc.requeue)
     if request.trace.requeue is not None:
         return Rejected(str(exc), request.trace.requeue)
     if isinstance(exc, celery_errors.Retry):
@@ -161,7 +174,8 @@ def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
         return Retried(retry, traceback)
     if isinstance(exc, celery_errors.Ignore):
         return Ignored()
-    return Failed(exc, traceback, expected=isinstance(exc, tuple(request.celery.task.throws or ())))
+    expected_errors = tuple(request.celery.task.throws or ())
+    return Failed(exc, traceback, expected=isinstance(exc, expected_errors))
 
 
 class CelerySettler(Settler):
@@ -178,8 +192,11 @@ class CelerySettler(Settler):
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
         """Return the write of the fast path's record, if it made one. Celery's code has stored every other result."""
         state = cast(CeleryRequest, request).trace
-        record, state.record = state.record, None
-        return None if record is None else partial(self._write, record)
+        record = state.record
+        state.record = None
+        if record is None:
+            return None
+        return partial(self._write, record)
 
     def _write(self, record: Record, stored: Callable[[], None]) -> None:
         record.stored = stored
@@ -188,16 +205,22 @@ class CelerySettler(Settler):
     def successors(self, request: Request) -> Sequence[Link]:
         """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
         state = cast(CeleryRequest, request).trace
-        successors, state.successors = state.successors, ()
+        successors = state.successors
+        state.successors = ()
         return successors
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
         writer = self.app.results_writer
-        return None if writer is None or writer.chords is None else (writer.chords, writer.store)
+        if writer is None or writer.chords is None:
+            return None
+        return writer.chords, writer.store
 
     def parts(self, request: Request, outcome: Outcome) -> list[TaskMessage]:
-        """See Settler.parts. Celery's code misses some failures, so all are counted, even if for the second time."""
-        if self._chords is None or (type(outcome) is Succeeded and not cast(CeleryRequest, request).trace.uncounted):
+        """See Settler.parts. Celery's code misses some failures, so every failure is counted here, perhaps again."""
+        if self._chords is None:
+            return []
+        is_counted_success = type(outcome) is Succeeded and not cast(CeleryRequest, request).trace.uncounted
+        if is_counted_success:
             return []
         return super().parts(request, outcome)
 
@@ -209,11 +232,14 @@ class CelerySettler(Settler):
         self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
     ) -> None:
         """See Settler.refuse."""
-        context = Context({name: getattr(message, name) for name in REFUSED_FIELDS}, delivery_info={}, **embed(message))
+        fields = {name: getattr(message, name) for name in REFUSED_FIELDS}
+        context = Context(fields, delivery_info={}, **embed(message))
         if message.errbacks:  # otherwise leave them out of an extended result, as Celery does
             context.update(task=message.task, args=message.args, kwargs=message.kwargs)
         backend = self.app.celery.backend
-        failure = celery_errors.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
+        failure = exc
+        if isinstance(exc, NotRegistered):
+            failure = celery_errors.NotRegistered(message.task)
         try:
             backend.mark_as_failure(message.id, failure, request=context)
         except celery_errors.Reject:
@@ -237,7 +263,9 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
                 return Rejected(f"its time limit of {limit:g} s was exceeded", request.trace.requeue)
         case Revoked(reason):
             terminated = reason == "terminated"
-            celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
+            expired = reason == "expired"
+            signum = signal.SIGTERM if terminated else None
+            celery._announce_revoked(reason, terminated, signum, expired)
             if terminated or abandoned_by(request.message, outcome):
                 _revoke_workflow(request, reason, call_errbacks=terminated)
         case Requeued(terminated=False) if request.delivery.settled is not None:
@@ -246,8 +274,10 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
                 celery.on_failure(exception_info(celery_errors.WorkerLostError(lost)))
         case Failed(error):
-            is_lost = isinstance(error, WorkerLostError)
-            celery.on_failure(exception_info(celery_errors.WorkerLostError(*error.args) if is_lost else error))
+            reported = error
+            if isinstance(error, WorkerLostError):
+                reported = celery_errors.WorkerLostError(*error.args)
+            celery.on_failure(exception_info(reported))
             if request.trace.requeue is not None:
                 return Rejected(str(error), request.trace.requeue)
         case Rejected(crashes=crashes) if crashes:
@@ -261,7 +291,8 @@ def _revoke_workflow(request: CeleryRequest, reason: str, *, call_errbacks: bool
     if not (request.message.chain or request.message.errbacks):
         return
     context = Context(request.tracer_request(), chord=None)  # the task itself is counted already
-    exc, stores = celery_errors.TaskRevokedError(reason), request.celery.store_errors
+    exc = celery_errors.TaskRevokedError(reason)
+    stores = request.celery.store_errors
     request.task.celery.backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks, REVOKED)
 
 
@@ -295,9 +326,9 @@ class CeleryLinks(LinkBuilder):
     def fail_unsendable(self, request: Request, link: Link) -> None:
         """Fail the task and its chord. This uses a thread, because the replacer must not block on the backend."""
         celery = cast(CeleryRequest, request).celery
-        threading.Thread(
-            target=celery.on_failure, args=(exception_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
-        ).start()
+        einfo = exception_info(EncodeError(UNSENDABLE))
+        thread = threading.Thread(target=celery.on_failure, args=(einfo,), name="unsendable", daemon=True)
+        thread.start()
 
 
 class CeleryTaskLog(TaskLog):
@@ -312,11 +343,13 @@ class CeleryTaskLog(TaskLog):
     def on_received(self, request: Request) -> None:
         if cast(CeleryRequest, request).announced:
             return
-        message, log = request.message, self.received_logger
+        message = request.message
+        log = self.received_logger
         name = message.shadow or message.task
         fields = {"id": message.id, "name": name, "args": message.argsrepr, "kwargs": message.kwargsrepr}
         fields["eta"] = cast(Any, message.eta)
-        if not log_routine_line(log, self._level, trace.LOG_RECEIVED % fields, message.task, message.id):
+        is_logged = log_routine_line(log, self._level, trace.LOG_RECEIVED % fields, message.task, message.id)
+        if not is_logged:
             extra = {"data": fields, "task_id": message.id, "task_name": message.task}
             log.log(self._level, trace.LOG_RECEIVED, fields, extra=extra)
 

@@ -42,6 +42,7 @@ from greenworker.service.logs import log_routine_line
 
 logger = logging.getLogger(__name__)
 
+# The methods of a task that only Celery's tracer calls. A task that overrides one cannot take the fast path.
 HOOKS = ("before_start", "on_success", "on_retry", "on_failure", "after_return")
 
 # Modules whose signal receivers never read a finished task's result. A test checks the names of our own.
@@ -57,21 +58,30 @@ MESSAGE_OVERRIDES_IGNORE_RESULT = (5, 6, 3)  # in earlier versions of Celery, a 
 
 STOCK_LOG_SUCCESS = "Task %(name)s[%(id)s] succeeded in %(runtime)ss: %(return_value)s"  # projects may replace it
 
-prerun, postrun, success = signals.task_prerun, signals.task_postrun, signals.task_success
+# The signals that Celery's tracer sends around a successful run, and that the fast path therefore sends too.
+prerun = signals.task_prerun
+postrun = signals.task_postrun
+success = signals.task_success
 
 
 def select_tracer(task: Any, celery_tracer: Any) -> Any:
     """Return the tracer to use for ``task``: a FastTracer if possible, or else ``celery_tracer``."""
     reason = reason_for_celery_tracer(task)
-    logger.debug("Task %s uses %s", task.name, f"Celery's tracer: {reason}" if reason else "the fast path")
-    return celery_tracer if reason else FastTracer(task, celery_tracer)
+    if reason:
+        logger.debug("Task %s uses Celery's tracer: %s", task.name, reason)
+        return celery_tracer
+    logger.debug("Task %s uses the fast path", task.name)
+    return FastTracer(task, celery_tracer)
 
 
 def reason_for_celery_tracer(task: Any) -> str:
     """Return why a Celery task needs Celery's tracer, or "" if it can take the fast path."""
-    if reason := reason_for_fallback():
-        return reason
-    conf, loader, backend = task.app.conf, type(task.app.loader), task.backend
+    fallback_reason = reason_for_fallback()
+    if fallback_reason:
+        return fallback_reason
+    conf = task.app.conf
+    loader = type(task.app.loader)
+    backend = task.backend
     request_class = symbol_by_name(task.Request)  # type: ignore[no-untyped-call]
     hooks = ", ".join(name for name in HOOKS if trace.task_has_custom(task, name))
     reasons = {
@@ -90,7 +100,10 @@ def reason_for_celery_tracer(task: Any) -> str:
         ),
         "Celery runs with USE_FAST_LOCALS": not patch_stacks(task),
     }
-    return next((reason for reason, applies in reasons.items() if applies), "")
+    for reason, applies in reasons.items():
+        if applies:
+            return reason
+    return ""
 
 
 class FastTracer:
@@ -102,11 +115,12 @@ class FastTracer:
         always_ignores = task.ignore_result and VERSION < MESSAGE_OVERRIDES_IGNORE_RESULT
         self._stores = not always_ignores and not isinstance(task.backend, NoBackend)
         self._inherits_priority = bool(task.app.conf.task_inherit_parent_priority)
-        # As in Celery's tracer. Any instrumentation has wrapped one of the two by now.
-        self._body = task.run if type(task).__call__ is BaseTask.__call__ else task
+        # Celery's tracer chooses the body in the same way. Any instrumentation has wrapped one of the two by now.
+        has_own_call = type(task).__call__ is not BaseTask.__call__
+        self._body = task if has_own_call else task.run
 
     def __call__(self, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        """Trace with Celery's signature. Called by wrappers of the tracer."""
+        """Run the task for a wrapper of the tracer, which calls this with the arguments of Celery's tracer."""
         run = CURRENT.get()
         if isinstance(run, CeleryRequest) and run.is_about_to_run(self._task):
             return self.run(run)
@@ -117,7 +131,8 @@ class FastTracer:
 
         Return the value or an ExceptionInfo, a TraceInfo unless the task succeeded, and two fields for events.
         """
-        task, message = self._task, request.message
+        task = self._task
+        message = request.message
         try:
             return self._run(request)
         except (MemoryError, Reject):
@@ -129,9 +144,12 @@ class FastTracer:
             return exc_info, info, None, None
 
     def _run(self, request: CeleryRequest) -> Any:
-        task, message = self._task, request.message
-        args, kwargs = message.args, message.kwargs
-        value = final_state = None
+        task = self._task
+        message = request.message
+        args = message.args
+        kwargs = message.kwargs
+        value = None
+        final_state = None
         started_at = time.monotonic()
         request.on_fast_path = True
         try:
@@ -140,18 +158,23 @@ class FastTracer:
             try:
                 value = self._body(*args, **kwargs)
                 final_state = SUCCESS
-                if (context := request.linked_context) is not None:
+                context = request.linked_context
+                if context is not None:
                     _send_links(request, context, value)
                 stores = self._stores and not request.ignore_result and not request.body_ignores_result
-                if context is not None and context.chord is not message.chord:
+                has_changed_chord = context is not None and context.chord is not message.chord
+                if has_changed_chord:
                     task.backend.mark_as_done(request.id, value, context, stores)
                 elif stores or message.chord:
                     self._store(request, value, stores)
             except Exception as exc:
-                if final_state and not isinstance(exc, EncodeError | OperationalError):
+                # Once the body has returned, only these two errors count as failures of the task itself.
+                is_internal_error = final_state and not isinstance(exc, EncodeError | OperationalError)
+                if is_internal_error:
                     raise
                 info, exc_info = _handle_exception(request, exc)
-                value, final_state = info.retval, info.state
+                value = info.retval
+                final_state = info.state
                 return exc_info, info, None, None
             seconds = time.monotonic() - started_at
             if success.receivers:
@@ -175,11 +198,14 @@ class FastTracer:
     def _store(self, request: CeleryRequest, value: Any, stores: bool) -> None:
         """Store and count the result now if signal receivers may read it. Otherwise the settler batches that."""
         writer = request.task.app.results_writer
-        if writer is not None and not may_read_result(success) and not may_read_result(postrun):
+        can_store_later = writer is not None and not may_read_result(success) and not may_read_result(postrun)
+        if can_store_later:
             is_part = bool(request.message.chord)
-            if not is_part or (writer.chords is not None and not self._is_sending_observed()):
+            must_count_now = is_part and (writer.chords is None or self._is_sending_observed())
+            if not must_count_now:
                 request.trace.record = writer.record(request, value) if stores else None
-                if request.trace.record is not None or not stores:
+                must_store_now = stores and request.trace.record is None
+                if not must_store_now:
                     request.trace.uncounted = is_part
                     return
         self._task.backend.mark_as_done(request.id, value, request.celery_context, stores)
@@ -193,7 +219,9 @@ class FastTracer:
 def may_read_result(signal: Any) -> bool:
     """Return whether a receiver of ``signal`` may read the task's result, which must then be stored first."""
     for _, receiver in signal.receivers:
-        function = receiver() if isinstance(receiver, ReferenceType) else receiver
+        function = receiver
+        if isinstance(receiver, ReferenceType):
+            function = receiver()
         if getattr(function, "__module__", None) not in RESULT_AGNOSTIC_RECEIVERS:
             return True
     return False
@@ -202,19 +230,23 @@ def may_read_result(signal: Any) -> bool:
 def _send_links(request: CeleryRequest, context: Any, value: Any) -> None:
     """Send the callbacks and the next step of the chain in ``context``, the task's ``self.request``."""
     app = request.task.celery.app
-    priority = context.delivery_info.get("priority") if app.conf.task_inherit_parent_priority else None
+    priority = None
+    if app.conf.task_inherit_parent_priority:
+        priority = context.delivery_info.get("priority")
     options = {"parent_id": context.id, "root_id": context.root_id or context.id, "priority": priority}
     callbacks = [maybe_signature(each, app=app) for each in context.callbacks or ()]
     singles = [each for each in callbacks if not isinstance(each, group)]
     if len(callbacks) > 1 and singles:  # they appear as one group in the result's children
-        callbacks = [*(each for each in callbacks if isinstance(each, group)), group(singles, app=app)]
+        groups = [each for each in callbacks if isinstance(each, group)]
+        callbacks = [*groups, group(singles, app=app)]
     for callback in callbacks:
         callback.apply_async((value,), **options)
     if context.chain:
         *rest, following = context.chain
         step = maybe_signature(following, app=app)
         # The settler publishes after storing the result. If the process dies in between, only a redelivery helps.
-        token = BEFORE_NEXT_STEP.set(request if request.acks_late and not step.subtask_type else None)
+        settler_may_publish = request.acks_late and not step.subtask_type
+        token = BEFORE_NEXT_STEP.set(request if settler_may_publish else None)
         try:
             step.apply_async((value,), chain=rest, **options)
         finally:
@@ -223,17 +255,22 @@ def _send_links(request: CeleryRequest, context: Any, value: Any) -> None:
 
 def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:
     """Let Celery's code store, log and signal ``exc``, the exception being handled, in its tracer's order."""
-    task, context = request.task.celery, request.celery_context
-    if isinstance(exc, Reject | Ignore):
-        info, exc_info = (
-            trace.TraceInfo(REJECTED if isinstance(exc, Reject) else IGNORED, exc),
-            ExceptionInfo(internal=True),
-        )
-        (info.handle_reject if isinstance(exc, Reject) else info.handle_ignore)(task, context)
+    task = request.task.celery
+    context = request.celery_context
+    if isinstance(exc, Reject):
+        info = trace.TraceInfo(REJECTED, exc)
+        exc_info = ExceptionInfo(internal=True)
+        info.handle_reject(task, context)
+    elif isinstance(exc, Ignore):
+        info = trace.TraceInfo(IGNORED, exc)
+        exc_info = ExceptionInfo(internal=True)
+        info.handle_ignore(task, context)
+    elif isinstance(exc, Retry):
+        info = trace.TraceInfo(RETRY, exc)
+        exc_info = info.handle_error_state(task, context, call_errbacks=False)
     else:
-        is_retry = isinstance(exc, Retry)
-        info = trace.TraceInfo(RETRY if is_retry else FAILURE, exc)
-        exc_info = info.handle_error_state(task, context, call_errbacks=not is_retry)
+        info = trace.TraceInfo(FAILURE, exc)
+        exc_info = info.handle_error_state(task, context, call_errbacks=True)
     trace.traceback_clear(exc)
     return info, exc_info
 
@@ -249,9 +286,10 @@ def _log_success(task: Any, message: TaskMessage, value: Any, seconds: float) ->
         "kwargs": message.kwargsrepr or safe_repr(message.kwargs),  # type: ignore[no-untyped-call]
     }
     is_stock = trace.LOG_SUCCESS == STOCK_LOG_SUCCESS and trace.info.__module__ == trace.__name__
-    if not (
-        is_stock and log_routine_line(trace.logger, logging.INFO, trace.LOG_SUCCESS % fields, task.name, message.id)
-    ):
+    is_logged = False
+    if is_stock:
+        is_logged = log_routine_line(trace.logger, logging.INFO, trace.LOG_SUCCESS % fields, task.name, message.id)
+    if not is_logged:
         trace.info(trace.LOG_SUCCESS, fields)
 
 

@@ -37,8 +37,10 @@ from greenworker.broker.redis.keys import (
 from greenworker.broker.redis.message import entry_end
 from greenworker.broker.redis.scripts import ACK, BEGIN, END, JOIN, LEAVE, PROMOTE, RENEW, TAKE, TOUCH, ScriptCall
 
-TOUCH_CHUNK = 1_000  # timestamps refreshed per script call
-PROMOTE_CHUNK = 100
+# Redis serves no other client while a script runs, so these two scripts do their work in chunks.
+TOUCH_CHUNK = 1_000  # timestamps that one call refreshes
+PROMOTE_CHUNK = 100  # parked messages that one call moves to their lists
+
 LINE_TTL = 3_600.0  # seconds; removes the line of a queue whose consumers were all killed
 PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is retried whose target key is not a list
 
@@ -84,17 +86,18 @@ class TakeCall:
     def filled(self, taken: Sequence[TakenMessage]) -> bool:
         """Return whether ``taken`` reached the overall limit or that of one queue, so that there may be more."""
         counts = Counter(each.queue for each in taken)
-        return len(taken) == self.capacity or any(counts[each.queue] == each.limit for each in self.wanted)
+        if len(taken) == self.capacity:
+            return True
+        return any(counts[each.queue] == each.limit for each in self.wanted)
 
     def read(self, reply: Any) -> TakeResult:
         """Parse the reply to ``call``."""
         rows, credits, problem, left_at = reply
-        taken = [
-            TakenMessage(
-                tag_of(self.session, self.first_number + index // 2), self.wanted[rows[index]].queue, rows[index + 1]
-            )
-            for index in range(0, len(rows), 2)
-        ]
+        taken = []
+        for index in range(0, len(rows), 2):  # each message takes two rows: its queue's index, and its bytes
+            tag = tag_of(self.session, self.first_number + index // 2)
+            queue = self.wanted[rows[index]].queue
+            taken.append(TakenMessage(tag, queue, rows[index + 1]))
         by_queue = {each.queue: credit for each, credit in zip(self.wanted, credits, strict=True)}
         return TakeResult(taken, by_queue, problem, left_at / 1000)
 
@@ -127,11 +130,12 @@ class LeaseStatus:
     @classmethod
     def of(cls, reply: Sequence[int]) -> LeaseStatus:
         alive, dead, stale, due = reply
-        return cls(bool(alive), bool(dead), bool(stale), None if due < 0 else due / 1000)
+        parked_due = None if due < 0 else due / 1000
+        return cls(bool(alive), bool(dead), bool(stale), parked_due)
 
 
 class RedisSession:
-    """Used only by the consumer's loop, except that native threads also call ``renew`` and ``touch``."""
+    """Builds a session's script calls. Only the loop uses it, but native threads also call ``renew`` and ``touch``."""
 
     def __init__(self, lease_timeout: float, visibility_timeout: float, layout: Layout = DEFAULT_LAYOUT) -> None:
         self.layout = layout
@@ -153,7 +157,8 @@ class RedisSession:
 
     def end(self, other: str = "") -> ScriptCall:
         """Return the call that ends this session, or the ``other`` one."""
-        return END([SESSIONS, held_key(other or self.id)], other or self.id)
+        session = other or self.id
+        return END([SESSIONS, held_key(session)], session)
 
     def renew(self) -> ScriptCall:
         """Return the call that renews the lease. ``LeaseStatus.of`` parses its reply."""
@@ -186,11 +191,12 @@ class RedisSession:
 
         If it finds one, it also leaves the lines of the queues in ``lines``.
         """
-        first, self._number = self._number, self._number + capacity
+        first = self._number
+        self._number += capacity
         lists = [key for each in wanted for key in queue_keys(each.queue, self.layout)]
-        queues = [
-            argument for each in wanted for argument in (each.weight, each.credit, each.limit, entry_end(each.queue))
-        ]
+        queues: list[Any] = []
+        for each in wanted:
+            queues += (each.weight, each.credit, each.limit, entry_end(each.queue))
         call = TAKE(
             [SESSIONS, self.held, UNACKED, UNACKED_INDEX, *lists, *map(line_key, lines)],
             self.id,

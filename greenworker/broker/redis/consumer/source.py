@@ -52,7 +52,9 @@ REPLY_TIMEOUT = 10.0  # seconds; a shutdown may have to wait this long for a rep
 CLOSE_TIMEOUT = 2.0  # seconds that ``close`` waits for each reply
 FAILOVER_TIMEOUT = 5.0  # seconds to keep reconnecting before failing over to the next broker, if there is one
 
-MAX_SCANS, SCAN_COUNT = 20, 1_000  # limits of the search for unconsumed lists: SCAN calls, and keys per call
+# The search for lists that this worker does not read runs at startup, so it covers only a part of a large database.
+MAX_SCANS = 20  # SCAN calls
+SCAN_COUNT = 1_000  # keys per call
 
 
 class RedisSource(Source):
@@ -72,10 +74,9 @@ class RedisSource(Source):
         self.on_delivery = on_delivery
         self.closed = False
         self._waiter = waiter
-        # Seconds of outage after which this source fails.
-        self._max_outage = (
-            min(options.lease_timeout, FAILOVER_TIMEOUT) if options.has_failover else options.lease_timeout
-        )
+        self._max_outage = options.lease_timeout  # seconds of outage after which this source fails
+        if options.has_failover:
+            self._max_outage = min(options.lease_timeout, FAILOVER_TIMEOUT)
         self._outbox = Outbox()
         self._prefetcher = Prefetcher(strict_order=options.strict_order, by_priority=options.by_priority)
         self._prefetcher.prefetch_bytes = options.prefetch_bytes
@@ -128,7 +129,8 @@ class RedisSource(Source):
     def keep_alive(self) -> None:
         if self.closed or time.monotonic() < self._keep_alive_at:
             return
-        self._keep_alive_at = time.monotonic() + min(self._session.lease_timeout / 4, self._session.touch_interval)
+        interval = min(self._session.lease_timeout / 4, self._session.touch_interval)
+        self._keep_alive_at = time.monotonic() + interval
         if is_patched():
             self._connection.send_without_reply(self._session.renew())
         else:
@@ -167,10 +169,13 @@ class RedisSource(Source):
         with self._handling_errors():
             if not self._prefetcher.stopped and self._ready():
                 take = self._session.take([QueueQuota(queue.name, count)], count, strict=False)
-                taken = take.read(self._connection.execute(take.call)).taken
+                reply = self._connection.execute(take.call)
+                taken = take.read(reply).taken
                 self._prefetcher.fetched(taken, origin)
         self._prefetcher.dispatch(self.on_delivery, self)
-        return None if taken is None else len(taken)
+        if taken is None:
+            return None
+        return len(taken)
 
     def discard(self, queue: QueueSpec) -> bool:
         """Nothing to do: on Redis an empty queue does not exist."""
@@ -231,9 +236,11 @@ class RedisSource(Source):
         self.closed = True  # drop later settlements, because their messages are about to be requeued
         self._lease.end(self._prefetcher.unsettled)
         self._connection.call(*(command for command, _ in self._line.steps(())))
-        if parked := self._connection.execute(("ZCARD", PARKED)):
+        parked = self._connection.execute(("ZCARD", PARKED))
+        if parked:
+            level = logging.WARNING if self._for_celery else logging.INFO
             logger.log(
-                logging.WARNING if self._for_celery else logging.INFO,
+                level,
                 "%d delayed task(s) wait in the Redis key %s, which only greenworker's workers read. If you go back "
                 "to Celery's workers, stop all of greenworker's and run: greenworker unpark",
                 parked,
@@ -249,19 +256,24 @@ class RedisSource(Source):
     # --- the loop
 
     def pump(self, timeout: float) -> None:
-        if not self._prefetcher.more and self._line.outdated:
+        may_join_line = not self._prefetcher.more and self._line.outdated
+        if may_join_line:
             time.sleep(0)  # let tasks start first: joining the line would delay them, and one of them may block us
         with self._handling_errors():
             if self._lease.overdue:  # others may have our messages by now, so check with Redis before dispatching
                 self._run_once()
             else:
                 self._run_once(meanwhile=self._dispatch, idle=True)
-        # If there is more to do, the next iteration dispatches what this one took, so tasks run while Redis works.
-        if self._busy or self._prefetcher.dispatch(self.on_delivery, self):
+        if self._busy:  # the next iteration dispatches what this one took, so that tasks run while Redis works
+            self._waiter.yield_now()
+            return
+        dispatched = self._prefetcher.dispatch(self.on_delivery, self)
+        if dispatched:
             self._waiter.yield_now()
             return
         with self._handling_errors():
-            self._notice(self._connection.wait(self._waiter, min(timeout, self._next_run_in)))
+            wakeups = self._connection.wait(self._waiter, min(timeout, self._next_run_in))
+            self._notice(wakeups)
 
     def _dispatch(self) -> None:
         """Dispatch the messages that have arrived, and yield so that their tasks can start."""
@@ -275,31 +287,41 @@ class RedisSource(Source):
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
         with self._handling_errors():
             while self._ready():
-                if not (self._outbox and any(delivery.tag in self._prefetcher for delivery in deliveries)):
+                if not self._outbox:
+                    return True
+                is_any_unsettled = any(delivery.tag in self._prefetcher for delivery in deliveries)
+                if not is_any_unsettled:
                     return True
                 self._run_once()
         return False
 
     def _notice(self, wakeups: Sequence[bytes]) -> None:
-        self._prefetcher.more = self._line.notice(wakeups) or self._prefetcher.more
+        if self._line.notice(wakeups):
+            self._prefetcher.more = True
 
     def _on_found(self) -> None:
         # A key that is not a list always exists. Then only wakeups and renewals of the lease lead to a take.
-        self._prefetcher.more = self._prefetcher.more or not self._prefetcher.has_bad_key
+        if not self._prefetcher.more and not self._prefetcher.has_bad_key:
+            self._prefetcher.more = True
 
     @property
     def _busy(self) -> bool:
         """Whether there is work to do without waiting."""
         if not self._connection.up or self._refusal.retry_in:
             return False
-        return bool(self._outbox) or (self._prefetcher.more and bool(self._prefetcher.wanted))
+        if self._outbox:
+            return True
+        return self._prefetcher.more and bool(self._prefetcher.wanted)
 
     @property
     def _next_run_in(self) -> float:
         """Seconds until the next iteration is due even without a wakeup."""
         if not self._connection.up:
             return self._connection.retry_in
-        return self._refusal.retry_in or min(self._lease.due_in, self._line.due_in(self._prefetcher.wanted))
+        retry_in = self._refusal.retry_in
+        if retry_in:
+            return retry_in
+        return min(self._lease.due_in, self._line.due_in(self._prefetcher.wanted))
 
     def _ready(self) -> bool:
         """Return whether commands can be sent now, after reconnecting if that is needed and due."""
@@ -336,10 +358,12 @@ class RedisSource(Source):
         statuses: list[LeaseStatus] = []  # this and ``held`` each get one reply if the lease is due
         held: list[int] = []
         known = self.unsettled
-        if not self._lease.due_in:
+        is_renewal_due = not self._lease.due_in
+        if is_renewal_due:
             self._notice(self._connection.wakeups())
             self._line.rejoin()
-            self._prefetcher.more = self._prefetcher.more or self._prefetcher.has_bad_key
+            if self._prefetcher.has_bad_key:
+                self._prefetcher.more = True
             steps.append((self._session.renew(), lambda reply: statuses.append(LeaseStatus.of(reply))))
             steps.append((("ZCARD", self._session.held), held.append))
         steps += [(call, None) for call in self._session.touch_if_due(known)]
@@ -357,10 +381,13 @@ class RedisSource(Source):
         if statuses:
             if not statuses[0].alive:
                 raise SessionExpiredError
-            self._prefetcher.more = self._lease.after_renewal(statuses[0], self._line.backoff) or self._prefetcher.more
-        # Redis holds more messages for this session than we know of: a take that was sent on a failed connection can
-        # still reach Redis after ``reclaim`` has run on the new one.
-        if held and held[0] > known:
+            may_have_more = self._lease.after_renewal(statuses[0], self._line.backoff)
+            if may_have_more:
+                self._prefetcher.more = True
+        # Redis may hold more messages for this session than we know of: a take that was sent on a failed connection
+        # can still reach Redis after ``reclaim`` has run on the new one.
+        holds_unknown_messages = held and held[0] > known
+        if holds_unknown_messages:
             self._lease.reclaim(self._prefetcher.unsettled)
             self._prefetcher.more = True
 
@@ -374,12 +401,13 @@ class RedisSource(Source):
 
     def _flush_outbox(self) -> None:
         """Send all settlements in the outbox without taking new messages."""
-        stopped, self._prefetcher.stopped = self._prefetcher.stopped, True
+        was_stopped = self._prefetcher.stopped
+        self._prefetcher.stopped = True
         try:
             while self._outbox and self._ready():
                 self._run_once()
         finally:
-            self._prefetcher.stopped = stopped
+            self._prefetcher.stopped = was_stopped
 
     def _requeue(self, tags: Sequence[str], *, is_redelivery: bool) -> None:
         if tags:
@@ -459,7 +487,8 @@ def _warn_of_eviction(conn: ConsumerConnection, url: str) -> None:
         return
     values = dict(re.findall(r"^(maxmemory|maxmemory_policy):(\S+)", info, re.MULTILINE))
     policy = values.get("maxmemory_policy", "")
-    if policy.startswith("allkeys") and values.get("maxmemory", "0") != "0":
+    has_memory_limit = values.get("maxmemory", "0") != "0"
+    if has_memory_limit and policy.startswith("allkeys"):
         logger.warning(
             "%s evicts any key when its memory is full, including queues with all their tasks: set its "
             "maxmemory-policy to noeviction instead of %s",
@@ -476,27 +505,36 @@ def _warn_of_unread_lists(conn: ConsumerConnection, queues: Sequence[str], layou
     consumed = {layout.prefix + key for queue in queues for key in queue_keys(queue, layout)}
     names = "|".join(map(re.escape, queues))
     pattern = re.compile(rf"(?P<prefix>.*?)(?P<queue>{names})(?:(?P<sep>\D+)(?P<step>\d))?", re.DOTALL)
-    cursor, warned = b"0", set[tuple[str, str, str]]()
+    cursor = b"0"
+    warned: set[tuple[str, str, str]] = set()
     for _ in range(MAX_SCANS):
         try:
             cursor, keys = conn.execute(("SCAN", cursor, "COUNT", SCAN_COUNT, "TYPE", "list"))
         except ResponseError:  # Redis < 6, or no permission
             return
-        for key in (raw.decode(errors="replace") for raw in keys):
-            match = None if key in consumed else pattern.fullmatch(key)
+        for raw_key in keys:
+            key = raw_key.decode(errors="replace")
+            if key in consumed:
+                continue
+            match = pattern.fullmatch(key)
             if match is None or not _is_for(match["queue"], conn, key, layout):
                 continue
-            prefix, queue, sep, step = match["prefix"], match["queue"], match["sep"], match["step"]
-            if (prefix, queue, sep or "") not in warned:
-                warned.add((prefix, queue, sep or ""))
-                logger.warning(
-                    "Tasks for queue %s are in the list %r, which this worker does not read. To consume them, "
-                    "use the same transport options as the clients that sent them: [broker] global_keyprefix = %s%s",
-                    queue,
-                    key,
-                    prefix,
-                    f", sep = {sep!r}, and priority_steps with {step}" if sep else "",
-                )
+            prefix, queue, sep, step = match.group("prefix", "queue", "sep", "step")
+            other_layout = (prefix, queue, sep or "")
+            if other_layout in warned:
+                continue
+            warned.add(other_layout)
+            priority_options = ""
+            if sep:
+                priority_options = f", sep = {sep!r}, and priority_steps with {step}"
+            logger.warning(
+                "Tasks for queue %s are in the list %r, which this worker does not read. To consume them, "
+                "use the same transport options as the clients that sent them: [broker] global_keyprefix = %s%s",
+                queue,
+                key,
+                prefix,
+                priority_options,
+            )
         if cursor == b"0":
             return
 
@@ -506,4 +544,5 @@ def _is_for(queue: str, conn: ConsumerConnection, key: str, layout: Layout) -> b
     if not key.startswith(layout.prefix):  # belongs to another user of the database
         return False
     raw = conn.execute(("LINDEX", key.removeprefix(layout.prefix), 0)) or b""
-    return re.search(rb'"routing_key": ?' + re.escape(json.dumps(queue).encode()), raw) is not None
+    quoted_queue = json.dumps(queue).encode()
+    return re.search(rb'"routing_key": ?' + re.escape(quoted_queue), raw) is not None
