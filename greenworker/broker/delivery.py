@@ -74,8 +74,11 @@ class PredecodedMessage:
 
     def read(self) -> Envelope:
         """See RawMessage.read."""
-        envelope, self._envelope = self._envelope, None
-        return envelope or self.decode_again()
+        envelope = self._envelope
+        self._envelope = None
+        if envelope is None:
+            return self.decode_again()
+        return envelope
 
     def decode_again(self) -> Envelope:
         """Decode the message from its raw form."""
@@ -106,13 +109,17 @@ class Delivery:
         Every access may decode it again: few callers need it twice, and keeping only the raw form halves the memory.
         """
         content = self.content
-        return content if isinstance(content, Envelope) else content.read()
+        if isinstance(content, Envelope):
+            return content
+        return content.read()
 
     @property
     def size(self) -> int:
         """The size of the body in bytes (slightly overestimated with some brokers). Does not decode the message."""
         content = self.content
-        return len(content.body) if isinstance(content, Envelope) else content.size
+        if isinstance(content, Envelope):
+            return len(content.body)
+        return content.size
 
     def settle(self, settlement: Settlement) -> bool:
         """Settle the delivery. Return False and do nothing if it is already settled."""
@@ -185,7 +192,9 @@ class QueueSpec:
     @property
     def kombu_queue(self) -> Any:
         """``entity``, or None if this spec was derived with ``replace`` and describes a different queue."""
-        return self.entity if self.entity is not None and self.entity.name == self.name else None
+        if self.entity is None or self.entity.name != self.name:
+            return None
+        return self.entity
 
     @property
     def auto_delete(self) -> bool:
@@ -205,24 +214,32 @@ class QueueSpec:
     @property
     def private(self) -> bool:
         """Whether only its consumer may declare the queue: it is exclusive, or a per-worker broadcast queue."""
-        return self.exclusive or (self.auto_delete and self.exchange_type == "fanout")
+        if self.exclusive:
+            return True
+        return self.auto_delete and self.exchange_type == "fanout"
 
     @property
     def consumer_arguments(self) -> dict[str, Any] | None:
         """The arguments for consuming the queue, such as ``x-priority``."""
-        return None if self.kombu_queue is None else self.entity.consumer_arguments
+        if self.kombu_queue is None:
+            return None
+        arguments: dict[str, Any] | None = self.entity.consumer_arguments
+        return arguments
 
     @property
     def bindings(self) -> Sequence[Binding]:
         """All bindings of the queue, except the implicit one to the default exchange."""
         entity = self.kombu_queue
         if entity is None:
+            if not self.exchange:
+                return []
             key = self.routing_key or self.name
-            return [Binding(self.exchange, self.exchange_type, key)] if self.exchange else []
+            return [Binding(self.exchange, self.exchange_type, key)]
         # Each binding has an exchange and a routing key. So does the entity, but its own apply only without bindings.
+        bindings = entity.bindings or [entity]
         return [
             Binding(each.exchange.name, each.exchange.type, each.routing_key or "")
-            for each in entity.bindings or [entity]
+            for each in bindings
             if each.exchange is not None and each.exchange.name
         ]
 

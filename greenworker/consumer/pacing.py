@@ -31,9 +31,11 @@ FILL_ROUNDS = 16  # with early acks, this many round trips to the broker fill an
 INTERVAL = 0.02  # seconds between updates
 SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between reviews of the held tasks
 REVIEW_COST = 1e-5  # seconds added to that interval for each task in the worker, since a review counts them
-MIN_POLL = 0.001  # seconds
-SHRINK_INTERVAL = 5.0  # seconds
-SHRINK_THRESHOLD = 0.8  # shrink only to this fraction or less
+MIN_POLL = 0.001  # seconds; with ``disable_prefetch``, the shortest wait before the loop looks for a free slot again
+
+# The count shrinks rarely, and only by much, because each change takes round trips on RabbitMQ.
+SHRINK_INTERVAL = 5.0  # seconds between two chances to shrink
+SHRINK_THRESHOLD = 0.8  # it shrinks only to this fraction of itself, or less
 
 
 class Load(NamedTuple):
@@ -42,7 +44,7 @@ class Load(NamedTuple):
     slots: int
     running: int = 0
     waiting: int = 0  # in the scheduler
-    unacked: int = 0  # neither waiting nor covered by the headroom for deferred tasks
+    unacked: int = 0  # unacked messages that neither wait nor are covered by the headroom for deferred tasks
     started: int = 0  # in total; all that were received and do not wait
     finished: int = 0  # in total
 
@@ -57,7 +59,8 @@ class Pacer:
         self._looks_ahead = looks_ahead
         self._is_cautious = is_cautious
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
-        self._peak = self._started = 0
+        self._peak = 0  # the highest count that was called for since the last chance to shrink
+        self._started = 0  # Load.started at the last update
         self._shrink_at = -math.inf
         self.count = self._min_ahead(slots)
 
@@ -69,26 +72,34 @@ class Pacer:
         free = max(0, load.slots - load.running)
         ahead = max(self._min_ahead(load.slots), self._recently_finished(now, load.finished))
         # Those that have just started may be about to be acked early, so they count from the next update.
-        fresh, self._started = max(0, load.started - self._started), load.started
+        fresh = max(0, load.started - self._started)
+        self._started = load.started
         unacked = max(0, load.unacked - fresh)
         needed = unacked + ahead
-        ample = min(bound, needed + ahead // 2 + (0 if load.waiting else min(unacked, free)))
+        margin = ahead // 2
+        if not load.waiting:
+            margin += min(unacked, free)
+        ample = min(bound, needed + margin)
         self._peak = max(self._peak, ample)
         if needed > self.count:
             self.count = ample
         if now >= self._shrink_at:
             if self._peak <= self.count * SHRINK_THRESHOLD:
                 self.count = self._peak
-            self._peak, self._shrink_at = ample, now + SHRINK_INTERVAL
+            self._peak = ample
+            self._shrink_at = now + SHRINK_INTERVAL
         self.count = min(self.count, bound)
-        if self.count == bound or not (load.waiting or unacked < load.unacked):
+        may_need_more = load.waiting or unacked < load.unacked
+        if self.count == bound or not may_need_more:
             return SHRINK_INTERVAL
-        return INTERVAL if free else SLOW_INTERVAL  # the start of a task with a late ack does not wake the loop
+        # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
+        return INTERVAL if free else SLOW_INTERVAL
 
     def _min_ahead(self, slots: int) -> int:
         if self._is_cautious:
             return MIN_KEPT
-        return max(MIN_AHEAD if self._looks_ahead else 1, slots // FILL_ROUNDS)
+        at_least = MIN_AHEAD if self._looks_ahead else 1
+        return max(at_least, slots // FILL_ROUNDS)
 
     def _recently_finished(self, now: float, finished: int) -> int:
         """Return how many tasks have finished in HORIZON seconds. Starts would overstate the rate as a pool fills."""
@@ -120,7 +131,9 @@ class Pacing:
         self._look_ahead: LookAhead | None = None
         self._limits: dict[str, int] = {}  # of the queues, as the source has them
         self._needs_review = False
-        self._due_at = self._review_at = self._had_room_at = 0.0  # monotonic
+        self._due_at = 0.0  # when the count is next updated (monotonic)
+        self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
+        self._had_room_at = 0.0  # when a message could last have started at once (monotonic)
 
     def begin(self) -> None:
         """Start afresh, for a new connection."""
@@ -129,9 +142,12 @@ class Pacing:
         is_auto = parts.settings.worker.has_auto_concurrency and parts.pool.capabilities.green
         # With ``auto``, a multiple of the slots is only an upper bound: it has nothing to do with what runs at once.
         is_fixed = not (self._disabled or is_auto or parts.settings.origin("worker", "prefetch_multiplier").is_default)
-        # Each change would pass a single active consumer's turn on. A queue that we do not declare may have one.
+        # On a queue with a single active consumer, each change would hand the queue over to another worker. A queue
+        # that we do not declare may be of that kind.
         may_change = can_release or all(each.declare and not each.has_single_consumer for each in parts.queues.values())
-        self._pacer = self._look_ahead = self._prefetch.paced = None
+        self._pacer = None
+        self._look_ahead = None
+        self._prefetch.paced = None
         self._limits = {}
         if may_change and not is_fixed:
             is_cautious = is_auto and not (can_release or self._disabled)
@@ -158,17 +174,22 @@ class Pacing:
             return wait
         if self.room():
             self._had_room_at = now
-            return min(wait, SLOW_INTERVAL) if self._in_hand() else wait
+            if self._in_hand():
+                return min(wait, SLOW_INTERVAL)
+            return wait
         # The end of a task with an early ack does not wake the loop. Polling adds a tenth to the task's time at most.
-        return min(wait, SLOW_INTERVAL, MIN_POLL + (now - self._had_room_at) / 10)
+        poll_interval = MIN_POLL + (now - self._had_room_at) / 10
+        return min(wait, SLOW_INTERVAL, poll_interval)
 
     def room(self) -> int:
         """Return how many messages could start right now, for ``disable_prefetch``."""
         pool = self._parts.pool
         if self._waiting():
             return 0
-        # No more than are running, because the new ones may turn out to wait for a child or for the CPU.
-        return max(0, min(pool.size - self._in_hand(), max(1, pool.busy)))
+        free = pool.size - self._in_hand()
+        # Take no more than are running, because the new ones may turn out to wait for a child or for the CPU.
+        at_most = max(1, pool.busy)
+        return max(0, min(free, at_most))
 
     def _review(self, source: Source, now: float) -> None:
         """Look further past the held tasks, or return those that would wait too long."""
@@ -190,7 +211,10 @@ class Pacing:
             self._limits = plan.limits
             source.set_queue_limits(plan.limits)
         are_all_limited = bool(plan.limits) and plan.limits.keys() >= set(self._queues.names)
-        self._prefetch.ceiling = sum(plan.limits.values()) if are_all_limited else sys.maxsize
+        if are_all_limited:
+            self._prefetch.ceiling = sum(plan.limits.values())
+        else:
+            self._prefetch.ceiling = sys.maxsize
         self._prefetch.look_ahead = plan.extra
         self._prefetch.pace(source, self._prefetch.paced)
         for (task, queue), count in plan.returns.items():

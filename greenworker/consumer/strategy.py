@@ -98,9 +98,10 @@ class Intake:
             delivery.content = envelope  # cache it: it is read several times below and may be huge
             self._dead_letter_malformed(delivery, exc)
             return
-        pattern = services.paused and services.paused.get(message.task)
-        if pattern and services.set_aside_paused(pattern, delivery):
-            return
+        if services.paused:
+            pattern = services.paused.get(message.task)
+            if pattern and services.set_aside_paused(pattern, delivery):
+                return
         strategy = self.strategies.get(message.task)
         if strategy is None:
             services.dispatcher.run_in_slot(delivery, functools.partial(self._refuse_unregistered, message, delivery))
@@ -109,24 +110,24 @@ class Intake:
             strategy(message, delivery)
         except Exception as exc:  # a bug in a user's strategy or request class must not stop the loop
             logger.exception("The strategy of task %s failed on message %s", message.task, message.id)
-            if delivery.settled is not None or services.ledger.knows(identity_of(message)):
-                return  # it was handled before the error
+            was_handled = delivery.settled is not None or services.ledger.knows(identity_of(message))
+            if was_handled:  # before the error
+                return
             reason = f"the strategy of task {message.task} failed: {type(exc).__name__}: {exc}"
-            services.dispatcher.run_in_slot(
-                delivery, functools.partial(services.settler.refuse, message, delivery, exc, "strategy", reason)
-            )
+            refuse = functools.partial(services.settler.refuse, message, delivery, exc, "strategy", reason)
+            services.dispatcher.run_in_slot(delivery, refuse)
 
     def _dead_letter_malformed(self, delivery: Delivery, exc: MalformedMessage) -> None:
-        services, kind = self._services, UNSIGNED if isinstance(exc, UnsignedMessage) else MALFORMED
-        if kind is UNSIGNED:  # an untrusted sender must not be able to change a result or release a lock
-            services.dead_letters.dead_letter(delivery, kind, exc.reason)
-        elif (message := salvage_task(delivery.envelope)) is not None:
-            refuse = functools.partial(services.settler.refuse, message, delivery, exc, kind, exc.reason)
-            services.dispatcher.run_in_slot(delivery, refuse)
+        services = self._services
+        if isinstance(exc, UnsignedMessage):  # an untrusted sender must not be able to change a result or free a lock
+            services.dead_letters.dead_letter(delivery, UNSIGNED, exc.reason)
         else:
-            services.dispatcher.run_in_slot(
-                delivery, functools.partial(services.settler.dead_letter, delivery, kind, exc.reason)
-            )
+            message = salvage_task(delivery.envelope)
+            if message is None:
+                job = functools.partial(services.settler.dead_letter, delivery, MALFORMED, exc.reason)
+            else:
+                job = functools.partial(services.settler.refuse, message, delivery, exc, MALFORMED, exc.reason)
+            services.dispatcher.run_in_slot(delivery, job)
         for hook in services.middleware.new.on_refused:
             hook(delivery, None, exc)
 
@@ -150,13 +151,16 @@ class DefaultStrategy:
         self._task = task
         self._acks_late = task.acks_late
         self._services = services
-        self._request_class: type[Request] = resolve(task.Request, task, "Request") if task.Request else Request
+        self._request_class: type[Request] = Request
+        if task.Request:
+            self._request_class = resolve(task.Request, task, "Request")
 
     def __call__(self, message: TaskMessage, delivery: Delivery) -> None:
         services = self._services
         if delivery.redelivered and self._handle_known_redelivery(message, delivery):
             return
-        if SENT_AGAIN in message.headers and services.ledger.knows(identity_of(message)):
+        is_duplicate = SENT_AGAIN in message.headers and services.ledger.knows(identity_of(message))
+        if is_duplicate:
             logger.info("Task %s[%s] was sent twice; ignoring the duplicate", message.task, message.id)
             delivery.ack()
             return
@@ -165,10 +169,15 @@ class DefaultStrategy:
         try:
             hooks = services.middleware.returned if request.returned else services.middleware.new
             released = services.dispatcher.released
-            is_back = released and released.pop(request.identity, False)
-            for hook in hooks.on_received_again if is_back else hooks.on_received:
+            received_hooks = hooks.on_received
+            if released:
+                was_announced = released.pop(request.identity, False)
+                if was_announced:
+                    received_hooks = hooks.on_received_again
+            for hook in received_hooks:
                 hook(request)
-            if delivery.redelivered and _delivery_count(delivery) >= MAX_RETURNS:
+            broker_may_drop_it = delivery.redelivered and _delivery_count(delivery) >= MAX_RETURNS
+            if broker_may_drop_it:
                 services.dispatcher.republish(request)
             else:
                 services.dispatcher.admit(request)
@@ -178,11 +187,16 @@ class DefaultStrategy:
 
     def _handle_known_redelivery(self, message: TaskMessage, delivery: Delivery) -> bool:
         """Handle a redelivery of a task that is in progress or finished here. Return False for any other."""
-        identity, sent_at = identity_of(message), message.sent_at
+        identity = identity_of(message)
+        sent_at = message.sent_at
         ledger = self._services.ledger
-        if ledger.adopt(identity, delivery, sent_at) is not None or ledger.resume(identity, delivery, sent_at):
+        if ledger.adopt(identity, delivery, sent_at) is not None:
             return True
-        return ledger.was_finished(identity, sent_at) and delivery.ack()
+        if ledger.resume(identity, delivery, sent_at):
+            return True
+        if ledger.was_finished(identity, sent_at):
+            return delivery.ack()
+        return False
 
 
 def _delivery_count(delivery: Delivery) -> int:
@@ -195,7 +209,10 @@ def resolve(named: Any, task: Task, option: str) -> Any:
     """Return a task option's value, importing it if it is a ``module:name`` or ``module.name`` string."""
     if not isinstance(named, str):
         return named
-    module, _, name = named.partition(":") if ":" in named else named.rpartition(".")
+    if ":" in named:
+        module, _, name = named.partition(":")
+    else:
+        module, _, name = named.rpartition(".")
     try:
         return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError, ValueError) as exc:

@@ -51,8 +51,9 @@ from greenworker.protocol.serialization import (
     msgspec_decode,
 )
 
-MAX_BODY_BYTES = 128 * 1024 * 1024
-MAX_HEADERS = 1000
+# These bound the work that one message can cause, for callers that have no settings to take the limits from.
+MAX_BODY_BYTES = 128 * 1024 * 1024  # the default of [worker] max_body_bytes
+MAX_HEADERS = 1000  # the default of [worker] max_headers
 
 # Headers that the protocol defines. All others are the sender's custom headers.
 PROTOCOL_HEADERS = frozenset(
@@ -223,10 +224,13 @@ def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
 
 def salvage_task(envelope: Envelope) -> TaskMessage | None:
     """Salvage enough of a malformed message to report its failure. Return None if not even the task id is readable."""
-    headers, properties = envelope.headers, envelope.properties
+    headers = envelope.headers
+    properties = envelope.properties
     try:
-        task_id = required_text(headers.get("id") or properties.get("correlation_id"), "id", _max_id_bytes(envelope))
-        message = TaskMessage(task_id, text(headers.get("task"), "task") or "", [], {})
+        raw_id = headers.get("id") or properties.get("correlation_id")
+        task_id = required_text(raw_id, "id", _max_id_bytes(envelope))
+        task = text(headers.get("task"), "task") or ""
+        message = TaskMessage(task_id, task, [], {})
         message.reply_to = text(properties.get("reply_to"), "reply_to")
         message.correlation_id = text(properties.get("correlation_id"), "correlation_id")
     except MalformedMessage:
@@ -287,18 +291,19 @@ def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limit
     for each in (*message.args, *message.kwargs.values()):
         if isinstance(each, (str, bytes)) and len(each) > max_bytes:  # fail fast: encoding it would take seconds
             raise _unsendable(message.task, _too_large(each, limits))
-    encoded = body, content_type, _ = encode(value, serializer)
+    body, content_type, content_encoding = encode(value, serializer)
     try:
         if len(body) > max_bytes:
             raise _too_large(body, limits)
-        # Most bodies are too short, or have too few brackets, to exceed the depth limit.
-        if content_type != JSON or (
-            len(body) > limits.max_depth and body.count(b"[") + body.count(b"{") > limits.max_depth
-        ):
-            check_depth(value, limits.max_depth, is_tree=content_type == JSON)
+        is_json = content_type == JSON
+        may_be_too_deep = True
+        if is_json:  # most bodies are too short, or have too few brackets, to exceed the depth limit
+            may_be_too_deep = len(body) > limits.max_depth and body.count(b"[") + body.count(b"{") > limits.max_depth
+        if may_be_too_deep:
+            check_depth(value, limits.max_depth, is_tree=is_json)
     except MalformedMessage as exc:
         raise _unsendable(message.task, exc) from None
-    return encoded
+    return body, content_type, content_encoding
 
 
 def check_headers(task: str, envelope: Envelope, limits: Limits) -> None:
@@ -341,21 +346,21 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
     compression = envelope.headers.get("compression")
     if compression:
         body = compressions.decompress(body, compression, limits.max_body_bytes)
-    elif (
-        msgspec_decode is not None
-        and len(body) <= limits.max_depth  # so it cannot be nested too deeply
-        and envelope.content_type == JSON
-        and envelope.content_encoding == "utf-8"
-        and "json" in accept
-        and type(body) is bytes
-        and b"__type__" not in body
-        and b"\\u00" not in body
-        and DECODERS.get(JSON) is STOCK_JSON_DECODER
-    ):
-        try:
-            return msgspec_decode(body)
-        except MSGSPEC_ERRORS:
-            pass  # ``decode`` handles what msgspec cannot, or reports the error
+    elif msgspec_decode is not None:
+        is_short_json = (
+            len(body) <= limits.max_depth  # so it cannot be nested too deeply
+            and envelope.content_type == JSON
+            and envelope.content_encoding == "utf-8"
+            and "json" in accept
+        )
+        if is_short_json and type(body) is bytes:
+            # kombu's JSON marks values such as dates with ``__type__``, whose letters may be written as escapes.
+            may_have_markers = b"__type__" in body or b"\\u00" in body
+            if not may_have_markers and DECODERS.get(JSON) is STOCK_JSON_DECODER:
+                try:
+                    return msgspec_decode(body)
+                except MSGSPEC_ERRORS:
+                    pass  # ``decode`` handles what msgspec cannot, or reports the error
     return decode(body, envelope.content_type, envelope.content_encoding, accept, limits.max_depth)
 
 
@@ -370,7 +375,7 @@ def _protocol_1_call(body: dict[str, Any]) -> tuple[Any, Any, Any]:
 
 
 _NO_LINKS = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}  # Celery's embed for most tasks
-_NO_TIME_LIMIT = [None, None]
+_NO_TIME_LIMIT = [None, None]  # Celery's timelimit header for a task without a hard or a soft limit
 
 # The optional fields, by their names in TaskMessage, each with its validator.
 _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
@@ -388,13 +393,16 @@ _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("stamped_headers", sequence),
     ("stamps", mapping),
 )
+# The same for the fields that come from the message's properties.
 _OPTIONAL_PROPERTIES: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("reply_to", text),
     ("correlation_id", text),
 )
 
 
-def _read(source: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, protocol: int) -> TaskMessage:
+def _read(  # noqa: PLR0915 - a helper would cost every message a call
+    source: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, protocol: int
+) -> TaskMessage:
     """Build a TaskMessage from ``source``: the headers in protocol 2, the body in protocol 1.
 
     ``call`` is ``[args, kwargs, embed]``. Common values are checked inline and only the others go through the
@@ -402,39 +410,51 @@ def _read(source: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pr
     """
     args, kwargs, embed = call
     get = source.get
-    task_id, task = get("id"), get("task")
-    if not (_is_plain(task_id) and len(task_id) <= MAX_ID_BYTES):
+    task_id = get("id")
+    task = get("task")
+    if not _is_plain(task_id) or len(task_id) > MAX_ID_BYTES:
         task_id = required_text(task_id, "id", _max_id_bytes(envelope))
     if not _is_plain(task):
         task = required_text(task, "task")
-    message = TaskMessage(
-        task_id,
-        task,
-        args if type(args) is list else sequence(args, "args") or [],
-        keyword_arguments(kwargs) if kwargs or type(kwargs) is not dict else kwargs,
-    )
+    if type(args) is not list:
+        args = sequence(args, "args") or []
+    if kwargs or type(kwargs) is not dict:
+        kwargs = keyword_arguments(kwargs)
+    message = TaskMessage(task_id, task, args, kwargs)
     # Assigning the other fields takes half the time of passing them to the constructor.
     message.protocol = protocol
     message.headers = _custom_headers(envelope.headers)
-    message.content_type, message.content_encoding = envelope.content_type, envelope.content_encoding
+    message.content_type = envelope.content_type
+    message.content_encoding = envelope.content_encoding
     _read_optional(message, source, _OPTIONAL)
-    ignored = get("ignore_result")
-    message.ignore_result = ignored if ignored is None or type(ignored) is bool else flag(ignored, "ignore_result")
+    ignore_result = get("ignore_result")
+    if ignore_result is not None and type(ignore_result) is not bool:
+        ignore_result = flag(ignore_result, "ignore_result")
+    message.ignore_result = ignore_result
     if not message.stamps:
         message.stamps = None
-    if "taskset" in source:
-        message.group = message.group or text(get("taskset"), "group")
-    expires, limits = get("expires"), get("timelimit")
+    if "taskset" in source and not message.group:
+        message.group = text(get("taskset"), "group")
+    expires = get("expires")
     if expires is not None:
-        message.expires = (point_in_time if protocol == 2 else expiry)(expires, "expires")
+        read_expires = point_in_time if protocol == 2 else expiry
+        message.expires = read_expires(expires, "expires")
+    limits = get("timelimit")
     if limits is not None and limits != _NO_TIME_LIMIT:
         message.time_limit, message.soft_time_limit = time_limits(limits)
     message.sent_at = envelope.properties.get("timestamp")
     _read_optional(message, envelope.properties, _OPTIONAL_PROPERTIES)
-    message.reply_to, message.correlation_id = message.reply_to or None, message.correlation_id or None
+    message.reply_to = message.reply_to or None
+    message.correlation_id = message.correlation_id or None
     priority = envelope.properties.get("priority")
-    message.priority = priority if priority == 0 and type(priority) is int else priority_of(priority)
-    if embed != _NO_LINKS and (linked := mapping(embed, "embed")):
+    is_default_priority = priority == 0 and type(priority) is int
+    if not is_default_priority:
+        priority = priority_of(priority)
+    message.priority = priority
+    linked = None
+    if embed != _NO_LINKS:
+        linked = mapping(embed, "embed")
+    if linked:
         get = linked.get
         message.callbacks = signatures(get("callbacks"), "callbacks")
         message.errbacks = signatures(get("errbacks"), "errbacks")
@@ -445,7 +465,9 @@ def _read(source: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pr
 
 def _max_id_bytes(envelope: Envelope) -> int:
     """Return the limit for the task id. It doubles as a missing correlation id, and must then fit AMQP's limit."""
-    return MAX_RECEIVED_ID_BYTES if envelope.properties.get("correlation_id") else MAX_ID_BYTES
+    if envelope.properties.get("correlation_id"):
+        return MAX_RECEIVED_ID_BYTES
+    return MAX_ID_BYTES
 
 
 def _is_plain(value: Any) -> TypeGuard[str]:
@@ -459,8 +481,10 @@ def _read_optional(
     for name, read in fields:
         value = source.get(name)
         if value is not None:
-            plain = read is text and type(value) is str and value.isascii()
-            setattr(message, name, value if plain else read(value, name))
+            is_plain_text = read is text and type(value) is str and value.isascii()
+            if not is_plain_text:
+                value = read(value, name)
+            setattr(message, name, value)
 
 
 def _protocol_2_headers(message: TaskMessage) -> dict[str, Any]:
@@ -469,7 +493,12 @@ def _protocol_2_headers(message: TaskMessage) -> dict[str, Any]:
     Celery's client always writes all of them, but each header costs RabbitMQ time: omitting the empty ones saves it a
     fifth for a typical message. Celery's workers treat a missing header as empty.
     """
-    argsrepr, kwargsrepr = message.argsrepr, message.kwargsrepr
+    argsrepr = message.argsrepr
+    if argsrepr is None:
+        argsrepr = bounded_repr(message.args)
+    kwargsrepr = message.kwargsrepr
+    if kwargsrepr is None:
+        kwargsrepr = bounded_repr(message.kwargs)
     headers: dict[str, Any] = {
         "lang": "py",
         "task": message.task,
@@ -478,8 +507,8 @@ def _protocol_2_headers(message: TaskMessage) -> dict[str, Any]:
         "timelimit": [message.time_limit, message.soft_time_limit],  # optional, but Celery tasks unpack it
         "root_id": message.root_id or message.id,
         "parent_id": message.parent_id,
-        "argsrepr": bounded_repr(message.args) if argsrepr is None else argsrepr,
-        "kwargsrepr": bounded_repr(message.kwargs) if kwargsrepr is None else kwargsrepr,
+        "argsrepr": argsrepr,
+        "kwargsrepr": kwargsrepr,
         "origin": message.origin,
     }
     optional = {

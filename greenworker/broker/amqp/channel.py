@@ -36,14 +36,18 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 _NO_PROPERTIES = b"\0\0"  # no flag is set
+# What decoding raises if the properties of a message are malformed.
 UNREADABLE = (struct.error, IndexError, ValueError, FrameSyntaxError, RecursionError)
 
 _METHOD_FRAME = struct.Struct(">BHIHHQBB")  # frame header, class and method, delivery tag, bits, frame end
-_METHOD_BYTES = 13
-_BASIC, _ACK_METHOD, _NACK_METHOD = 60, 80, 120
-# Flag bits: multiple is 1 in both methods, and requeue is 2 in basic.nack. A nack without requeue is a discard.
-_SINGLE, _MULTIPLE, _REQUEUE = 0, 1, 2
-_FRAME_END = 0xCE
+_METHOD_BYTES = 13  # the size of its payload: class (2), method (2), delivery tag (8) and bits (1)
+_BASIC = 60  # the id of the class "basic" in AMQP 0-9-1
+_ACK_METHOD = 80  # the id of basic.ack
+_NACK_METHOD = 120  # the id of basic.nack
+_SINGLE = 0  # no bit is set, so the method settles only its own tag
+_MULTIPLE = 1  # the bit that makes either method settle all lower tags too
+_REQUEUE = 2  # the bit that makes basic.nack requeue; without it, the message is discarded
+_FRAME_END = 0xCE  # the last byte of every frame
 _NO_TAG = 1 << 64  # greater than any delivery tag
 
 
@@ -105,7 +109,8 @@ class Settlements:
         acked: list[int] = []
         requeued: list[int] = []
         discarded: list[int] = []
-        unsettled, pending = self._unsettled, self._pending
+        unsettled = self._unsettled
+        pending = self._pending
         for _ in range(len(pending)):
             tag, settlement = pending.popleft()
             try:
@@ -114,8 +119,10 @@ class Settlements:
                 continue  # two native threads raced to settle it; the first one wins
             if settlement is ACK:
                 acked.append(tag)
+            elif settlement is Settlement.DISCARD:
+                discarded.append(tag)
             else:
-                (discarded if settlement is Settlement.DISCARD else requeued).append(tag)
+                requeued.append(tag)
         return acked, requeued, discarded
 
     def _frame(self, method: int, tag: int, bits: int) -> bytes:
@@ -146,11 +153,14 @@ class AmqpRawMessage:
         except UNREADABLE as exc:
             # RabbitMQ does not validate properties. Without them the message names no task and counts as malformed.
             logger.error("Cannot decode the properties of a message: %r", exc)
-            properties, self._properties = {}, _NO_PROPERTIES  # so that this is logged only once
+            properties = {}
+            self._properties = _NO_PROPERTIES  # so that this is logged only once
         content_type = properties.pop("content_type", None)
         content_encoding = properties.pop("content_encoding", None)
         headers = properties.pop("application_headers", None)
-        return Envelope(self._body, content_type, content_encoding, {} if headers is None else headers, properties)
+        if headers is None:
+            headers = {}
+        return Envelope(self._body, content_type, content_encoding, headers, properties)
 
 
 class ReceiverState:
@@ -159,7 +169,7 @@ class ReceiverState:
     * ``receive`` is called with each new delivery.
     * ``on_settled``, if set, is called with the queue of each delivery that frees a window, in any thread.
     * ``requeuing``: incoming messages are requeued immediately. This is permanent once ``stopped`` is set.
-    * ``max_bytes``, if set: so are those that take a channel's unsettled messages beyond this size.
+    * ``max_bytes``, if set: a message that takes its channel's unsettled messages beyond this size is requeued too.
     * ``channels``: the open channels.
     """
 
@@ -194,12 +204,14 @@ class ReceiverState:
         self.on_settled: Callable[[str], None] | None = None
         self.decode = make_decoder().decode
         self.channels: list[_BaseChannel] = []
-        self.requeuing = self.stopped = False
+        self.requeuing = False
+        self.stopped = False
         self.max_bytes = 0
 
     def stop(self) -> None:
         """Stop accepting messages."""
-        self.requeuing = self.stopped = True
+        self.requeuing = True
+        self.stopped = True
 
     def close(self) -> None:
         """Mark all channels as closed, because the connection is lost or closed."""
@@ -211,13 +223,21 @@ class _QueueSink:
     """One consumer, which turns its messages into Deliveries. With ``requeuing``, it requeues them instead."""
 
     __slots__ = (
-        *("_channel", "_exchange", "_receiver", "_route", "_routing_key"),
-        *("is_cancelled", "queue", "requeuing", "window"),
+        "_channel",
+        "_exchange",
+        "_receiver",
+        "_route",
+        "_routing_key",
+        "is_cancelled",
+        "queue",
+        "requeuing",
+        "window",
     )
 
     def __init__(self, channel: TaskChannel, receiver: ReceiverState, queue: str, window: int) -> None:
         self.window = window  # 0 means none
-        self.requeuing = self.is_cancelled = False
+        self.requeuing = False
+        self.is_cancelled = False
         self._channel = channel
         self._receiver = receiver
         self.queue = queue
@@ -227,7 +247,8 @@ class _QueueSink:
         self._routing_key = ""
 
     def __call__(self, tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
-        channel, receiver = self._channel, self._receiver
+        channel = self._channel
+        receiver = self._receiver
         channel.settlements.delivered(tag, len(body))
         is_excess = receiver.max_bytes and channel.settlements.bytes > max(receiver.max_bytes, len(body))
         if receiver.requeuing or self.requeuing or is_excess:
@@ -302,7 +323,8 @@ class SideChannel(_BaseChannel):
         return count
 
     def _delivery(self, message: Any, origin: str) -> Delivery:
-        info, properties = message.delivery_info, dict(message.properties)
+        info = message.delivery_info
+        properties = dict(message.properties)
         envelope = Envelope(
             message.body,
             properties.pop("content_type", None),
@@ -378,7 +400,8 @@ class TaskChannel(_BaseChannel):
             self._channel.basic_qos(0, 0, True)
             self._shared_limit = 0
         for queue in queues:
-            window, current = windows[queue.name], self.window(queue.name)
+            window = windows[queue.name]
+            current = self.window(queue.name)
             if not window:
                 self.cancel(queue.name)
             elif window > current and not queue.has_single_consumer:
@@ -391,7 +414,7 @@ class TaskChannel(_BaseChannel):
         return sum(consumer.window for consumer in self._consumers[queue].values())
 
     def count_held(self, queue: str) -> tuple[int, int]:
-        """Return how many unsettled messages of ``queue`` its consumers have, and how many cancelled ones have left."""
+        """Count the unsettled messages of ``queue``: those of its active consumers, and those of cancelled ones."""
         holders = [consumer.is_cancelled for consumer in self.holders.copy().values() if consumer.queue == queue]
         return holders.count(False), holders.count(True)
 
@@ -424,7 +447,8 @@ class TaskChannel(_BaseChannel):
 
     def _replace(self, spec: QueueSpec, window: int) -> None:
         old = dict(self._consumers[spec.name])
-        if [consumer.window for consumer in old.values()] != [window]:
+        old_windows = [consumer.window for consumer in old.values()]
+        if old_windows != [window]:
             self._consume(spec, window)
             for tag in old:
                 self._cancel_consumer(spec.name, tag)
@@ -435,7 +459,8 @@ class TaskChannel(_BaseChannel):
             self._channel.basic_qos(0, window, False)  # applies to consumers started after this
         self._generation += 1
         tag = f"{queue[:50]}.{self._number}.{self._generation}"
-        consumer = self._consumers[queue][tag] = _QueueSink(self, self._receiver, queue, window)
+        consumer = _QueueSink(self, self._receiver, queue, window)
+        self._consumers[queue][tag] = consumer
         self._receiver.connection.sinks[self._id, tag.encode()] = consumer
         try:
             self._channel.basic_consume(
@@ -447,10 +472,11 @@ class TaskChannel(_BaseChannel):
             raise ConsumeRefusedError(queue, exc) from exc
 
     def _cancel_consumer(self, queue: str, tag: str) -> None:
-        if (consumer := self._consumers[queue].pop(tag, None)) is not None:
+        consumer = self._consumers[queue].pop(tag, None)
+        if consumer is not None:
             consumer.is_cancelled = True
         self._channel.basic_cancel(tag)
-        # Not earlier, because deliveries may arrive until the broker has replied.
+        # The sink is removed last, because deliveries may arrive until the broker has replied.
         self._remove_sink(tag)
 
     def _on_cancelled_by_broker(self, tag: str) -> None:

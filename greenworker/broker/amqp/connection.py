@@ -45,15 +45,18 @@ from greenworker.green.base import LoopWaiter
 
 CHUNK_BYTES = 32_768  # about 40 typical messages; at four times this size, each costs 25 % more CPU time
 USER_TIMEOUT_MS = 30_000  # py-amqp's default of 1,000 drops a peer that stops reading for 1.3 s
-CLOSE_TIMEOUT = 2.0  # seconds
+CLOSE_TIMEOUT = 2.0  # seconds to wait for the reply to a close, which only keeps a warning out of RabbitMQ's log
 
-_FRAME_HEADER = struct.Struct(">BHI")
-_DELIVERY_TAG = struct.Struct(">QB")
-_BODY_SIZE = struct.Struct(">Q")
-_METHOD, _CONTENT_HEADER, _BODY = 1, 2, 3
-_BASIC_DELIVER = b"\0\x3c\0\x3c"
-_FRAME_END = 0xCE
-_HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"
+# The wire format of AMQP 0-9-1. A frame is a header of 7 bytes, a payload, and one byte that ends it.
+_FRAME_HEADER = struct.Struct(">BHI")  # frame type, channel id, and size of the payload
+_DELIVERY_TAG = struct.Struct(">QB")  # in basic.deliver: the tag, and whether the message is redelivered
+_BODY_SIZE = struct.Struct(">Q")  # in a content header, after the class id and the weight
+_METHOD = 1  # the type of the frame that begins a delivery
+_CONTENT_HEADER = 2  # the type of its second frame, which has the size of the body and the properties
+_BODY = 3  # the type of its remaining frames
+_BASIC_DELIVER = b"\0\x3c\0\x3c"  # class 60 and method 60, with which the payload of basic.deliver begins
+_FRAME_END = 0xCE  # the last byte of every frame
+_HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"  # a whole frame: type 8, on channel 0, without a payload
 
 
 class DeliverySink(Protocol):
@@ -90,7 +93,8 @@ class _PartialDelivery:
             if self.missing == 0 and self.chunks is None:
                 self.body = payload
                 return True
-            self.chunks = self.chunks or io.BytesIO()
+            if self.chunks is None:
+                self.chunks = io.BytesIO()
             self.chunks.write(payload)
         if self.missing > 0:
             return False
@@ -101,7 +105,8 @@ class _PartialDelivery:
 
 def _locked_frame_writer(connection: AmqpConnection, transport: Any) -> Callable[..., None]:
     write_frame = frame_writer(connection, transport)
-    lock, heartbeats = connection.write_lock, connection.heartbeat_writer
+    lock = connection.write_lock
+    heartbeats = connection.heartbeat_writer
 
     def write(*args: Any) -> None:
         with lock, heartbeats:
@@ -159,7 +164,8 @@ class AmqpConnection(pyamqp.Connection):
         self._at = 0  # offset of the first unhandled byte in _data
         self._heartbeat_at = 0.0  # when keep_alive sends the next heartbeat (monotonic)
         self._decrypted: Callable[[], int] | None = None  # TLS only: returns the number of decrypted, unread bytes
-        kwargs["socket_settings"] = {socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS, **(kwargs.get("socket_settings") or {})}
+        socket_settings = kwargs.get("socket_settings") or {}
+        kwargs["socket_settings"] = {socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS, **socket_settings}
         super().__init__(*args, frame_writer=_locked_frame_writer, **kwargs)
 
     @property
@@ -204,7 +210,8 @@ class AmqpConnection(pyamqp.Connection):
         self.heartbeat_writer.detach()
         if self._transport is not None and self._transport.sock is not None:
             # py-amqp would shut down TLS first, which waits for the broker and fails if we broke the connection.
-            sock, self._transport.sock = self._transport.sock, None
+            sock = self._transport.sock
+            self._transport.sock = None
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
             with contextlib.suppress(OSError):  # already closed by other code: see HeartbeatWriter.is_lost
@@ -264,9 +271,11 @@ class AmqpConnection(pyamqp.Connection):
     @property
     def buffered(self) -> bool:
         """Whether there is input to handle without waiting for the socket: a complete frame or decrypted bytes."""
-        data, at = self._data, self._at
+        data = self._data
+        at = self._at
         left = len(data) - at
-        if left > 7 and left >= 8 + _FRAME_HEADER.unpack_from(data, at)[2]:
+        has_whole_frame = left > 7 and left >= 8 + _FRAME_HEADER.unpack_from(data, at)[2]
+        if has_whole_frame:
             return True
         return self._decrypted is not None and self._decrypted() > 0
 
@@ -276,7 +285,8 @@ class AmqpConnection(pyamqp.Connection):
         Raise TimeoutError after ``timeout`` seconds. If ``timeout`` is None, close the connection and raise
         RecoverableConnectionError after ``reply_timeout``. Unlike in py-amqp, heartbeats do not extend the wait.
         """
-        deadline = time.monotonic() + (self.reply_timeout if timeout is None else timeout)
+        seconds = self.reply_timeout if timeout is None else timeout
+        deadline = time.monotonic() + seconds
         try:
             while not self.blocking_read(max(0.0, deadline - time.monotonic())):
                 pass
@@ -293,7 +303,9 @@ class AmqpConnection(pyamqp.Connection):
         """
         if self._handle_buffered():
             return True
-        self._receive_within(self.reply_timeout if timeout is None else timeout)
+        if timeout is None:
+            timeout = self.reply_timeout
+        self._receive_within(timeout)
         return self._handle_buffered()
 
     def read_ready(self) -> None:
@@ -316,7 +328,8 @@ class AmqpConnection(pyamqp.Connection):
                 self._receive()
             return
         deadline = time.monotonic() + timeout
-        if self._decrypted is None or not self._decrypted():
+        has_decrypted_bytes = self._decrypted is not None and self._decrypted()
+        if not has_decrypted_bytes:
             fd = self.transport.sock.fileno()
             while not self._waiter.wait(fd, max(0.0, deadline - time.monotonic())):
                 if time.monotonic() >= deadline:  # otherwise a settlement woke us; it is written after this reply
@@ -354,7 +367,10 @@ class AmqpConnection(pyamqp.Connection):
         if not chunk:
             transport.connected = False
             raise ConnectionResetError("the broker closed the connection")
-        self._data = self._data[self._at :] + chunk if self._at < len(self._data) else chunk
+        if self._at < len(self._data):
+            self._data = self._data[self._at :] + chunk
+        else:
+            self._data = chunk
         self._at = 0
         self.bytes_recv += 1  # shows py-amqp that the broker is alive, even during a large body
 
@@ -367,19 +383,26 @@ class AmqpConnection(pyamqp.Connection):
                 raise
             raise UnexpectedFrame(f"the broker sent a malformed frame: {exc!r}") from exc
 
-    def _handle_frames(self) -> bool:
+    def _handle_frames(self) -> bool:  # noqa: PLR0912 - a helper would cost every message a call
         handled = False
-        data, at, partial, take_delivery = self._data, self._at, self._partial, self.take_delivery
+        data = self._data
+        at = self._at
+        partial = self._partial
+        take_delivery = self.take_delivery
         length = len(data)
         while length - at > 7:
-            found = None if take_delivery is None or partial else take_delivery(data, at, self.sinks)
+            found = None
+            if take_delivery is not None and not partial:
+                found = take_delivery(data, at, self.sinks)
             if found is not None:
                 at, sink, tag, redelivered, route, properties, body = found
                 self._at = at
                 handled = True
                 sink(tag, redelivered, route, properties, body)
-                if self._data is not data or self._at != at:  # the sink waited for a reply, which consumed more input
-                    data, at = self._data, self._at
+                has_input_moved = self._data is not data or self._at != at
+                if has_input_moved:  # the sink waited for a reply, which consumed more input
+                    data = self._data
+                    at = self._at
                     length = len(data)
                 continue
             kind, channel_id, size = _FRAME_HEADER.unpack_from(data, at)
@@ -391,35 +414,40 @@ class AmqpConnection(pyamqp.Connection):
                 break
             if data[end] != _FRAME_END:
                 raise UnexpectedFrame(f"expected frame end 0xce, got {data[end]:#04x}")
-            self._at = at = end + 1
+            at = end + 1
+            self._at = at
             if channel_id in partial:
                 delivery = partial[channel_id]
-                if not delivery.add(kind, data[start:end]):
+                is_complete = delivery.add(kind, data[start:end])
+                if not is_complete:
                     continue
                 del partial[channel_id]
                 handled = True
                 delivery.sink(delivery.tag, delivery.redelivered, delivery.route, delivery.properties, delivery.body)
-            elif (
-                kind == _METHOD
-                and data.startswith(_BASIC_DELIVER, start)
-                and self._begin_delivery(channel_id, data, start, end)
-            ):
-                continue
-            elif self.on_inbound_frame((kind, channel_id, data[start:end])):
-                return True
-            if self._data is not data or self._at != at:  # as above
-                data, at = self._data, self._at
+            else:
+                is_delivery = kind == _METHOD and data.startswith(_BASIC_DELIVER, start)
+                if is_delivery and self._begin_delivery(channel_id, data, start, end):
+                    continue
+                if self.on_inbound_frame((kind, channel_id, data[start:end])):
+                    return True
+            has_input_moved = self._data is not data or self._at != at
+            if has_input_moved:
+                data = self._data
+                at = self._at
                 length = len(data)
         return handled
 
     def _begin_delivery(self, channel_id: int, data: bytes, start: int, end: int) -> bool:
         """Start a delivery if this basic.deliver is for one of ``sinks``, and return whether it is."""
+        # The payload has the class and method (4 bytes), the consumer tag's length (1 byte), and the consumer tag.
         tag_at = start + 5 + data[start + 4]
-        sink = self.sinks.get((channel_id, data[start + 5 : tag_at]))
+        consumer_tag = data[start + 5 : tag_at]
+        sink = self.sinks.get((channel_id, consumer_tag))
         if sink is None:
             return False
         tag, redelivered = _DELIVERY_TAG.unpack_from(data, tag_at)
-        self._partial[channel_id] = _PartialDelivery(sink, tag, redelivered == 1, data[tag_at + 9 : end])
+        route = data[tag_at + _DELIVERY_TAG.size : end]
+        self._partial[channel_id] = _PartialDelivery(sink, tag, redelivered == 1, route)
         return True
 
 

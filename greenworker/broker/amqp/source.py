@@ -60,7 +60,7 @@ class AmqpSource(Source):
         self._waiter = waiter
         self._consumption = Consumption(self.connection, on_delivery, waiter.notify, options)
         self._channels = self._consumption.receiver.channels
-        self._heartbeat_at = 0.0
+        self._heartbeat_at = 0.0  # when the heartbeat is next checked (monotonic)
         self._polled_at = 0.0  # everything that had arrived by this time has been read (monotonic)
         self._settled_at = -math.inf  # when settlements were last written (monotonic)
 
@@ -129,8 +129,9 @@ class AmqpSource(Source):
             return
         receiver.stop()  # first, because the connection may be lost below
         # The worker is shutting down: from here on, treat a slower broker as lost.
-        idle = not self.unsettled and time.monotonic() - self._settled_at > STOP_TIMEOUT
-        self.connection.reply_timeout = min(self.connection.reply_timeout, IDLE_STOP_TIMEOUT if idle else STOP_TIMEOUT)
+        is_idle = not self.unsettled and time.monotonic() - self._settled_at > STOP_TIMEOUT
+        timeout = IDLE_STOP_TIMEOUT if is_idle else STOP_TIMEOUT
+        self.connection.reply_timeout = min(self.connection.reply_timeout, timeout)
         with self._detect_loss():
             self._consumption.cancel_all()
 
@@ -188,7 +189,8 @@ class AmqpSource(Source):
         self.wake()  # the rest of this iteration was skipped
 
     def _iterate(self, timeout: float) -> None:
-        connection, consumption = self.connection, self._consumption
+        connection = self.connection
+        consumption = self._consumption
         size = 0
         for channel in self._channels:
             size += channel.settlements.bytes
@@ -200,11 +202,15 @@ class AmqpSource(Source):
             consumption.maintain()
         wait = min(timeout, max(0.0, consumption.due_at - now))
         if consumption.scheduler is not None:
-            wait = min(wait, consumption.dispatch(self._polled_at))
+            next_dispatch_in = consumption.dispatch(self._polled_at)
+            wait = min(wait, next_dispatch_in)
         heartbeat = connection.heartbeat
-        if connection.buffered or self._waiter.wait(
-            connection.sock.fileno(), min(wait, heartbeat / 4) if heartbeat else wait
-        ):
+        has_input = connection.buffered
+        if not has_input:
+            if heartbeat:
+                wait = min(wait, heartbeat / 4)
+            has_input = self._waiter.wait(connection.sock.fileno(), wait)
+        if has_input:
             self._polled_at = time.monotonic()
             connection.read_ready()
             if consumption.scheduler is not None:
@@ -212,7 +218,7 @@ class AmqpSource(Source):
             self._waiter.yield_now()  # tasks that finish meanwhile are settled next iteration, before we wait
         else:
             self._polled_at = time.monotonic()
-        # After reading, because any data on the socket shows that the broker is alive.
+        # Check the heartbeat only after reading, because any data on the socket shows that the broker is alive.
         if heartbeat and self._polled_at >= self._heartbeat_at:
             self._heartbeat_at = self._polled_at + heartbeat / 4
             connection.heartbeat_tick(rate=2)
@@ -246,4 +252,6 @@ def _loss_reason(exc: Exception) -> str:
             "a task ran longer than RabbitMQ's consumer_timeout, so other workers may run it again "
             f"(increase consumer_timeout in RabbitMQ's configuration): {exc}"
         )
-    return f"{type(exc).__name__}: {exc}" if str(exc) else type(exc).__name__
+    if str(exc):
+        return f"{type(exc).__name__}: {exc}"
+    return type(exc).__name__
