@@ -27,7 +27,11 @@ from greenworker.pool.base import Capabilities, Job, Pool, PoolClosedError, Run,
 logger = logging.getLogger(__name__)
 
 # Looking up an enum member is slow in Python 3.11, and these are used six times per job.
-WAITING, RUNNING, ENDED, CANCELLED = RunState.WAITING, RunState.RUNNING, RunState.ENDED, RunState.CANCELLED
+WAITING = RunState.WAITING
+RUNNING = RunState.RUNNING
+ENDED = RunState.ENDED
+CANCELLED = RunState.CANCELLED
+
 STOP_TIMEOUT = 5.0  # seconds that `stop` waits for jobs that are still running
 
 
@@ -57,7 +61,9 @@ class JobRun:
 
     def throw(self, exc: BaseException, before: Callable[[], None] | None = None) -> bool:
         handle = self.handle
-        return handle is not None and handle.throw(exc, partial(self._admit, exc, before))
+        if handle is None:
+            return False
+        return handle.throw(exc, partial(self._admit, exc, before))
 
     def raise_here(self, exc: BaseException) -> None:
         self.interrupted = exc
@@ -162,7 +168,9 @@ class SlotPool(Pool):
 
     def frame_of(self, run: JobRun) -> FrameType | None:
         handle = run.handle
-        return None if handle is None else handle.frame()
+        if handle is None:
+            return None
+        return handle.frame()
 
     def cancel_run(self, run: JobRun) -> bool:
         """See ``Run.cancel``. A run that was already handed to a slot stays there, and is skipped."""
@@ -196,7 +204,9 @@ class SlotPool(Pool):
     def join(self, timeout: float) -> bool:
         """Wait up to ``timeout`` seconds for all jobs to finish, and return whether they have."""
         drained = self._watch_drain()
-        return drained is None or drained.wait(timeout)
+        if drained is None:
+            return True
+        return drained.wait(timeout)
 
     def terminate(self, exc: BaseException) -> int:
         self._cancel_queued()
@@ -210,7 +220,10 @@ class SlotPool(Pool):
 
     def serve(self, slot: SlotHandle) -> None:
         """Run jobs until the slot has to exit. This is the slot's main function."""
-        while (run := slot.run) is not None:  # None: woken up to exit
+        while True:
+            run = slot.run
+            if run is None:  # the slot was woken up to exit
+                return
             if self._begin(run, slot):
                 if slot.reset_context():
                     self._run_job(run)
@@ -219,12 +232,15 @@ class SlotPool(Pool):
             stays = self._finish(slot, run)
             if run.on_end is not None:
                 run.on_end(run)
-            if not (stays and self._wait(slot)):
+            if not stays:
+                return
+            if not self._wait(slot):
                 return
 
     def _begin(self, run: JobRun, slot: SlotHandle) -> bool:
         """Mark the run as started. Return False if it was cancelled after the handover, or is about to be."""
-        if run.state is not WAITING or (self._draining and run.subject is not None):
+        will_be_cancelled = self._draining and run.subject is not None
+        if run.state is not WAITING or will_be_cancelled:
             return False
         run.state = RUNNING
         run.handle = slot
@@ -327,12 +343,14 @@ class SlotPool(Pool):
         """Return an event that is set when all jobs have finished, or None if they already have."""
         if self._is_drained():
             return None
-        self._drained = self._drained or threading.Event()
+        if self._drained is None:
+            self._drained = threading.Event()
         return self._drained
 
     def _notify_if_drained(self) -> None:
         if self._drained is not None and self._is_drained():
-            drained, self._drained = self._drained, None
+            drained = self._drained
+            self._drained = None
             drained.set()
 
 

@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 MAX_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
 MIN_PARK_DELAY = 1.0  # RabbitMQ's delay queues work in whole seconds
-MAX_RELEASED = 10_000  # requests that are remembered; several times the look-ahead
+MAX_RELEASED = 10_000  # how many released requests are remembered, which is several times the look-ahead
 
 
 class Dispatcher:
@@ -87,7 +87,7 @@ class Dispatcher:
         self._call_soon = call_soon
         self._deferred_limit = deferred_limit
         self._not_due = 0  # requests that wait in memory for their ETA
-        self._free_bytes = deferred_bytes  # that those leave
+        self._free_bytes = deferred_bytes  # what those requests leave of ``deferred_bytes``
         self._can_park = can_park
         self._queues = queues  # every queue that has ever been consumed
 
@@ -108,7 +108,8 @@ class Dispatcher:
         """Submit, defer or drop a request, depending on revokes, its expiry and its ETA."""
         message = request.message
         revocations = self._revocations
-        if (revocations.by_id or revocations.by_stamp) and revocations.covers(message):
+        has_revocations = revocations.by_id or revocations.by_stamp
+        if has_revocations and revocations.covers(message):
             request.stopping = Revoked("revoked")
         elif message.expires is not None or message.eta is not None:
             now = self._clock.utcnow()
@@ -147,7 +148,8 @@ class Dispatcher:
 
     def divert(self, request: Request, answer: Divert) -> None:
         """Move the message of a request that the scheduler has given up to a side queue."""
-        self._move(request, Outgoing(request.moved(), answer.queue.name, queue=answer.queue), answer.published)
+        outgoing = Outgoing(request.moved(), answer.queue.name, queue=answer.queue)
+        self._move(request, outgoing, answer.published)
 
     def withdraw(self, matches: Callable[[Request], bool], answer: Callable[[Request], Divert]) -> None:
         """Like ``divert``, for the matching requests that have not started, whether or not they are due."""
@@ -167,11 +169,14 @@ class Dispatcher:
             return
         logger.warning(
             "%d task(s) of %s would wait in this worker for too long; moving them to the end of queue %s",
-            *(len(requests), task, queue),
+            len(requests),
+            task,
+            queue,
         )
         for request in reversed(requests):
             self._remember_released(request)
-            self._move(request, self._to_own_queue(request, mark_resumed(request.moved(), self._clock.utcnow())))
+            envelope = mark_resumed(request.moved(), self._clock.utcnow())
+            self._move(request, self._to_own_queue(request, envelope))
 
     def _remember_released(self, request: Request) -> None:
         self.release_count += 1
@@ -181,10 +186,12 @@ class Dispatcher:
 
     def drop(self, queues: Collection[str], pattern: str = "*") -> list[Request]:
         """Delete and return the requests from ``queues`` that have not started, and whose names match ``pattern``."""
+
+        def matches(request: Request) -> bool:
+            return request.delivery.queue in queues and fnmatch.fnmatchcase(request.name, pattern)
+
         dropped = []
-        for request in self._cancel_pending(
-            lambda request: request.delivery.queue in queues and fnmatch.fnmatchcase(request.name, pattern)
-        ):
+        for request in self._cancel_pending(matches):
             dropped.append(request)
             request.move(Move.SETTLE)
             request.settle(Settlement.ACK)
@@ -245,7 +252,7 @@ class Dispatcher:
         self._free_bytes += request.delivery.size
 
     def _on_due(self, request: Request) -> None:
-        if request.stage is Stage.DEFERRED:  # or it was requeued meanwhile
+        if request.stage is Stage.DEFERRED:  # otherwise it was requeued meanwhile
             self._end_deferral(request)
             self.admit(request)
 
@@ -261,26 +268,28 @@ class Dispatcher:
                 continue
             waiting = sum(count for (name, _), count in counts.items() if rates.get(name) is rate)
             size = self._scheduler.message_size(task, queue)
-            excess = max(
-                self._not_due + sum(counts.values()) - self._deferred_limit,
-                waiting - self._free_bytes // max(1, size),
-                waiting - max(1, int(MAX_DEFERRAL / rate.interval)),
-            )
+            over_count = self._not_due + sum(counts.values()) - self._deferred_limit
+            over_bytes = waiting - self._free_bytes // max(1, size)
+            over_time = waiting - max(1, int(MAX_DEFERRAL / rate.interval))
+            excess = max(over_count, over_bytes, over_time)  # each is the number of requests beyond one limit
             if excess <= 0:
                 continue
             requests = self._scheduler.remove_last(task, queue, excess)
             counts[task, queue] -= len(requests)
             for request in reversed(requests):
-                self._park(request, rate.park(self._clock.monotonic(), waiting - len(requests)))
+                delay = rate.park(self._clock.monotonic(), waiting - len(requests))
+                self._park(request, delay)
 
     def _park(self, request: Request, delay: float) -> None:
-        self._move(request, self._to_own_queue(request, request.moved(), max(delay, MIN_PARK_DELAY)))
+        outgoing = self._to_own_queue(request, request.moved(), max(delay, MIN_PARK_DELAY))
+        self._move(request, outgoing)
 
     def _to_own_queue(self, request: Request, envelope: Envelope, delay: float = 0.0) -> Outgoing:
         name = request.delivery.queue
         queue = self._queues.get(name)
-        # For a permanent queue the name is enough, and saves the publisher a declaration.
-        return Outgoing(envelope, name, queue=queue if queue is not None and queue.temporary else None, delay=delay)
+        if queue is not None and not queue.temporary:
+            queue = None  # for a permanent queue the name is enough, and saves the publisher a declaration
+        return Outgoing(envelope, name, queue=queue, delay=delay)
 
     def _skip_revoked(self) -> None:
         for request in self._ledger.at(Stage.DEFERRED):
@@ -313,7 +322,8 @@ class Dispatcher:
 
     def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, soft: bool = False) -> int:
         """See RunningTasks.terminate. With ``soft``, raise SoftTimeLimitExceeded, without arguments, in the tasks."""
-        return self._running.terminate(ids, stamps, self._soft_limit_error if soft else None)
+        error = self._soft_limit_error if soft else None
+        return self._running.terminate(ids, stamps, error)
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """See RunningTasks.terminate_all."""
@@ -321,8 +331,9 @@ class Dispatcher:
 
     def demand(self) -> Counter[str]:
         """Count the requests that run or could run now, by queue, without those that wait for a cluster-wide rate."""
-        return Counter(
-            request.delivery.queue
-            for request in self._ledger.at(Stage.RUNNING, WAITING)
-            if not (self._rates.is_shared(request.name) and self._scheduler.waits_for(request) is RATE)
-        )
+        counts: Counter[str] = Counter()
+        for request in self._ledger.at(Stage.RUNNING, WAITING):
+            waits_for_shared_rate = self._rates.is_shared(request.name) and self._scheduler.waits_for(request) is RATE
+            if not waits_for_shared_rate:
+                counts[request.delivery.queue] += 1
+        return counts

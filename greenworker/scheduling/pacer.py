@@ -22,16 +22,22 @@ from greenworker.scheduling.stats import BATCH_TIME, TaskStats
 
 CHECK_INTERVAL = 0.05  # seconds between checks while tasks wait, and so the longest wait for an idle loop
 MAX_BATCH_TIME = 0.25  # seconds of CPU time, if the broker is slow to confirm acks
-ACK_FACTOR = 4  # a batch is worth this many waits for its acks
-MIN_COST = 1e-5  # seconds of CPU time that a task is assumed to take
-SLACK_SHARE = 0.25  # of a run's time outside the database: a delay of that much hardly lengthens it
-MAX_SLACK = 0.05  # seconds
-BUSY_CHECKS = 10  # checks without an idle loop after which each starts twice as many tasks as the last
-MAX_DOUBLINGS = 10
-LATE_PENALTY = 3  # checks that are taken back when one comes late
-COMPUTING_SHARE = 0.05  # of the loop's time, from which a running task counts as computing
-MIN_RUNNING = 2  # tasks of a computing name, while the loop is never idle
-MAX_STARVATION = 10.0  # seconds without a start, for a computing name
+ACK_FACTOR = 4  # a batch may take this many times as long as the last one waited for its acks
+MIN_COST = 1e-5  # the least CPU time, in seconds, that a task is assumed to take
+
+# Tasks that mostly wait get longer batches, so that more of them share the round trips for acks and results.
+SLACK_SHARE = 0.25  # a delay of this share of a run's time outside the database hardly lengthens the run
+MAX_SLACK = 0.05  # seconds of CPU time that such a batch may take at most
+
+# While the loop is never idle, each check starts one task, and later on more.
+BUSY_CHECKS = 10  # after this many such checks, each starts twice as many tasks as the last
+MAX_DOUBLINGS = 10  # so one check starts at most 1,024 tasks
+LATE_PENALTY = 3  # a late check shows that the loop is not responsive, and takes this many off the count of checks
+
+# Those checks leave out a task name whose own tasks keep the loop busy, because one more would only slow them down.
+COMPUTING_SHARE = 0.05  # a running task counts as computing if it takes this share of the loop's time
+MIN_RUNNING = 2  # this many tasks of such a name may run in any case
+MAX_STARVATION = 10.0  # seconds after which one more starts anyway, since the others may be polling for it
 
 StartBatch = Callable[[int | None], None]  # called with the most tasks to start, or None if the loop is idle
 
@@ -43,14 +49,14 @@ class Batch:
 
     def __init__(self, now: float) -> None:
         self.now = now
-        self.gates: dict[TaskStats, list[Any]] = {}  # those that concern each task name
+        self.gates: dict[TaskStats, list[Any]] = {}  # the gates that concern each task name
         self.retry_at = math.inf  # when a request that waits for a point in time should be considered again
         self.database_starts = 0  # tasks that are about to take a connection
         self.lacks_child = False  # a more urgent task waits for a child process
 
 
 class Pacer:
-    """For native threads and the solo pool, which start a task as soon as a slot is free."""
+    """The pacer for native threads and the solo pool, which start a task as soon as a slot is free."""
 
     is_watching = False  # a batch will start as soon as the loop is idle, so that ``wake`` is not needed
 
@@ -83,11 +89,11 @@ class Pacer:
         """Count a task that starts with this batch."""
 
     def end(self, *, was_idle: bool, has_more: bool) -> None:
-        """End the batch. ``was_idle``: so was the loop before it. ``has_more``: tasks are still waiting."""
+        """End the batch. ``was_idle`` says that the loop was idle before it, and ``has_more`` that tasks still wait."""
 
 
 class LoopPacer(Pacer):
-    """For green pools. Use it only in the hub's thread."""
+    """The pacer for green pools. Use it only in the hub's thread."""
 
     def __init__(
         self,
@@ -103,9 +109,10 @@ class LoopPacer(Pacer):
         self._call_when_idle = call_when_idle
         self._pending_acks = pending_acks
         self._budget = BATCH_TIME
-        self._names: list[TaskStats] = []  # those in the last batch, while its cost is being measured
-        self._expected = 0.0  # its cost
-        self._began_at = self._began_cpu = 0.0  # the two clocks when its tasks began to run
+        self._names: list[TaskStats] = []  # the task names in the last batch, while its cost is being measured
+        self._expected = 0.0  # the CPU time that the batch is expected to take
+        self._began_at = 0.0  # the monotonic time at which its tasks began to run
+        self._began_cpu = 0.0  # the thread's CPU time at that moment
         self._was_idle = False
         self._busy_checks = 0
 
@@ -123,13 +130,16 @@ class LoopPacer(Pacer):
             # A task that yields but never waits keeps the loop busy. Others may start while it is responsive.
             change = 1 if lateness < CHECK_INTERVAL else -LATE_PENALTY
             self._busy_checks = min(max(0, self._busy_checks + change), BUSY_CHECKS + MAX_DOUBLINGS)
-            self._start_batch(2 ** max(0, self._busy_checks - BUSY_CHECKS))
+            doublings = max(0, self._busy_checks - BUSY_CHECKS)
+            self._start_batch(2**doublings)
         self._was_idle = False
         self._watch()
 
     def on_acked(self) -> None:
         if self._names:
-            waited = self._now() - self._began_at - (time.thread_time() - self._began_cpu)
+            elapsed = self._now() - self._began_at
+            computed = time.thread_time() - self._began_cpu
+            waited = elapsed - computed
             self._budget = min(max(BATCH_TIME, ACK_FACTOR * waited), MAX_BATCH_TIME)
         if self._pool.pending:
             self._watch()
@@ -148,7 +158,8 @@ class LoopPacer(Pacer):
     def begin(self) -> None:
         """Correct the costs of the last batch's names. They fall slowly, because too large a batch does harm."""
         if self._names:
-            factor = max(0.5, (time.thread_time() - self._began_cpu) / self._expected)
+            measured = time.thread_time() - self._began_cpu
+            factor = max(0.5, measured / self._expected)
             for stats in self._names:
                 stats.cost = min(max(MIN_COST, stats.cost * factor), MAX_BATCH_TIME)
             self._names = []
@@ -156,10 +167,18 @@ class LoopPacer(Pacer):
 
     def has_room(self, stats: TaskStats) -> bool:
         cost = self._expected + stats.cost
-        return cost <= self._budget or not self._expected or cost <= min(SLACK_SHARE * stats.outside, MAX_SLACK)
+        is_first_of_batch = not self._expected
+        if cost <= self._budget or is_first_of_batch:
+            return True
+        slack = min(SLACK_SHARE * stats.outside, MAX_SLACK)
+        return cost <= slack
 
     def fills_loop(self, stats: TaskStats, now: float) -> bool:
-        """That ends after a second for each of them without a start, in case they poll for a task that waits."""
+        """See Pacer.fills_loop.
+
+        The running tasks may be polling for one that waits. So the answer is False once the name has had no start for
+        as many seconds as it has running tasks, or for MAX_STARVATION.
+        """
         running = stats.task.running
         is_computing = running >= MIN_RUNNING and stats.recent_load(now) >= COMPUTING_SHARE * running
         return is_computing and now - stats.started_at < min(running, MAX_STARVATION)

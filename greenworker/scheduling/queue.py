@@ -15,7 +15,8 @@ from greenworker.execution.request import Request
 from greenworker.scheduling.stats import TaskStats
 
 Lane = tuple[str, int]  # a queue, and a priority of which the lowest comes first
-FRONT_OFFSET = -(2**62)  # for the numbers of requests that go before all others, in their own order
+# Added to the number of a request that goes before all others. Such requests still keep their order among themselves.
+FRONT_OFFSET = -(2**62)
 
 
 @record
@@ -29,8 +30,11 @@ class QueueOrder:
     def rank(self, lane: Lane, last_turns: Mapping[str, int]) -> tuple[int, ...]:
         """Return a key that sorts the next lane first. ``last_turns`` says when each queue was last served."""
         queue, priority = lane
-        position = list(self.strict).index(queue) if queue in self.strict else len(self.strict)
-        return priority if self.across_queues else 0, position, last_turns.get(queue, 0), priority
+        overall_priority = priority if self.across_queues else 0
+        position = len(self.strict)
+        if queue in self.strict:
+            position = list(self.strict).index(queue)
+        return overall_priority, position, last_turns.get(queue, 0), priority
 
 
 class Line(deque[Request]):
@@ -55,20 +59,25 @@ class WaitingQueue:
 
     def lines(self) -> list[Line]:
         """Return the lines, the most urgent first. None is empty."""
-        return [line for lane in sorted(self._lanes, key=self._rank) for line in self._lanes[lane].values()]
+        lanes = sorted(self._lanes, key=self._rank)
+        return [line for lane in lanes for line in self._lanes[lane].values()]
 
     def add(self, request: Request, stats: TaskStats, is_first: bool = False) -> None:
         """Add a request to the end or the front of its line. One that has been removed goes back to where it was."""
         delivery = request.delivery
         if is_first or not request.number:
-            self._last_number = request.number = self._last_number + 1
-            if is_first or delivery.is_from_side_queue:  # that has had its wait, and comes with a permit
+            self._last_number += 1
+            request.number = self._last_number
+            # A message from a side queue has already waited there, and comes with a permit.
+            if is_first or delivery.is_from_side_queue:
                 request.number += FRONT_OFFSET
-        lane = delivery.queue, self._priority_sign * (request.message.priority or 0)
+        priority = request.message.priority or 0
+        lane = (delivery.queue, self._priority_sign * priority)
         try:
             line = self._lanes[lane][stats]
         except KeyError:
-            line = self._lanes.setdefault(lane, {})[stats] = Line()
+            line = Line()
+            self._lanes.setdefault(lane, {})[stats] = line
             line.lane = lane
             line.stats = stats
         if line and request.number < line[-1].number:
@@ -80,7 +89,7 @@ class WaitingQueue:
         self.length += 1
 
     def remove(self, request: Request) -> None:
-        """Remove a request that is there."""
+        """Remove a request, which must be in one of the lines."""
         line: Line = request.line
         request.line = None
         if line[0] is request:
@@ -104,14 +113,18 @@ class WaitingQueue:
             heaps[lane] = sorted([(line[0].number, line) for line in lines.values()])
         turn = max(self._last_turns.values(), default=0)
         while heaps:
-            lane = min(heaps, key=self._rank) if len(heaps) > 1 else next(iter(heaps))
+            if len(heaps) > 1:
+                lane = min(heaps, key=self._rank)
+            else:
+                lane = next(iter(heaps))
             heap = heaps[lane]
             is_only_line = len(heaps) == len(heap) == 1
             line = heap[0][1]
             request = line[0]
             yield request
-            if request.line is None:
-                turn = self._last_turns[lane[0]] = turn + 1
+            if request.line is None:  # the caller has removed it, so its queue has had a turn
+                turn += 1
+                self._last_turns[lane[0]] = turn
             while is_only_line and line and request.line is None:  # the usual case, without the cost of choosing
                 request = line[0]
                 yield request

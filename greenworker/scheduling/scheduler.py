@@ -40,15 +40,15 @@ class Backlog(NamedTuple):
     queue: str
     waiting: int
     held_by: Wait | None
-    waited: float  # seconds, for the first of them
-    size: int  # bytes, of the last of them
+    waited: float  # the seconds for which the first of them has waited
+    size: int  # the bytes of the last of them
     running: int
     received: int
     ended: int
 
 
 class Suspension(NamedTuple):
-    """A request that is out of its line, since a monotonic time."""
+    """Why a request is out of its line, and since when (monotonic)."""
 
     wait: Wait
     stats: TaskStats
@@ -93,11 +93,11 @@ class Scheduler:
         self._queue = WaitingQueue(order)
         self._skipped = TaskStats(TaskState("", None))  # stands in for the names of requests that will not run
         self._suspended: dict[Request, Suspension] = {}
-        self._claims: set[Request] = set()  # those of them that have a claim to a slot
-        self._answered: deque[Request] = deque()  # those with a claim that have been resumed
+        self._claims: set[Request] = set()  # the suspended requests that have a claim to a slot
+        self._answered: deque[Request] = deque()  # the requests with a claim that have been resumed
         self._is_checking = False
-        self._retry_at = math.inf  # of the earliest timer that is set for a gate
-        self._skip_at = 0.0
+        self._retry_at = math.inf  # when the earliest timer that is set for a gate fires
+        self._skip_at = 0.0  # when to search for expired requests next
 
     # --- requests come and go ---------------------------------------------------------------------------------------
 
@@ -105,12 +105,17 @@ class Scheduler:
         """Take over a request that is due. With ``is_first`` it goes to the front of its line."""
         with self._lock:
             name = request.message.task
-            stats = self.statistics.by_name.get(name) or self.statistics.add_name(name)
+            stats = self.statistics.by_name.get(name)
+            if stats is None:
+                stats = self.statistics.add_name(name)
             stats.received += 1
             stats.queue = request.delivery.queue
-            self._queue.add(request, stats if request.stopping is None else self._skipped, is_first)
+            if request.stopping is not None:
+                stats = self._skipped
+            self._queue.add(request, stats, is_first)
             self._pool.pending += 1
-            if not (self._is_checking and self._pacer.is_watching):
+            is_awake = self._is_checking and self._pacer.is_watching
+            if not is_awake:
                 self._wake()
 
     def remove(self, request: Request) -> bool:
@@ -128,7 +133,8 @@ class Scheduler:
     def remove_last(self, task: str, queue: str, count: int) -> list[Request]:
         """Like ``remove``, for up to ``count`` of a task name's least urgent requests from ``queue``."""
         with self._lock:
-            requests = list(itertools.islice(self._queue.least_urgent(self.statistics.by_name[task], queue), count))
+            least_urgent = self._queue.least_urgent(self.statistics.by_name[task], queue)
+            requests = list(itertools.islice(least_urgent, count))
             for request in requests:
                 self.remove(request)
             return requests
@@ -146,7 +152,10 @@ class Scheduler:
         """Let the requests that are revoked or have expired pass their gates, so that they are settled soon."""
         with self._lock:
             for request in [*itertools.chain(*self._queue.lines()), *self._suspended]:
-                if request.stopping is None and (outcome := self._reason_to_skip(request)) is not None:
+                if request.stopping is not None:
+                    continue
+                outcome = self._reason_to_skip(request)
+                if outcome is not None:
                     request.stopping = outcome
                     self._move_to_skipped(request)
             self.wake()
@@ -170,7 +179,9 @@ class Scheduler:
     def _cancel_run(self, request: Request) -> bool:
         """Take a request back from the pool, unless its slot has begun to run it."""
         run = request.run
-        if not (isinstance(run, TaskRun) and run.cancel()):
+        if not isinstance(run, TaskRun):
+            return False
+        if not run.cancel():
             return False
         self.statistics.on_ended(run)
         return True
@@ -184,7 +195,9 @@ class Scheduler:
 
     def _put_back(self, request: Request) -> None:
         stats = self._end_suspension(request).stats
-        self._queue.add(request, stats if request.stopping is None else self._skipped)
+        if request.stopping is not None:
+            stats = self._skipped
+        self._queue.add(request, stats)
 
     def _end_suspension(self, request: Request) -> Suspension:
         self._end_claim(request)
@@ -219,9 +232,11 @@ class Scheduler:
             for line in self._queue.lines():
                 if line.stats is not self._skipped:
                     row = _backlog(line.stats, line.lane[0], now)
-                    row = rows.get((row.task, row.queue)) or row._replace(waited=now - line[0].received_at)
-                    size = line[-1].delivery.size
-                    rows[row.task, row.queue] = row._replace(waiting=row.waiting + len(line), size=size)
+                    key = (row.task, row.queue)
+                    if key not in rows:
+                        rows[key] = row._replace(waited=now - line[0].received_at)
+                    waiting = rows[key].waiting + len(line)
+                    rows[key] = rows[key]._replace(waiting=waiting, size=line[-1].delivery.size)
             others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
             return [*rows.values(), *others]
 
@@ -279,10 +294,16 @@ class Scheduler:
             return
         for request in self._queue.in_order():
             stats = request.line.stats
-            if not room or (count is None and not pacer.has_room(stats)):
+            if not room:
                 return
-            if count is None or not pacer.fills_loop(stats, batch.now):
-                room -= self._offer(request, stats, batch)
+            if count is None:  # the loop is idle, so the batch's expected cost limits it
+                if not pacer.has_room(stats):
+                    return
+            elif pacer.fills_loop(stats, batch.now):
+                continue
+            took_slot = self._offer(request, stats, batch)
+            if took_slot:
+                room -= 1
 
     def _offer(self, request: Request, stats: TaskStats, batch: Batch) -> bool:
         """Ask the gates, and act on the first objection. Return whether the request has taken or claimed a slot."""
@@ -298,7 +319,8 @@ class Scheduler:
                 gate.on_start(request, stats, batch)
         self._queue.remove(request)
         self._pool.pending -= 1
-        run = request.run = TaskRun(self._pool, self._perform, request, self._end_run)
+        run = TaskRun(self._pool, self._perform, request, self._end_run)
+        request.run = run
         self.statistics.on_started(run, stats, batch.now)
         self._pacer.add(stats)
         self._pool.submit_run(run)
@@ -311,7 +333,8 @@ class Scheduler:
         gates = [gate for gate in self._gates if gate.names is None or stats.task.name in gate.names]
         if request.returned:
             return gates
-        batch.gates[stats] = gates = [gate for gate in gates if not gate.redeliveries_only]
+        gates = [gate for gate in gates if not gate.redeliveries_only]
+        batch.gates[stats] = gates
         return gates
 
     def _hold(self, request: Request, stats: TaskStats, answer: Wait | Suspend | Divert, now: float) -> bool:
@@ -345,8 +368,10 @@ class Scheduler:
     def _on_run_end(self, run: TaskRun) -> None:
         with self._lock:
             self.statistics.on_ended(run)
-            if self._pool.pending and not (self._pacer.is_watching and run.stats.task.running):
-                self._wake()
+            if self._pool.pending:
+                can_wait_for_idle_loop = self._pacer.is_watching and run.stats.task.running
+                if not can_wait_for_idle_loop:
+                    self._wake()
 
     # --- in the timer, while requests wait --------------------------------------------------------------------------
 
@@ -365,7 +390,8 @@ class Scheduler:
                 return
             self._check_later()
             now = self._now()
-            for request in [each for each in self._claims if now > self._suspended[each].since + ANSWER_TIMEOUT]:
+            overdue = [each for each in self._claims if now > self._suspended[each].since + ANSWER_TIMEOUT]
+            for request in overdue:
                 self._end_claim(request)
             self._sample_waits(now)
             for gate in self._gates:

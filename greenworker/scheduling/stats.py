@@ -23,42 +23,53 @@ from greenworker.scheduling.waits import RATE, Wait
 BATCH_TIME = 0.02  # seconds of CPU time that a batch of starts should take: see scheduling/pacer
 LOAD_PERIOD = 0.5  # seconds over which a name's CPU time is averaged
 WAIT_LIFETIME = 0.5  # seconds for which a gate's answer counts as the reason; it is renewed while it holds
-RATE_BOUND = 0.25  # of the time. A generous rate also makes tasks wait, but only between two starts of a batch
-RATE_WEIGHT = 0.05  # of one of the scheduler's checks, so that the average covers about a second
-RUN_WEIGHT = 0.1  # of one run, in a name's averages
-DATABASE_MEMORY = 20  # runs without the database after which a name no longer counts as using it
-POOL_MEMORY = 20  # the same for a full pool of the project, after the runs that were running then
-NAME_SHARE = 0.95  # of the slots, for one name
-MAX_OBSERVATIONS = 100_000  # from native threads, that wait for the hub's thread
+# A rate limit counts as the reason for waiting if it holds tasks for more than this share of the time. A generous rate
+# also makes tasks wait, but only between two starts of a batch.
+RATE_BOUND = 0.25
+RATE_WEIGHT = 0.05  # the weight of one of the scheduler's checks in that share, which then covers about a second
+RUN_WEIGHT = 0.1  # the weight of one run in a task name's averages
+DATABASE_MEMORY = 20  # after this many runs without the database, a task name no longer counts as using it
+# A task name counts as meeting a full connection pool of the project until the runs that were running at that time,
+# and this many more, have ended.
+POOL_MEMORY = 20
+NAME_SHARE = 0.95  # the largest share of the slots that one task name gets with ``concurrency = auto``
+MAX_OBSERVATIONS = 100_000  # bounds the observations from native threads that wait for the hub's thread to apply them
 
 
 class TaskStats:
-    """One task name. Times are monotonic. Any thread may change the counts of tasks in the database or at a pool."""
+    """The figures of one task name.
+
+    Times are monotonic. Any thread may change the counts of tasks that are in the database or wait for a pool.
+    """
 
     def __init__(self, task: TaskState) -> None:
         self.task = task  # the adaptive limits' view, which has the number of running tasks
         # Written by the scheduler
-        self.queue = ""  # of its latest request
-        self.received = self.ended = 0  # in total
+        self.queue = ""  # the queue of its latest request
+        self.received = 0  # requests, in total
+        self.ended = 0  # runs, in total
         self.waiting = 0
-        self.asking = 0  # suspended briefly, with a claim to a slot
-        self.starting = 0  # in the batch that is being put together
-        self.peak = 0  # the most that have run at once, before that batch
+        self.asking = 0  # requests that are suspended briefly, with a claim to a slot
+        self.starting = 0  # requests in the batch that is being put together
+        self.peak = 0  # the most tasks that have run at once, before that batch
         self.started_at = 0.0
         self._wait: Wait | None = None
-        self._wait_at = self._rate_wait_at = -math.inf
+        self._wait_at = -math.inf
+        self._rate_wait_at = -math.inf
         self._rate_share = 0.0
         # For the pacer
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
-        self.load = self.load_at = 0.0  # its share of the loop's thread, as of that time
+        self.load = 0.0  # its share of the loop's thread, as of ``load_at``
+        self.load_at = 0.0
         # For the database gate
         self.database = DatabaseLimit()
-        self.uses_database = 0  # a countdown of runs
-        self.has_skipped_database = False  # in its last run
-        self.meets_full_pool = 0  # a countdown too
-        self.in_database = self.pool_waiters = 0
+        self.uses_database = 0  # counts down with each run: see DATABASE_MEMORY
+        self.has_skipped_database = False  # whether its last run did without the database
+        self.meets_full_pool = 0  # counts down with each run: see POOL_MEMORY
+        self.in_database = 0
+        self.pool_waiters = 0
         self.left_database_at = 0.0
-        self.database_uses = 1.0  # in an average run
+        self.database_uses = 1.0  # how often an average run uses the database
         self.outside = 0.0  # the seconds that an average run spends outside the database
 
     def recent_load(self, now: float) -> float:
@@ -81,21 +92,31 @@ class TaskStats:
         """Return what mostly keeps its tasks from starting, or None if they start as fast as the loop allows."""
         if self._rate_share > RATE_BOUND:
             return RATE
-        return self._wait if now < self._wait_at + WAIT_LIFETIME else None
+        if now < self._wait_at + WAIT_LIFETIME:
+            return self._wait
+        return None
 
 
 class TaskRun(JobRun):
     """The run of a request. ``request`` is None once the run has been counted."""
 
     __slots__ = (
-        *("database_since", "database_time", "database_uses", "observed", "pool_waits", "request"),
-        *("running_at_start", "statistics", "stats", "verdict"),
+        "database_since",
+        "database_time",
+        "database_uses",
+        "observed",
+        "pool_waits",
+        "request",
+        "running_at_start",
+        "statistics",
+        "stats",
+        "verdict",
     )
 
     request: Request | None
     stats: TaskStats
     statistics: Statistics
-    running_at_start: int  # of its name
+    running_at_start: int  # how many tasks of its name were running, including this one
     verdict: Verdict
     observed: Observed | None
     pool_waits: int
@@ -112,7 +133,7 @@ class TaskRun(JobRun):
             self.stats.meets_full_pool = POOL_MEMORY + self.stats.task.running
 
     def observe(self, seen: Observation) -> None:
-        """Take in what a hook has seen its task do, in any thread."""
+        """Record what a hook has seen its task do. Any thread may call this."""
         self.statistics.on_observed(self, seen)
 
 
@@ -136,9 +157,10 @@ class Statistics(Middleware):
 
     def add_name(self, name: str) -> TaskStats:
         task = self.policy.add_task(name, self._max_running)
-        stats = self.by_name[name] = TaskStats(task)
+        stats = TaskStats(task)
+        self.by_name[name] = stats
         if task.limit is not None:
-            self.memory.check(self._now())  # before its tasks take any
+            self.memory.check(self._now())  # measure the memory before its tasks take any
         return stats
 
     def limits(self) -> dict[str, dict[str, Any]]:
@@ -170,7 +192,9 @@ class Statistics(Middleware):
         run.running_at_start = task.running
         run.verdict = SUCCESS
         run.observed = None
-        run.pool_waits = run.database_time = run.database_uses = 0
+        run.pool_waits = 0
+        run.database_time = 0
+        run.database_uses = 0
         if task.limit is not None:
             self.policy.on_started(task, now)
 
@@ -197,7 +221,8 @@ class Statistics(Middleware):
         while self._observations:
             run, seen, at = self._observations.popleft()
             if run.request is not None:
-                run.observed = run.observed or Observed()
+                if run.observed is None:
+                    run.observed = Observed()
                 self.policy.on_observed(run.stats.task, run.observed, seen, run.request.started_at, at)
 
     # --- after a run ------------------------------------------------------------------------------------------------
@@ -210,7 +235,8 @@ class Statistics(Middleware):
         """Mark failures, retries and timeouts. Exceptions that the task lists in ``throws`` are none of these."""
         if not isinstance(request.run, TaskRun):
             return
-        if isinstance(outcome, Retried | TimedOut) or (isinstance(outcome, Failed) and not outcome.expected):
+        is_unexpected_failure = isinstance(outcome, Failed) and not outcome.expected
+        if is_unexpected_failure or isinstance(outcome, Retried | TimedOut):
             request.run.verdict = Verdict.FAILURE
         elif isinstance(outcome, Rejected | Requeued | Revoked):
             request.run.verdict = Verdict.NEITHER
@@ -237,7 +263,8 @@ class Statistics(Middleware):
                 stats.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - stats.database_uses)
             if stats.meets_full_pool:
                 stats.meets_full_pool -= 1
-            stats.outside += RUN_WEIGHT * (now - request.started_at - run.database_time - stats.outside)
+            time_outside = now - request.started_at - run.database_time
+            stats.outside += RUN_WEIGHT * (time_outside - stats.outside)
         else:
             self.policy.on_deferred(task, now)
         task.running -= 1
@@ -246,5 +273,7 @@ class Statistics(Middleware):
         task = run.stats.task
         if task.limit is not None:
             self.memory.check(now, task)
-        verdict = run.verdict if run.ended else Verdict.FAILURE  # it was abandoned
+        verdict = run.verdict
+        if not run.ended:  # it was abandoned
+            verdict = Verdict.FAILURE
         self.policy.on_ended(task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start)

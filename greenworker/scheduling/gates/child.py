@@ -33,9 +33,9 @@ from greenworker.settings.named import AUTO, PROCESS
 
 logger = logging.getLogger(__name__)
 
-SAMPLE_WEIGHT = 0.3  # in a running task's load; one short wait must not give its CPU away
+SAMPLE_WEIGHT = 0.3  # the weight of one sample in a running task's load; one short wait must not give its CPU away
 SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
-START_RETRY_DELAY = 10.0  # seconds after a child could not be started
+START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
 
 
 class ChildGate(Gate, Middleware):
@@ -55,15 +55,19 @@ class ChildGate(Gate, Middleware):
         self.placement = placement
         self._pool = pool
         self._limits = placement.limits
-        self._profiles = self.names = placement.profiles
+        self._profiles = placement.profiles
+        self.names = placement.profiles
         self._statistics = statistics
         self._timer = timer
         self._restart = restart
-        self._spreader = Spreader(placement.profiles, time.monotonic()) if may_spread else None
+        self._spreader: Spreader | None = None
+        if may_spread:
+            self._spreader = Spreader(placement.profiles, time.monotonic())
         placement.block_timer.on_sample = self._on_sample
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
         self._acked: deque[threading.Event] = deque()  # wake the tasks that wait in their slots
-        self._retry_at = self._sample_at = 0.0  # monotonic
+        self._retry_at = 0.0  # no child is started before this time (monotonic)
+        self._sample_at = 0.0  # when the children's loads are next sampled (monotonic)
 
     def start(self) -> None:
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
@@ -100,20 +104,23 @@ class ChildGate(Gate, Middleware):
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         profile = self._profiles[request.message.task]
         place = self.placement.place(profile)
-        if (place is WORKER and not profile.spread) or request in self._loads:
+        stays_in_worker = place is WORKER and not profile.spread
+        if stays_in_worker or request in self._loads:
             return None
         if place is Place.UNDECIDED:
             return LOOP
         needs_child = self._needs_child(profile)
         is_next = not (batch.lacks_child or self._acked)
         # A task that can do without a child leaves half of them to those that cannot.
-        if is_next and self._has_room(profile, 1 if needs_child else 2):
+        divisor = 1 if needs_child else 2
+        if is_next and self._has_room(profile, divisor):
             self._loads[request] = profile.load
             return None
         if not needs_child:
             return None
         batch.lacks_child = True
-        return SPARE_CORE if profile.spread and not profile.moved else CHILD
+        is_only_spread = profile.spread and not profile.moved
+        return SPARE_CORE if is_only_spread else CHILD
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         self.placement.on_placed(self._profiles[request.message.task], in_child=request in self._loads)
@@ -139,17 +146,26 @@ class ChildGate(Gate, Middleware):
 
     def _needs_child(self, profile: Profile) -> bool:
         can_do_without = profile.mode == AUTO and time.monotonic() < self._retry_at
-        if profile.spread and not profile.moved:  # it must not wait behind tasks that may take minutes
-            return not can_do_without and not any(self._profiles[each.name].moved for each in list(self._loads))
+        is_only_spread = profile.spread and not profile.moved
+        if is_only_spread:
+            if can_do_without:
+                return False
+            # It must not wait behind moved tasks, which may take minutes.
+            return not any(self._profiles[each.name].moved for each in list(self._loads))
         return self.placement.place(profile) is Place.CHILD and not can_do_without
 
     def _has_room(self, profile: Profile, divisor: int = 1) -> bool:
-        if len(self._loads) >= self._limits.children() // divisor or time.monotonic() < self._retry_at:
+        if len(self._loads) >= self._limits.children() // divisor:
+            return False
+        if time.monotonic() < self._retry_at:
             return False
         cpus = self._limits.cpus
-        if cpus is not None and profile.spread and not profile.moved:
+        if cpus is None:
+            return True
+        is_only_spread = profile.spread and not profile.moved
+        if is_only_spread:
             return len(self._loads) <= cpus  # one more than there are CPUs fills the gaps between its short runs
-        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + 0.5
+        return sum(self._loads.values()) + profile.load <= cpus + 0.5
 
     # --- in the task's slot -----------------------------------------------------------------------------------------
 
@@ -166,7 +182,10 @@ class ChildGate(Gate, Middleware):
         return True
 
     def after_early_ack(self, request: Request) -> None:
-        """Wait for a child if the name has moved since ``may_start``. A whole batch passes that before any runs."""
+        """Wait for a child if the task name has moved to children since ``may_start``.
+
+        That can happen because all tasks of a batch pass ``may_start`` before the first of them runs.
+        """
         profile = self._profiles.get(request.message.task)
         if profile is None or not profile.moved or request.child is not None:
             return
@@ -217,7 +236,10 @@ class ChildGate(Gate, Middleware):
     def after_run(self, request: Request, outcome: Outcome) -> None:
         profile = self._profiles.get(request.message.task)
         spreader = self._spreader
-        if profile is None or spreader is None or not (profile.spread or profile.name in spreader.sampled):
+        if profile is None or spreader is None:
+            return
+        is_measured = profile.spread or profile.name in spreader.sampled
+        if not is_measured:
             return
         now = time.monotonic()
         child = request.child
@@ -239,7 +261,7 @@ class ChildGate(Gate, Middleware):
         self._wake_acked()
 
     def _on_sample(self, request: object, seconds: float) -> None:
-        """Called in the middle of a greenlet switch, too."""
+        """Record the CPU time that a task has used in the worker. This may run in the middle of a greenlet switch."""
         if isinstance(request, Request) and request.child is None:
             running = self._statistics.on_cpu_sample(request.run, seconds)
             if self._spreader is not None and request.name in self._profiles:
