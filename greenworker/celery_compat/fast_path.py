@@ -42,7 +42,7 @@ from greenworker.service.logs import log_routine_line
 
 logger = logging.getLogger(__name__)
 
-# The methods of a task that only Celery's tracer calls. A task that overrides one cannot take the fast path.
+# The methods of a task that Celery calls around a run. A task that overrides one cannot take the fast path.
 HOOKS = ("before_start", "on_success", "on_retry", "on_failure", "after_return")
 
 # Modules whose signal receivers never read a finished task's result. A test checks the names of our own.

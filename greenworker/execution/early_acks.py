@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -30,6 +30,7 @@ from greenworker.green.base import SlotHandle
 logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL = 0.05  # seconds between attempts while the broker is unavailable
+# The outcome of a task that must not start, because the broker will redeliver its message.
 DISCONNECTED = Rejected("the connection to the broker was lost before the task could start", requeue=True)
 
 
@@ -87,7 +88,8 @@ class EarlyAcks:
         The wait ends at the latest when the source drops its connection, or at the shutdown timeout.
         """
         # Parking the slot costs a fraction of a green lock or event.
-        slot = self._waiting[request] = cast(Any, request.run).handle
+        slot = cast(Any, request.run).handle
+        self._waiting[request] = slot
         self._new.append(request)
         if slot is None:  # the solo pool runs tasks in the loop itself
             while not self._flush():
@@ -104,18 +106,22 @@ class EarlyAcks:
 
     def _flush_or_retry(self) -> None:
         self._scheduled = False
-        if not self._flush() and not self._scheduled:
+        is_done = self._flush()
+        if not is_done and not self._scheduled:
             self._scheduled = True
             self._timer.call_later(RETRY_INTERVAL, lambda: self._call_soon(self._flush_or_retry))
 
     def _flush(self) -> bool:
         """Ack for the waiting slots and wake them. Return False if some still have to wait for the broker."""
         source = self._source()
-        unavailable, postponed = source is None or source.unavailable, False
+        unavailable = source is None or source.unavailable
+        postponed = False
         for _ in range(len(self._new)):
             request = self._new.popleft()
-            if request.stopping is not None or request.delivery.channel.closed:
-                request.stopping = request.stopping or DISCONNECTED
+            must_not_start = request.stopping is not None or request.delivery.channel.closed
+            if must_not_start:
+                if request.stopping is None:
+                    request.stopping = DISCONNECTED
                 self._wake(request)
             elif unavailable:
                 self._new.append(request)
@@ -124,12 +130,14 @@ class EarlyAcks:
                 self._record(request)
                 request.settle(ACK)
                 self._sent.append(request)
-        try:
-            stored = source is not None and source.confirm_acks([request.delivery for request in self._sent])
-        except ConnectionLostError as exc:  # the next loop iteration will notice it too
-            logger.debug("%d early ack(s) are not confirmed: %s", len(self._sent), exc)
-            stored = False
-        sent, self._sent = self._sent, []
+        stored = False
+        if source is not None:
+            try:
+                stored = source.confirm_acks([request.delivery for request in self._sent])
+            except ConnectionLostError as exc:  # the next loop iteration will notice it too
+                logger.debug("%d early ack(s) are not confirmed: %s", len(self._sent), exc)
+        sent = self._sent
+        self._sent = []
         for request in sent:
             if request.delivery.channel.closed:
                 logger.warning("Task %s starts though its ack is not confirmed; it may also run elsewhere", request)
@@ -152,12 +160,20 @@ class EarlyAcks:
         delivery = request.delivery
         content = delivery.content
         try:
-            message = _as_list(content) if isinstance(content, Envelope) else content.raw
-            value = request.message.id, request.message.task, delivery.queue, delivery.exchange, delivery.routing_key
-            request.inflight = (self._file or self._open()).add(ACK_SENT, (*value, message))
+            message: Sequence[str | bytes]
+            if isinstance(content, Envelope):
+                message = _as_list(content)
+            else:
+                message = content.raw
+            route = (delivery.queue, delivery.exchange, delivery.routing_key)
+            file = self._file
+            if file is None:
+                file = self._open()
+            request.inflight = file.add(ACK_SENT, (request.message.id, request.message.task, *route, message))
         except (OSError, ValueError, EncodeError) as exc:
+            level = logging.DEBUG if self._warned else logging.WARNING
             logger.log(
-                logging.DEBUG if self._warned else logging.WARNING,
+                level,
                 "Task %s cannot be recorded in %s, so a crash would lose it without a trace: %s. Check [worker] "
                 "state_directory, or use acks_late",
                 request,
@@ -167,7 +183,8 @@ class EarlyAcks:
             self._warned = True
 
     def _open(self) -> InflightFile:
-        self._file = self._file or InflightFile.create(self._directory, self._key)
+        if self._file is None:
+            self._file = InflightFile.create(self._directory, self._key)
         return self._file
 
     def _forget_session(self) -> None:

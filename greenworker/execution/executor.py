@@ -54,7 +54,8 @@ from greenworker.results.record import unstorable
 
 logger = logging.getLogger(__name__)
 
-REQUEUE_DELAY = 5.0  # seconds before a message that could not be settled is requeued
+# Seconds before a message that could not be settled is requeued. Without a delay, it would keep the worker busy.
+REQUEUE_DELAY = 5.0
 
 StartLimits = Callable[[Request, Any], RunningLimits | None]  # called with a request and its Run, as the body starts
 
@@ -117,7 +118,7 @@ class TaskExecutor:
         self._postpone = postpone
         self._start_limits = start_limits or self._start_own_limits
 
-    def perform(self, run: Run) -> None:
+    def perform(self, run: Run) -> None:  # noqa: PLR0912 - a helper would cost every task a call
         """Run and settle the request that is the subject of ``run``."""
         request: Request = run.subject
         hooks = self._middleware.returned if request.returned else self._middleware.new
@@ -136,7 +137,10 @@ class TaskExecutor:
                 request.started_at = self._clock.monotonic()
             if outcome is None:
                 self.started[request.message.task] += 1
-                outcome = self.execute(request, run, hooks) if request.child is None else self._delegate(request, hooks)
+                if request.child is None:
+                    outcome = self.execute(request, run, hooks)
+                else:
+                    outcome = self._delegate(request, hooks)
             else:
                 for on_skipped in hooks.on_skipped:
                     on_skipped(request, outcome)
@@ -170,7 +174,8 @@ class TaskExecutor:
         for may_start in hooks.may_start:
             if not may_start(request):
                 return False
-        if request.delivery.channel.closed and request.delivery.settled is None:
+        is_delivery_lost = request.delivery.channel.closed and request.delivery.settled is None
+        if is_delivery_lost:
             # The connection was lost after dispatch, so another worker may be running this message by now.
             request.move(SETTLE)
             self._requeue(request)
@@ -190,8 +195,10 @@ class TaskExecutor:
         """Return an outcome if the request must not run: it was revoked or expired while queued, or has a result."""
         if request.stopping is not None:
             return request.stopping
-        message, revocations = request.message, self._revocations
-        if (revocations.by_id or revocations.by_stamp) and revocations.covers(message):
+        message = request.message
+        revocations = self._revocations
+        has_revocations = revocations.by_id or revocations.by_stamp
+        if has_revocations and revocations.covers(message):
             return Revoked("revoked")
         if message.expires is not None and message.expires <= self._clock.utcnow():
             return Revoked("expired")
@@ -205,8 +212,9 @@ class TaskExecutor:
         CURRENT.set(request)  # each job has its own contextvars.Context
         for before_run in hooks.before_run:
             before_run(request)
-        # Not a context manager: its generator would cost each of 10,000 sleeping tasks 0.8 KB, even without limits.
-        limits = request.limits = self._start_limits(request, run)
+        # A context manager would be neater, but its generator would cost each sleeping task 0.8 KB, limits or not.
+        limits = self._start_limits(request, run)
+        request.limits = limits
         try:
             outcome = self._run_body(request, run)
         finally:
@@ -239,21 +247,32 @@ class TaskExecutor:
                 run.interruptible = False
         except BaseException as exc:  # a slot survives anything a body raises, even SystemExit and GreenletExit
             # Check ``stopped`` first: a traceback takes a millisecond, and a shutdown stops thousands of tasks at once.
-            return stopped(request, run) or self._outcome_of(exc, request)
-        return stopped(request, run) or (RETURNED_NONE if value is None else Succeeded(value))
+            stopped_outcome = stopped(request, run)
+            if stopped_outcome is not None:
+                return stopped_outcome
+            return self._outcome_of(exc, request)
+        stopped_outcome = stopped(request, run)
+        if stopped_outcome is not None:
+            return stopped_outcome
+        if value is None:
+            return RETURNED_NONE
+        return Succeeded(value)
 
     def _call_body(self, request: Request) -> Any:
-        task, message = request.task, request.message
+        task = request.task
+        message = request.message
         body = task.__call__ if task.has_own_call else task.run  # not cached: users' tests patch ``run``
         if task.typed_call is not None:
             return self._call_typed(request, body, task.typed_call)
         if task.is_coroutine:
             return self._coroutines.run(body(*message.args, **message.kwargs))
         args = message.args
-        if not message.kwargs and len(args) <= 1:
-            # A call without * or ** reuses the current C frame, so a sleeping task holds less memory.
-            return body(args[0]) if args else body()
-        return body(*args, **message.kwargs)
+        if message.kwargs or len(args) > 1:
+            return body(*args, **message.kwargs)
+        # A call without * or ** reuses the current C frame, so a sleeping task holds less memory.
+        if args:
+            return body(args[0])
+        return body()
 
     def _call_typed(self, request: Request, body: Callable[..., Any], typed: TypedCall) -> Any:
         args, kwargs = typed.load_arguments(request.args, request.kwargs)
@@ -266,8 +285,10 @@ class TaskExecutor:
         task = request.task
         exc = deciding_exception(task, request, exc)
         if isinstance(exc, Retry):
-            reason = exc.exc  # if it was never raised, only the retry has a traceback
-            return Retried(exc, traceback_of(exc if reason is None or reason.__traceback__ is None else reason))
+            reason = exc.exc
+            if reason is None or reason.__traceback__ is None:  # it was never raised, so only the retry has a traceback
+                return Retried(exc, traceback_of(exc))
+            return Retried(exc, traceback_of(reason))
         if isinstance(exc, Reject):
             return Rejected(shorten(safe_str(exc.reason)), exc.requeue)
         if isinstance(exc, Ignore):
@@ -275,7 +296,9 @@ class TaskExecutor:
         return Failed(exc, traceback_of(exc), expected=isinstance(exc, task.throws))
 
     def _start_own_limits(self, request: Request, run: Run) -> RunningLimits | None:
-        if not self._limits or (request.soft_time_limit is None and request.time_limit is None):
+        if not self._limits:
+            return None
+        if request.soft_time_limit is None and request.time_limit is None:
             return None
         limits = TimeLimits(
             request,
@@ -293,7 +316,7 @@ class TaskExecutor:
 def _after_checkpoints(request: Request, outcome: Outcome) -> Outcome:
     """Return the outcome of a run that may have used checkpoints, and delete its checkpoint if it has succeeded."""
     context = request.task_context()
-    # Even if the body returned: the checkpoint may have ended only one of its threads, and left its work unfinished.
+    # This applies even if the body returned: the checkpoint may have ended one of its threads, with its work undone.
     if context.stopped_at_checkpoint and not isinstance(outcome, Revoked):
         return Requeued(at_checkpoint=True)
     outcome = _failed_if_unstorable(request, outcome)
@@ -313,7 +336,8 @@ def _failed_if_unstorable(request: Request, outcome: Outcome) -> Outcome:
         encode({"result": outcome.value}, results.serializer)
     except EncodeError as exc:
         log_unstorable(request, exc)
-        return Failed(unstorable(ResultMeta(request.id, SUCCESS, outcome.value), exc).result, "")
+        meta = ResultMeta(request.id, SUCCESS, outcome.value)
+        return Failed(unstorable(meta, exc).result, "")
     return outcome
 
 

@@ -41,7 +41,7 @@ MAX_LOST_ACKS = 32_768
 REDELIVERY_TIMEOUT = 600.0  # seconds; a broker may need three heartbeats to notice that the old connection is dead
 UNCONFIRMED_AGE = 120.0  # seconds; enough for heartbeats of up to 40 s
 DELAYED_HEADER = "x-death"  # the header that RabbitMQ adds in its delay queues
-_UNKNOWN = object()
+_UNKNOWN = object()  # stands for a missing entry, because None is the send time of a message that states none
 
 
 class Ledger:
@@ -89,12 +89,14 @@ class Ledger:
             message = request.message
             self._expected.pop(hash(request.identity), None)
             headers = {"id": message.id, "retries": message.retries}
-            if RESUMED not in message.headers:  # or it is the copy of a moved one, which may yet be redelivered
+            # A resumed message is the copy of a moved one, whose original may yet be redelivered.
+            if RESUMED not in message.headers:
                 for each in (headers, {**headers, DELAYED_HEADER: []}):
                     self._expected.pop(_hash_of_move(request.delivery, each), None)
         self.worked = True
         if self.on_work is not None:
-            on_work, self.on_work = self.on_work, None
+            on_work = self.on_work
+            self.on_work = None
             on_work()
 
     def remove(self, request: Request) -> None:
@@ -117,7 +119,9 @@ class Ledger:
             request = self._by_identity.get(identity)
             if request is None or request.message.sent_at != sent_at:
                 return None
-            older, request.delivery, request.returned = request.delivery, delivery, True
+            older = request.delivery
+            request.delivery = delivery
+            request.returned = True
         if older.settled is Settlement.REPLACED:  # the broker lost the replacement, so the task must run again
             delivery.requeue()
         elif older.settled is not None:
@@ -137,7 +141,9 @@ class Ledger:
         """
         self._drained = threading.Event()
         try:
-            return self._is_empty() or self._drained.wait(timeout)
+            if self._is_empty():
+                return True
+            return self._drained.wait(timeout)
         finally:
             self._drained = None
 
@@ -167,7 +173,8 @@ class Ledger:
 
     def move(self, delivery: Delivery, headers: Mapping[str, Any]) -> None:
         """Record that a message with these ``headers`` is being moved to another queue."""
-        hashed = self._moving[delivery] = _hash_of_move(delivery, headers)
+        hashed = _hash_of_move(delivery, headers)
+        self._moving[delivery] = hashed
         if hashed:
             self._redeliveries.setdefault(hashed, [])
 
@@ -177,7 +184,10 @@ class Ledger:
         with self._lock:
             redeliveries = self._redeliveries.pop(hashed, ())
         for each in redeliveries:
-            each.settle(Settlement.ACK if delivery.settled is Settlement.ACK else Settlement.REQUEUE)
+            if delivery.settled is Settlement.ACK:
+                each.settle(Settlement.ACK)
+            else:
+                each.settle(Settlement.REQUEUE)
         self._notify_if_empty()
 
     def adopt_move(self, delivery: Delivery) -> bool:
@@ -202,7 +212,11 @@ class Ledger:
 
     def ack_moved(self, delivery: Delivery) -> bool:
         """Ack a redelivery of a message that was moved or is being moved. Return False if it is neither."""
-        return self.adopt_move(delivery) or (self.was_moved(delivery) and delivery.ack())
+        if self.adopt_move(delivery):
+            return True
+        if self.was_moved(delivery):
+            return delivery.ack()
+        return False
 
     # --- tasks that finished while disconnected -----------------------------------------------------------------
 
@@ -226,10 +240,12 @@ class Ledger:
         """Resume a held request, whose message has been redelivered as ``delivery``. Return False if there is none."""
         with self._lock:
             awaited = self._awaited.get(identity)
-            if awaited is None or awaited[0].message.sent_at != sent_at:
+            if awaited is None:
+                return False
+            request, resume = awaited
+            if request.message.sent_at != sent_at:
                 return False
             del self._awaited[identity]
-        request, resume = awaited
         request.delivery = delivery
         self.add(request)
         resume()
@@ -257,13 +273,16 @@ class Ledger:
         if not self._expected:
             return False
         envelope = delivery.envelope
-        return self._is_expected(_hash_of_move(delivery, envelope.headers), envelope.properties.get("timestamp"))
+        hashed = _hash_of_move(delivery, envelope.headers)
+        return self._is_expected(hashed, envelope.properties.get("timestamp"))
 
     def knows(self, identity: Identity) -> bool:
         """Return whether this worker holds the task or finished it recently. Only the loop may call this."""
-        hashed, index = hash(identity), self._index
+        hashed = hash(identity)
+        index = self._index
         if index is None:
-            index = self._index = set()  # before filling it, so that concurrent additions are not missed
+            index = set()
+            self._index = index  # before filling it, so that concurrent additions are not missed
             index.update(each for _, each, _ in list(self._unconfirmed))
         return identity in self._by_identity or hashed in self._expected or hashed in index
 
@@ -288,7 +307,8 @@ class Ledger:
             self._expect_redelivery(hashed, sent_at)
         else:
             self._unconfirmed.append((now, hashed, sent_at))
-            if (index := self._index) is not None:
+            index = self._index
+            if index is not None:
                 index.add(hashed)
                 if len(index) > 2 * self._limit:
                     self._index = None
@@ -319,4 +339,5 @@ def _hash_of_move(delivery: Delivery, headers: Mapping[str, Any]) -> int:
     if task_id is None:
         return 0
     history = f"{DELAYED_HEADER in headers} {headers.get(RESUMED)}"
-    return hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key} {history}")
+    retries = headers.get("retries") or 0
+    return hash(f"{task_id} {retries} {delivery.routing_key} {history}")

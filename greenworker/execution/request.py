@@ -73,7 +73,8 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
 }
 
 
-HOOKS = ("on_accepted", "on_timeout", "on_success", "on_failure", "on_retry")  # methods of Request
+# The methods of Request that a subclass may override, as it may in Celery.
+HOOKS = ("on_accepted", "on_timeout", "on_success", "on_failure", "on_retry")
 
 Identity = str | tuple[str, int, str | None, int]
 
@@ -90,9 +91,15 @@ def identity_of(message: TaskMessage) -> Identity:
 
 
 # Looking up an enum member is slow in Python 3.11, and these are used for every task.
-WAITING, RUNNING, FINISHED, SETTLED = Stage.WAITING, Stage.RUNNING, Stage.FINISHED, Stage.SETTLED
-SUBMIT, START, FINISH, SETTLE = Move.SUBMIT, Move.START, Move.FINISH, Move.SETTLE
 _RECEIVED = Stage.RECEIVED
+WAITING = Stage.WAITING
+RUNNING = Stage.RUNNING
+FINISHED = Stage.FINISHED
+SETTLED = Stage.SETTLED
+SUBMIT = Move.SUBMIT
+START = Move.START
+FINISH = Move.FINISH
+SETTLE = Move.SETTLE
 
 
 class IllegalStageError(RuntimeError):
@@ -179,8 +186,8 @@ class Request:
         self.started_at = 0.0
         self.runtime = 0.0
         self.stage = _RECEIVED
-        self.line: Any = None  # where it waits, and its position there: see scheduling/queue
-        self.number = 0
+        self.line: Any = None  # the line in which it waits: see scheduling/queue
+        self.number = 0  # decides its position in that line
         self.run: Run | None = None
         self.child: Child | None = None  # None if it runs in the worker's own process
         self.timer: TimerEntry | None = None
@@ -210,14 +217,17 @@ class Request:
 
     def leave_inflight(self) -> None:
         """Remove the request from the in-flight file, once a crash can no longer lose it."""
-        entry, self.inflight = self.inflight, None
+        entry = self.inflight
+        self.inflight = None
         if entry is not None:
             entry.remove()
 
     def moved(self) -> Envelope:
         """Return the message to publish in place of this one, so that the same work arrives from another queue."""
         envelope = as_sent(self.delivery.envelope)
-        return mark_returned(envelope) if self.delivery.redelivered else envelope
+        if self.delivery.redelivered:
+            return mark_returned(envelope)
+        return envelope
 
     # The attributes of Celery's request that receivers of the task_received signal use.
 
@@ -244,25 +254,33 @@ class Request:
     @property
     def time_start(self) -> float | None:
         """The Unix time at which the body started, or None if it has not."""
-        return time.time() - (time.monotonic() - self.started_at) if self.started_at else None
+        if not self.started_at:
+            return None
+        return time.time() - (time.monotonic() - self.started_at)
 
     @property
     def soft_time_limit(self) -> float | None:
         """The soft time limit in seconds: the message's, or else the task's."""
-        own = self.message.soft_time_limit
-        return (self.task.for_runs or cache_run_options(self.task)).soft_time_limit if own is None else own
+        if self.message.soft_time_limit is not None:
+            return self.message.soft_time_limit
+        options = self.task.for_runs or cache_run_options(self.task)
+        return options.soft_time_limit
 
     @property
     def time_limit(self) -> float | None:
         """The hard time limit in seconds: the message's, or else the task's."""
-        own = self.message.time_limit
-        return (self.task.for_runs or cache_run_options(self.task)).time_limit if own is None else own
+        if self.message.time_limit is not None:
+            return self.message.time_limit
+        options = self.task.for_runs or cache_run_options(self.task)
+        return options.time_limit
 
     @property
     def ignore_result(self) -> bool:
         """Whether to skip storing the result: the message's option, or else the task's."""
-        own = self.message.ignore_result
-        return (self.task.for_runs or cache_run_options(self.task)).ignore_result if own is None else own
+        if self.message.ignore_result is not None:
+            return self.message.ignore_result
+        options = self.task.for_runs or cache_run_options(self.task)
+        return options.ignore_result
 
     @property
     def delivery_info(self) -> dict[str, Any]:
@@ -291,7 +309,8 @@ class Request:
             queue=self.delivery.queue,
             ignore_result=self.ignore_result,
         )
-        context.time_limit, context.soft_time_limit = self.time_limit, self.soft_time_limit
+        context.time_limit = self.time_limit
+        context.soft_time_limit = self.soft_time_limit
         context.checkpoints = self.task.run_checkpoints
         delivery = self.delivery  # capturing self would create a cycle that lasts until the next collection
         context.envelope = lambda: delivery.envelope
@@ -333,5 +352,6 @@ def current_request() -> Request | None:
 
 def cache_run_options(task: Task) -> RunOptions:
     """Return the current options of ``task``, and cache them on it until one changes."""
-    found = task.for_runs = RunOptions(task.ignore_result, task.time_limit, task.soft_time_limit)
-    return found
+    options = RunOptions(task.ignore_result, task.time_limit, task.soft_time_limit)
+    task.for_runs = options
+    return options

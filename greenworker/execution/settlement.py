@@ -69,6 +69,7 @@ T = TypeVar("T")
 Operation = Callable[[Callable[..., None]], None]  # starts background work, and calls its argument when that is done
 Steps = Generator[Operation, Any, T]
 
+# The error of a task whose retry or replacement the broker will never accept.
 UNSENDABLE = (
     "the message that should replace the task's own cannot be sent: it cannot be encoded, or is larger than the broker "
     "allows; see the worker's log for details"
@@ -86,8 +87,12 @@ class Disposal(enum.Enum):
     LOST = "cannot be requeued, because it was acked early"
 
 
-_ACK, _LOST = Disposal.ACK, Disposal.LOST  # read for every task: see broker/delivery.ACK
-_REPLACED = (Retried, Ignored)  # Celery's Task.replace ends by raising Ignore
+# Looking up an enum member is slow in Python 3.11, and these are used for every task.
+_ACK = Disposal.ACK
+_LOST = Disposal.LOST
+
+# The outcomes after which another message takes the task's place. Celery's Task.replace ends by raising Ignore.
+_REPLACED = (Retried, Ignored)
 
 # For each outcome: the disposal with a late ack, and with an early ack.
 RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
@@ -145,7 +150,8 @@ class Settler:
         request.runtime = self._clock.monotonic() - request.started_at
         hooks = self._middleware.returned if request.returned else self._middleware.new
         succeeded = type(outcome) is Succeeded
-        for hook in hooks.on_success if succeeded else hooks.on_outcome:
+        outcome_hooks = hooks.on_success if succeeded else hooks.on_outcome
+        for hook in outcome_hooks:
             hook(request, outcome)
         late, early = RULES[type(outcome)]
         acked = request.delivery.settled is not None
@@ -153,17 +159,27 @@ class Settler:
         if not succeeded and _needs_copy(outcome, acked=acked):
             disposal = Disposal.REPUBLISH
         elif disposal is _LOST:
-            outcome, disposal = _report_lost(request, outcome), _ACK
+            outcome = _report_lost(request, outcome)
+            disposal = _ACK
         if not succeeded and disposal is _ACK:
             self.keep_failed(request, outcome)
-        links: Sequence[Link] = self._links.of(request, outcome) if request.message.linked else ()
-        if acked and (type(outcome) in _REPLACED or (links and outcome.error is None)):
-            self._replacer.wait_for_capacity()  # backpressure: the prefetch limit does not cover acked messages
+        links: Sequence[Link] = ()
+        if request.message.linked:
+            links = self._links.of(request, outcome)
+        if acked:  # the prefetch limit does not cover acked messages, so they need backpressure of their own
+            is_replaced = type(outcome) in _REPLACED
+            continues_workflow = links and outcome.error is None
+            if is_replaced or continues_workflow:
+                self._replacer.wait_for_capacity()
         write_result = self.prepare_result(request, outcome, links)
-        links = self.successors(request) or links
+        successors = self.successors(request)
+        if successors:
+            links = successors
 
         # Nearly every task has nothing to publish, and takes a fast path that saves the generator's 2 microseconds.
-        if disposal is _ACK and not links and not (request.message.linked and self.parts(request, outcome)):
+        has_nothing_to_publish = disposal is _ACK and not links
+        has_parts_to_count = has_nothing_to_publish and request.message.linked and self.parts(request, outcome)
+        if has_nothing_to_publish and not has_parts_to_count:
             if write_result is None:
                 self._complete_fast(request, outcome)
                 return
@@ -239,12 +255,14 @@ class Settler:
         """Return the parts of chords that end with ``outcome``: the task itself, or later tasks of its chain."""
         if outcome.result_state not in READY_STATES:
             return []
-        return [task for task in (request.message, *abandoned_by(request.message, outcome)) if is_part(task)]
+        ended = (request.message, *abandoned_by(request.message, outcome))
+        return [task for task in ended if is_part(task)]
 
     # --- step 2: store the result -------------------------------------------------------------------------------
 
     def _meta(self, request: Request, outcome: Outcome) -> ResultMeta:
-        state, error = outcome.result_state, outcome.error
+        state = outcome.result_state
+        error = outcome.error
         assert state is not None
         result = outcome.value if error is None else error
         done_at = None if state == RETRY else self._clock.utcnow()
@@ -311,7 +329,12 @@ class Settler:
                 copy = Outgoing(envelope, request.delivery.queue)
                 links = [Link(request.message.id, request.message.task, copy)]
             case Disposal.REJECT, Rejected(reason=reason, crashes=crashes):
-                kind, tries = (CRASHED, crashes) if crashes else (REJECTED, request.message.retries + 1)
+                if crashes:
+                    kind = CRASHED
+                    tries = crashes
+                else:
+                    kind = REJECTED
+                    tries = request.message.retries + 1
                 if self._dead_letters.is_left_to_broker(request.delivery, kind, reason):
                     return Settlement.DISCARD
                 dead_letter = self._dead_letters.make_dead_letter(request.delivery, kind, reason, tries)
@@ -325,8 +348,13 @@ class Settler:
     def _publish_links(self, request: Request, links: Sequence[Link]) -> Steps[None]:
         """Publish ``links`` one at a time. The last one replaces the request's message, which acks it."""
         while links:
-            link, delivery = links[0], request.delivery
-            entry = Addition(delivery, link.outgoing) if len(links) > 1 else Replacement(delivery, link.outgoing)
+            link = links[0]
+            delivery = request.delivery
+            entry: Addition | Replacement
+            if len(links) > 1:
+                entry = Addition(delivery, link.outgoing)
+            else:
+                entry = Replacement(delivery, link.outgoing)
             fate = yield partial(self._replacer.put, entry)
             if fate is Fate.DROPPED:
                 waited = yield from self._await_redelivery(request, delivery)
@@ -342,7 +370,8 @@ class Settler:
         """If ``unsendable`` is the next step of the chain of ``message``, fail the steps after it, and their chord."""
         later = later_tasks(message.chain or ())
         others = [task for task in later if task.id != unsendable.task_id]
-        if len(others) < len(later) and self.results.enabled:
+        is_step_of_chain = len(others) < len(later)
+        if is_step_of_chain and self.results.enabled:
             exc = EncodeError(f"task {unsendable.task} was not sent: the broker does not accept its message")
             self._links.store_failures(message, others, FAILURE, exc)
             self._count_unsent(later, exc)
@@ -355,7 +384,8 @@ class Settler:
         except Exception as exc:  # the task chose the contents, and its mistake must not leave the message unsettled
             yield from self._fail(request, exc)
             return
-        if (yield from self._publish_replacement(request, outgoing, moves=False)) is None:
+        replacement = yield from self._publish_replacement(request, outgoing, moves=False)
+        if replacement is None:
             yield from self._fail(request, EncodeError(UNSENDABLE))
 
     def _publish_replacement(self, request: Request, outgoing: Outgoing, *, moves: bool) -> Steps[Replacement | None]:
@@ -365,8 +395,10 @@ class Settler:
                 self._notify_moved(outgoing)
             replacement = Replacement(request.delivery, outgoing, moves)
             fate = yield partial(self._replacer.put, replacement)
+            if fate is Fate.PUBLISHED:
+                return replacement
             if fate is not Fate.DROPPED:
-                return replacement if fate is Fate.PUBLISHED else None
+                return None
             waited = yield from self._await_redelivery(request, replacement.delivery)
             outgoing = outgoing.later(waited)
 
@@ -434,8 +466,9 @@ class Settler:
     def count_now(self, tasks: Sequence[TaskMessage], state: str, result: Any) -> None:
         """Count those of ``tasks`` that are parts of chords. Blocks."""
         if self._chords is not None:
+            chords, _ = self._chords
             for task in filter(is_part, tasks):
-                self._chords[0].count_now(task, state, result)
+                chords.count_now(task, state, result)
 
     def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
         """Call the errbacks of a task that cannot run, and fail its chain and its chord. Blocks."""
@@ -454,14 +487,18 @@ class Settler:
         """
         release_lock(self.app, delivery.envelope)
         if message.linked:
-            self.fail_workflow(message, NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc)
+            workflow_error = exc
+            if isinstance(exc, NotRegistered):
+                workflow_error = NotRegistered(message.task)
+            self.fail_workflow(message, workflow_error)
         dead_letter = partial(self._dead_letters.dead_letter, delivery, kind, reason or str(exc))
         if message.ignore_result:
             dead_letter()
             return
         failure = ResultMeta.of(message, FAILURE, exc, date_done=self._clock.utcnow())
         if isinstance(exc, NotRegistered):  # clients read the explanation from the traceback: see that class
-            failure.result, failure.traceback = NotRegistered(message.task), str(exc)
+            failure.result = NotRegistered(message.task)
+            failure.traceback = str(exc)
         self.results.store(failure, dead_letter)
 
     def dead_letter(self, delivery: Delivery, kind: str, reason: str) -> None:
@@ -484,7 +521,7 @@ class Settler:
             self._release(request)
             return
         request.settle(ACK)  # in case the message was redelivered meanwhile
-        # Not ``_release``: the message will come back, perhaps marked as redelivered, and must not count as finished.
+        # ``_release`` would count it as finished, but the message will come back, perhaps marked as redelivered.
         self._ledger.remove(request)
         self._remember_move(replacement)
         if published is not None:
@@ -518,7 +555,7 @@ class Settler:
             return
         envelope = delivery.envelope
         if replacement.outgoing.delay and DELAYED_HEADER in envelope.headers:
-            return  # parked before: when it is due, it cannot be told apart from this delivery
+            return  # it was parked before, so its copy cannot be told apart from this delivery once it is due
         self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
 
 
@@ -537,7 +574,11 @@ def _needs_copy(outcome: Outcome, *, acked: bool) -> bool:
 
     After a checkpoint, a redelivery would look like a crash, and count towards a quorum queue's delivery limit.
     """
-    return isinstance(outcome, Requeued) and (outcome.at_checkpoint or (outcome.terminated and acked))
+    if not isinstance(outcome, Requeued):
+        return False
+    if outcome.at_checkpoint:
+        return True
+    return outcome.terminated and acked
 
 
 def _report_lost(request: Request, outcome: Outcome) -> Outcome:
@@ -555,7 +596,10 @@ def _run(steps: Steps[None], value: Any = None, error: EncodeError | None = None
     after the generator is suspended, so it may call back at once, or from another thread.
     """
     try:
-        operation = steps.send(value) if error is None else steps.throw(error)
+        if error is None:
+            operation = steps.send(value)
+        else:
+            operation = steps.throw(error)
     except StopIteration:
         return
     try:

@@ -26,11 +26,15 @@ SCHEDULED = "SCHEDULED"  # the state of a task that waits for its ETA
 WAITING = "WAITING"  # the state of a chord's body, once a part has been seen
 MAX_SUCCESSES = 5_000  # about 1.5 MB
 MAX_OTHERS = 1_000  # for each other state, so that a retry storm does not displace the failures
-MAX_RESULT_CHARS, MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS = 200, 500, 4_000
-SHORT_ID_CHARS = 8
-MAX_IDS = 10  # in a group of failures
+SHORT_ID_CHARS = 8  # as much of an id as the dashboard shows, so that a search for that finds the task
+MAX_IDS = 10  # the latest task ids that a group of failures lists
 
-_SMALL = frozenset({type(None), bool, float})
+# The history has thousands of entries, so each keeps only short strings.
+MAX_RESULT_CHARS = 200  # of a longer string, or an integer with more bits than this, only the type is kept
+MAX_ERROR_CHARS = 500  # the name and the message of an exception are each shortened to this
+MAX_TRACEBACK_CHARS = 4_000  # of a longer traceback, the end is kept
+
+_SMALL = frozenset({type(None), bool, float})  # the types whose values are never large
 
 
 class PastTask(NamedTuple):
@@ -52,11 +56,16 @@ class PastTask(NamedTuple):
     error: str | None = None
     traceback: str | None = None
     group: str | None = None  # the id of the chord whose body this is
-    waits_for: str | None = None  # in words, if it is due and has not started
+    waits_for: str | None = None  # what it waits for, in words, if it is due and has not started
 
     def as_json(self) -> dict[str, Any]:
-        result = f"<{self.result.__name__}>" if isinstance(self.result, type) else repr(self.result)
-        return {**self._asdict(), "result": result if self.state == SUCCESS else None}
+        if self.state != SUCCESS:
+            result = None
+        elif isinstance(self.result, type):
+            result = f"<{self.result.__name__}>"
+        else:
+            result = repr(self.result)
+        return {**self._asdict(), "result": result}
 
 
 class TaskHistory(Middleware):
@@ -71,27 +80,34 @@ class TaskHistory(Middleware):
         message = request.message
         if message.chord is not None:
             body = chord_body(request)
-            if body is not None and not (self._bodies and self._bodies[-1] == body):
-                self._bodies.append(body)
+            if body is not None:
+                is_recorded = self._bodies and self._bodies[-1] == body
+                if not is_recorded:
+                    self._bodies.append(body)
         if type(outcome) is not Succeeded:
             self._add(_unsuccessful(request, outcome))
             return
         value = outcome.value
         kind = type(value)
-        if not (
+        is_small = (
             kind in _SMALL
             or (kind is int and value.bit_length() <= MAX_RESULT_CHARS)
             or (kind is str and len(value) <= MAX_RESULT_CHARS)
-        ):
+        )
+        if not is_small:
             value = kind
-        name, queue = request.task.name, request.delivery.queue
+        name = request.task.name
+        queue = request.delivery.queue
         self._successes.append(
             (message.id, name, queue, SUCCESS, message.retries + 1, time.time(), request.runtime, value)
         )
 
     def on_moved(self, outgoing: Outgoing) -> None:
-        headers, now = outgoing.envelope.headers, time.time()
-        task_id, name, retries = headers.get("id"), headers.get("task"), headers.get("retries")
+        headers = outgoing.envelope.headers
+        now = time.time()
+        task_id = headers.get("id")
+        name = headers.get("task")
+        retries = headers.get("retries")
         if outgoing.delay and isinstance(task_id, str) and isinstance(name, str):  # protocol 1 has no headers
             attempt = retries + 1 if isinstance(retries, int) else 1
             self._add(PastTask(task_id, name, outgoing.routing_key, SCHEDULED, attempt, now, due=now + outgoing.delay))
@@ -129,7 +145,9 @@ class TaskHistory(Middleware):
         for state in (FAILURE, RETRY):
             for task in self._others.get(state, deque()).copy():
                 groups.setdefault((task.name, state, task.exception), []).append(task)
-        succeeded_at = {row[1]: row[5] for row in self._successes.copy()} if groups else {}
+        if not groups:
+            return []
+        succeeded_at = {row[1]: row[5] for row in self._successes.copy()}  # by task name, the time of its last success
         described: list[dict[str, Any]] = [
             {
                 **{key: getattr(tasks[-1], key) for key in ("name", "state", "exception", "error", "traceback", "at")},
@@ -146,25 +164,47 @@ class TaskHistory(Middleware):
 
 def matches(search: str, task_id: str, name: str) -> bool:
     """Return whether ``search`` is part of the name, the id, or as much of the id's start as the dashboard shows."""
-    return search in name or (task_id.startswith(search) if len(search) >= SHORT_ID_CHARS else task_id == search)
+    if search in name:
+        return True
+    if len(search) >= SHORT_ID_CHARS:
+        return task_id.startswith(search)
+    return task_id == search
 
 
 def chord_body(part: Request) -> PastTask | None:
     """Return an entry for the body of the chord that ``part`` belongs to. It is older than any other of that task."""
     chord = part.message.chord or {}
     options = chord.get("options")
-    task_id, name = options.get("task_id") if isinstance(options, dict) else None, chord.get("task")
+    if not isinstance(options, dict):
+        return None
+    task_id = options.get("task_id")
+    name = chord.get("task")
     if not (isinstance(task_id, str) and isinstance(name, str)):
         return None
     return PastTask(task_id, name, "", WAITING, 1, 0.0, group=part.message.group)
 
 
 def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
-    error, now = outcome.error, time.time()
+    error = outcome.error
+    now = time.time()
     due = None
     if isinstance(outcome, Retried):
         when = outcome.retry.when
-        due = when.timestamp() if isinstance(when, datetime) else now + (when if isinstance(when, (int, float)) else 0)
+        if isinstance(when, datetime):
+            due = when.timestamp()
+        elif isinstance(when, (int, float)):
+            due = now + when
+        else:
+            due = now
+    runtime = request.runtime if request.started_at else None
+    error_name = None
+    error_text = None
+    if error is not None:
+        error_name = bounded_text(type(error).__name__, MAX_ERROR_CHARS)
+        error_text = shorten(safe_str(error), MAX_ERROR_CHARS)
+    traceback = None
+    if outcome.traceback:
+        traceback = _end_of(outcome.traceback)
     return PastTask(
         request.id,
         request.task.name,
@@ -172,13 +212,15 @@ def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
         outcome.state,
         request.message.retries + 1,
         now,
-        request.runtime if request.started_at else None,
+        runtime,
         due=due,
-        exception=None if error is None else bounded_text(type(error).__name__, MAX_ERROR_CHARS),
-        error=None if error is None else shorten(safe_str(error), MAX_ERROR_CHARS),
-        traceback=_end_of(outcome.traceback) if outcome.traceback else None,
+        exception=error_name,
+        error=error_text,
+        traceback=traceback,
     )
 
 
 def _end_of(traceback: str) -> str:
-    return traceback if len(traceback) <= MAX_TRACEBACK_CHARS else "..." + traceback[-MAX_TRACEBACK_CHARS:]
+    if len(traceback) <= MAX_TRACEBACK_CHARS:
+        return traceback
+    return "..." + traceback[-MAX_TRACEBACK_CHARS:]
