@@ -7,6 +7,7 @@ wait when their service is overloaded. Failures, run times and memory each put a
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -19,6 +20,7 @@ MIN_PERIOD = 2.0  # seconds; a limit that goes unused halves once in a period
 SLOW_INTERVAL = 30.0  # seconds between steps for runs that do not end
 OVERDUE = 2.0  # times the longest recent success
 RUN_TIME_DECAY = 0.9  # of the longest recent success, in each period that has another
+COMPUTING_SAMPLES = 3  # in a row; any program is CPU-bound for a moment while it starts
 
 
 @dataclass(slots=True)
@@ -46,6 +48,7 @@ class TaskLimit:
         self._memory_cap = math.inf
         self._useful: float = self._floor  # there is no need to earn more than this
         self._forced = 0  # the limit until a run ends, if none has for long
+        self._computing = deque([0.0], maxlen=COMPUTING_SAMPLES)
         self._fills_cores = False
         self._peaks = Peaks()
         self._earlier_peaks = Peaks()
@@ -132,6 +135,8 @@ class TaskLimit:
         ``ages`` are those of the running tasks, of which ``computing`` wait for CPU-bound subprocesses.
         """
         self._reached_at = now
+        self._computing.append(computing)
+        computing = min(self._computing)
         self._fills_cores = computing >= self._floor
         if self._fills_cores:
             excess = int(computing - self._floor)

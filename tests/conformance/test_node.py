@@ -213,7 +213,7 @@ def test_nothing_is_left_of_clients_that_are_gone(calls: int, node: Node) -> Non
 
     impatient = threading.Thread(target=call)  # a queue for replies is its thread's
     impatient.start()
-    impatient.join(3 * LONG)
+    impatient.join(3 * LONG + 0.3 * calls)  # on RabbitMQ, each call declares and deletes a queue
     assert not impatient.is_alive()
     node.ours("ping")
     wait_until(lambda: node.leftovers() <= before, state=lambda: node.leftovers() - before)

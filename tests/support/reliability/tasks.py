@@ -102,7 +102,7 @@ def blocking_task(trial: Trial) -> Figures:
     other = scene.worker("other", worker={"queues": "other", "pool": "threads"})  # would take over lost messages
     with trial.worker() as worker, contextlib.nullcontext() if trial.amqp else other:
         block_all(scene, worker, task, block)
-    losses = re.findall(r'"WARNING".*(?:[Ll]ost|broke|ran out|expired|died).*', worker.output + other.output)
+    losses = re.findall(r'"WARNING".*(?:[Ll]ost|broke\b|ran out|expired|died).*', worker.output + other.output)
     assert losses == [], losses
     trial.assert_drained()
     return {"s that nothing else ran": block, "lost": 0, "run twice": 0, "connections lost": 0}
