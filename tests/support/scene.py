@@ -35,6 +35,7 @@ from greenworker.settings.urls import broker_of, database_path
 from tests.support import either_tasks, queue_file
 from tests.support.celery_client import celery_client
 from tests.support.celery_worker import CeleryWorker
+from tests.support.coverage_recorder import wait_until_saved
 from tests.support.dead_letters import RawDeadLetter, dead_letters, wait_dead_letters
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
@@ -96,6 +97,7 @@ class Scene:
 
     def close(self) -> None:
         """Kill the workers started by ``start``, and close the clients."""
+        wait_until_saved()
         self._open.close()
 
     # --- workers
