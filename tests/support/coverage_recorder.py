@@ -48,11 +48,10 @@ def start() -> None:
     recorder = Recorder(os.environ[RECORDS_VARIABLE])
     recorder.wrap_thread_starts(_thread)
     sys.meta_path.insert(0, ThreadModuleImporter(recorder))
-    atexit.register(sys.settrace, None)  # the tracer asks for the current greenlet, which fails during finalization
     sys.settrace = _ignoring_none(sys.settrace)
     for name in ("_exit", "execv", "execve"):
         setattr(os, name, recorder.saving_first(getattr(os, name)))
-    atexit.register(recorder.save)
+    atexit.register(recorder.stop)
     os.register_at_fork(after_in_child=recorder.start_saving)
     recorder.start_saving()
     recorder.trace_this_thread()
@@ -79,8 +78,11 @@ class Recorder:
         self._lines: dict[str, set[int]] = {}  # by file; the tracers write it
         self._saved: dict[str, set[int]] = {}
         self._dispositions: dict[str, Any] = {}  # the tracers' cache of what ``_disposition`` has returned
+        # A running tracer that is freed, as those of other threads would be in a fork, ends tracing in the current one.
+        self._tracers: set[Any] = set()
 
-    def trace_this_thread(self) -> None:
+    def trace_this_thread(self) -> Any:
+        """Start a tracer for the calling thread, and return it."""
         tracer = self._tracer_module.CTracer()
         tracer.data = self._lines
         tracer.trace_arcs = False
@@ -90,7 +92,15 @@ class Recorder:
         tracer.lock_data = _DO_NOTHING
         tracer.unlock_data = _DO_NOTHING
         tracer.should_start_context = None
+        self._tracers.add(tracer)
         tracer.start()
+        return tracer
+
+    def stop(self) -> None:
+        """Stop tracing, and save. Tracers ask for the current greenlet, which fails once Python is finalizing."""
+        for tracer in self._tracers.copy():
+            tracer.stop()
+        self.save()
 
     def _disposition(self, filename: str, frame: object) -> Any:
         """Tell the tracer whether to record a file, and under which name."""
@@ -110,8 +120,12 @@ class Recorder:
     def _tracing(self, start_thread: Callable[..., Any]) -> Callable[..., Any]:
         def start_traced(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             def run(*args: Any, **kwargs: Any) -> Any:
-                self.trace_this_thread()
-                return function(*args, **kwargs)
+                tracer = self.trace_this_thread()
+                try:
+                    return function(*args, **kwargs)
+                finally:
+                    tracer.stop()
+                    self._tracers.discard(tracer)
 
             return start_thread(run, *args, **kwargs)
 
