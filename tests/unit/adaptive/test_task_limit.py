@@ -29,7 +29,7 @@ def test_successes_double_the_limit_in_each_round():
 @pytest.mark.parametrize(("samples", "expected"), [([16, 0, 0], 16), ([16, 6, 0], 16), ([16, 16, 16], FLOOR)])
 def test_only_programs_that_keep_computing_lower_the_limit(samples, expected):
     backlog = Backlog(task=waits(2)).run(7)
-    task = backlog.runs[0].task
+    task = backlog.workers[0].tasks["task"]
     assert task.limit.limit == 16
     for computing in samples:
         backlog.policy.on_backlog(task, backlog.now, [1.0] * 16, computing)
