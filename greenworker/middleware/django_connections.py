@@ -10,8 +10,8 @@ Rules:
   objects, and any SQL from a ``connection_created`` receiver all touch it. When in doubt, it is touched.
 * Nothing is reset: ``DISCARD ALL`` does not restore a new session's state, and backends remember what they have set. A
   touched session stays with its task, leaves through the public ``close``, and is closed, as in Celery.
-* ``CELERY_DB_REUSE_MAX`` says that tasks may inherit each other's sessions. Then a PostgreSQL session that only its
-  task's own SQL has touched returns to the pool when that task ends.
+* ``CELERY_DB_REUSE_MAX`` says that tasks may inherit each other's sessions. Then a PostgreSQL session that only SQL
+  has touched returns to the pool when its task ends. Receivers run again for the next task, as with Django's own pool.
 * A soft time limit never replaces a touched session or ends a transaction, unless the task gets an error for it.
 * As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
 * With ``share_database_connections = always``, the operator vouches for the project's SQL. Only a lock on the session
@@ -271,7 +271,7 @@ class Lease:
     touched_by: str | None = None  # the first cause, in words for the log
     is_pinned: bool = False  # it stays until ``close``
     was_interrupted: bool = False
-    only_task_sql: bool = True  # nothing else has touched it, so a new Django connection could take it over
+    only_sql: bool = True  # nothing else has touched it, so a new Django connection could take it over
     is_passed_on: bool = False  # to the next task, although it is touched
 
 
@@ -284,6 +284,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     reuse_max: int
     trusts_sql: bool
     always_touched_by: str | None
+    can_repeat_setup = True  # cleared, for a backend's class, once the receivers' SQL has failed in a used session
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._lease = Lease()
@@ -321,9 +322,9 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         session = self._lease.session
         return self.trusts_sql and session is not None and session.last_user is not None
 
-    def _touch(self, cause: str, *, by_task_sql: bool = False) -> None:
+    def _touch(self, cause: str, *, by_sql: bool = False) -> None:
         lease = self._lease
-        lease.only_task_sql = lease.only_task_sql and by_task_sql
+        lease.only_sql = lease.only_sql and by_sql
         lease.touched_by = lease.touched_by or cause
         # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
         lease.is_pinned = lease.is_pinned or not (self._permit.for_logging and in_logging_handler())
@@ -367,6 +368,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
                 return True
             self._open(lease)
         except (sys.modules["django.db"].Error, self.Database.Error) as exc:
+            if isinstance(exc, sys.modules["django.db"].ProgrammingError):  # PREPARE, say, or CREATE TEMP TABLE
+                type(self).can_repeat_setup = False
             logger.debug("Cannot reuse a connection to database %r: %r", self.alias, exc)
             return False
         return True
@@ -461,10 +464,10 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         module = caller.f_globals.get("__name__", "")
         if self._lease.is_busy:
             if not (self.trusts_sql or module.startswith(SETUP_MODULES)):
-                self._touch(f"SQL while connecting, from {_describe(caller)}")
+                self._touch(f"SQL while connecting, from {_describe(caller)}", by_sql=self.can_repeat_setup)
             return cursor
         if not (self.trusts_sql or module in ORM_MODULES):
-            self._touch(f"raw SQL in {_describe(caller)}", by_task_sql=True)
+            self._touch(f"raw SQL in {_describe(caller)}", by_sql=True)
         if cursor not in self._open_cursors:  # ``chunked_cursor`` may have called ``cursor``
             self._open_cursors.add(cursor)
             # Not an execute wrapper of our own: projects test, replace and pop that list.
@@ -498,9 +501,9 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def _check_sql(self, text: str) -> None:
         for name in SESSION_LOCKS if self.trusts_sql else SESSION_FUNCTIONS:
             if name in text:
-                self._touch(f"a query with {name!r} in it, from {_describe(sys._getframe())}", by_task_sql=True)
+                self._touch(f"a query with {name!r} in it, from {_describe(sys._getframe())}", by_sql=True)
         if self.trusts_sql and self.vendor != "postgresql" and BEGINS_TRANSACTION.match(text):
-            self._touch(f"a transaction that SQL has begun in {_describe(sys._getframe())}", by_task_sql=True)
+            self._touch(f"a transaction that SQL has begun in {_describe(sys._getframe())}", by_sql=True)
 
     def _status(self) -> int | None:
         """Return PostgreSQL's transaction status, if the driver has one."""
@@ -564,7 +567,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def on_task_end(self) -> None:
         """Note that the next ``close`` is the worker's. The project's own always ends a touched session."""
         lease = self._lease
-        if lease.touched_by and lease.only_task_sql and lease.session is not None and self.vendor == "postgresql":
+        if lease.touched_by and lease.only_sql and lease.session is not None and self.vendor == "postgresql":
             lease.session.raw_uses += 1
             lease.is_passed_on = lease.session.raw_uses < self.reuse_max
 

@@ -151,3 +151,12 @@ def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene:
     endings = ["return", "return", "return", "return", "close", "begin", "return"]
     with make_worker(scene, server, DB_REUSE_MAX="3"):
         assert [scene.run("tests.count_in_session", then) for then in endings] == [1, 2, 3, 1, 2, 1, 1]
+
+
+@pytest.mark.parametrize(("receiver", "uses"), [("repeatable", [1, 2, 3, 1]), ("once", [1, 1, 1, 1])])
+def test_db_reuse_max_reuses_session_that_a_receiver_can_set_up_again(
+    open_scene: OpenScene, server: Postgres, receiver: str, uses: list[int]
+) -> None:
+    scene = open_scene("redis", results="redis")
+    with make_worker(scene, server, DB_REUSE_MAX="3", RECEIVER=receiver):
+        assert [scene.run("tests.count_in_session") for _ in uses] == uses

@@ -32,8 +32,12 @@ def set_timeout(**kwargs):
     run_sql("SET statement_timeout = 60000")
 
 
+def create_table(**kwargs):
+    run_sql("CREATE TEMPORARY TABLE scratch (number integer)")  # fails the second time
+
+
 if "RECEIVER" in os.environ:
-    connection_created.connect(set_timeout)
+    connection_created.connect(create_table if os.environ["RECEIVER"] == "once" else set_timeout)
 
 
 @worker_process_init.connect
