@@ -62,17 +62,23 @@ Tasks per second, and the memory of all processes (PSS):
 
 ![{drawn}](performance.svg)
 
-The web server takes 200 ms, and shares the cores with the worker, PostgreSQL and Redis. Celery's concurrency stays
-below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certifi's plus the server's own CA. Celery
-parses it for each call, and greenworker [does not](../how-to/http-clients.md); a project that shares
-one client avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow
-at it.
+The column "times Celery's best" has two figures: for one process, and with `--processes auto`. One process of
+greenworker runs these tasks on one core, while Celery's prefork and thread pools use both. With more cores and enough
+memory, prefork overtakes one process, so set `--processes auto` there. On these two cores it helps only some rows,
+because the web server, PostgreSQL and Redis need the second core too.
+
+The web server takes 200 ms. Celery's concurrency stays below PostgreSQL's limit of 100 connections. Over HTTPS, the CA
+bundle is certifi's plus the server's own CA. Celery parses it for each call, and greenworker
+[does not](../how-to/http-clients.md). A project that shares one client avoids that cost in Celery too. OpenSSL 3.0, as
+in Debian 12 and Ubuntu 24.04, is especially slow at it.
 
 Every worker runs with OpenSSL's default configuration, so the key exchange is X25519, and the server sends one P-256
-certificate. Costlier handshakes narrow the lead: with an `OPENSSL_CONF` that prefers P-384, the first two rows are 2.8
-and 2.7 times Celery's best (medians of five rounds). One process of greenworker runs these tasks on one core, and
-Celery's prefork and thread pools use both. With more cores and enough memory, prefork overtakes one process: set
-`--processes auto` there.
+certificate. Costlier handshakes narrow the lead. With an `OPENSSL_CONF` that prefers P-384, version 0.4.0 reached 2.8
+and 2.7 times Celery's best in the first two rows (medians of five rounds).
+
+About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
+largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
+rest is Django, requests, psycopg and gevent.
 {kept}{overload}{hazards}
 ## Overhead, latency and memory
 
@@ -96,7 +102,8 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 `scripts/bench --help` lists more benchmarks than are published here.
 
 - Figures are medians of at least {least} alternating rounds.
-- Ratios carry over to other machines better than values.
+- Ratios carry over to other machines better than values, but they vary too. Two runs of the first row on the same day
+  gave 2.8 and 3.6.
 - Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
@@ -107,9 +114,9 @@ Measured on {places}.
 KEPT = """
 ## Tasks that keep their connection
 
-Raw SQL makes a task keep its database connection, unless you set `share_database_connections = always`: see
-[Connection pools](../how-to/connections.md#tasks-that-keep-their-connections). The last column is the same task
-without raw SQL. Tasks per second, from the start of the first:
+Raw SQL makes a task [keep its database connection](../how-to/connections.md#tasks-that-keep-their-connections), unless
+you set `share_database_connections = always`. Without that and without `-c`, the worker has 20 connections, so it is
+slower than 32 processes. The last column is the same task without raw SQL. Tasks per second:
 
 | Task | greenworker | greenworker `-c 32` | prefork `-c 32` | greenworker, `always` | only the ORM | `scripts/bench` |
 |---|---:|---:|---:|---:|---:|---|
