@@ -153,6 +153,7 @@ class Reader:
     @property
     def environ(self) -> dict[str, str]:
         ours = {name: value for name, value in os.environ.items() if not name.startswith(("GREENWORKER_", "PYTEST_"))}
+        ours.pop("COLUMNS", None)  # xdist's processes inherit it from readline, and it would wrap piped output
         binaries = f"{Path(sys.executable).parent}:{ours['PATH']}"
         home = {"HOME": str(self.folder), "XDG_DATA_HOME": str(self.folder / "data")}
         terminal = {"TERM": "dumb", "NO_COLOR": "1"}

@@ -154,8 +154,9 @@ METRICS = (
     MetricRow(
         "greenworker_finding",
         "gauge",
-        "1 for each problem or warning on the dashboard. Its kinds include stuck, growing, behind, late, overdue, "
-        "no_beat and memory.",
+        "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, growing (steadily, for "
+        "a minute or two), behind (it needs over ten minutes to drain) and late (a task has waited over five minutes). "
+        "Others include stuck, failing, refused_calls, overdue, no_beat and memory.",
         ("kind", "subject"),
         _findings,
     ),
