@@ -34,7 +34,7 @@ DRAWN = "django-https"
 PEERS = ("celery", "dramatiq")
 MIN_ROUNDS = 3  # of a published row
 
-WIDTH, MARGIN, LABELS, BAR = 760, 20, 210, 14
+WIDTH, MARGIN, LABELS, BAR = 800, 20, 250, 14
 HEADINGS = {TASKS: "tasks a second (more is better)", CPU: "CPU time of a task in µs (less is better)"}
 STYLE = """
   .surface { fill: #ffffff; stroke: #d0d7de } .text { fill: #1f2328 } .faint { fill: #59636e }
