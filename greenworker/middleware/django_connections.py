@@ -369,10 +369,21 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             self._open(lease)
         except (sys.modules["django.db"].Error, self.Database.Error) as exc:
             if isinstance(exc, sys.modules["django.db"].ProgrammingError):  # PREPARE, say, or CREATE TEMP TABLE
-                type(self).can_repeat_setup = False
+                self._stop_repeating_setup(exc)
             logger.debug("Cannot reuse a connection to database %r: %r", self.alias, exc)
             return False
         return True
+
+    def _stop_repeating_setup(self, exc: Exception) -> None:
+        if self.can_repeat_setup:
+            type(self).can_repeat_setup = False
+            warn_from_thread(
+                "The SQL that sets up a connection to database %r failed in a connection that another task had used: "
+                "%s. Each task now opens a new one, despite CELERY_DB_REUSE_MAX. To avoid that cost, make the SQL of "
+                "the connection_created receivers safe to repeat",
+                self.alias,
+                exc,
+            )
 
     def _open(self, lease: Lease) -> None:
         """Run Django's ``connect``, which opens a session unless ``lease`` has one."""

@@ -158,5 +158,8 @@ def test_db_reuse_max_reuses_session_that_a_receiver_can_set_up_again(
     open_scene: OpenScene, server: Postgres, receiver: str, uses: list[int]
 ) -> None:
     scene = open_scene("redis", results="redis")
-    with make_worker(scene, server, DB_REUSE_MAX="3", RECEIVER=receiver):
+    with make_worker(scene, server, DB_REUSE_MAX="3", RECEIVER=receiver) as worker:
         assert [scene.run("tests.count_in_session") for _ in uses] == uses
+        assert worker.stop() == 0
+    for line in "the receiver has run twice", "Each task now opens a new one":
+        assert worker.output.count(line) == (receiver == "once")

@@ -360,9 +360,7 @@ def apply_overrides(settings: Settings, celery: Any) -> None:
     overridden = [mapping for mapping in MAPPED if settings.origin(mapping.section, mapping.key).is_set_by_operator]
     for mapping in overridden:
         value = getattr(getattr(settings, mapping.section), mapping.key)
-        is_default_anyway = isinstance(value, AutoSlots) and celery.conf.worker_concurrency is None
-        if not is_default_anyway:
-            conf.set_value(celery, mapping.name, mapping.write(value))
+        conf.set_value(celery, mapping.name, mapping.write(value))
     _update_bound_tasks(celery, {mapping.name for mapping in overridden})
     if settings.origin("broker", "url").is_set_by_operator:
         servers.override_broker(settings, celery)

@@ -1,3 +1,5 @@
+"""Block the event loop for long in one function and briefly in the next, and print the reported location."""
+
 import time
 
 from greenworker.base.clock import SystemClock

@@ -33,7 +33,11 @@ def set_timeout(**kwargs):
 
 
 def create_table(**kwargs):
-    run_sql("CREATE TEMPORARY TABLE scratch (number integer)")  # fails the second time
+    try:
+        run_sql("CREATE TEMPORARY TABLE scratch (number integer)")
+    except Error:
+        print("the receiver has run twice")
+        raise
 
 
 if "RECEIVER" in os.environ:

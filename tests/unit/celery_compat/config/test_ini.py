@@ -145,6 +145,8 @@ def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
         name: app.celery.conf[name] for name in DEFAULTS if not name.startswith(("broker_", "task_queues", "beat_"))
     }
     conf["result_backend"] = conf["result_backend"] or "disabled"  # both mean no backend
+    if conf["worker_concurrency"] is None:  # the file says auto, which the project then sees as the number of slots
+        conf["worker_concurrency"] = int(settings.worker.concurrency)
     if isinstance(conf["result_expires"], timedelta):
         conf["result_expires"] = conf["result_expires"].total_seconds()
     periodic = sorted((type(each).__name__, each.name, each.schedule.words, dict(each.call)) for each in tasks)

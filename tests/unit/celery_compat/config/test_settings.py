@@ -336,6 +336,13 @@ def test_startup_note_names_the_keys_that_celerys_senders_do_not_read(tmp_path: 
     assert note.endswith("delay() or apply_async() sends: [route mail.*], [limit a] unique")
 
 
+def test_project_sees_a_number_for_the_operators_automatic_concurrency() -> None:
+    """Projects size their pools by it."""
+    app = project()
+    apply_overrides(merged(app, environ={"GREENWORKER_WORKER_CONCURRENCY": "auto"}), app)
+    assert app.conf.worker_concurrency == 1000
+
+
 def test_no_startup_notes_when_settings_are_explicit() -> None:
     app = project(worker_pool="prefork", task_acks_late=True, worker_concurrency=4)
     app.task(name="proj.add", shared=False)(work)
