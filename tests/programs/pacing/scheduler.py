@@ -193,7 +193,9 @@ def other_names_pass_one_at_its_limit():
     for running in 4, 8, 16, 32, 64, 95:
         bench.clock.advance(30)
         bench.advance(pacer.CHECK_INTERVAL)
-        wait_until(lambda running=running: bench.statistics.limits()["a"]["running"] == running)
+        # The scheduler counts a task before its slot begins it, but only one that has begun earns the next step.
+        wait_until(lambda running=running: bench.gate.inside == running + 1, state=bench.statistics.limits)  # with b0
+        assert bench.statistics.limits()["a"]["running"] == running
     bench.submit("c")
     wait_until(lambda: "c0" in bench.started)
     bench.finish()
