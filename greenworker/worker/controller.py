@@ -283,7 +283,7 @@ class WorkController:
         self._restarter.stop()
         if self.shutdown.requeued:
             self.blueprint.terminate(self)
-            logger.warning("Stopped; %d running task(s) requeued", self.shutdown.requeued)
+            logger.warning("Stopped; %s", self.shutdown.summary())
         else:
             self.blueprint.stop(self)
             if self.shutdown.begun:

@@ -35,7 +35,8 @@ POLL_INTERVAL = 0.25  # how often a warm shutdown checks whether a cold one was 
 class Shutdown:
     """Shuts a worker down, once.
 
-    ``requeued`` counts the tasks that could not finish. The exit code depends on it.
+    ``requeued`` counts the tasks that could not finish. The exit code depends on it. ``lost`` counts those among them
+    that were acked early, so that the broker will not deliver them again.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class Shutdown:
         gives running tasks ``cold_delay`` seconds. ``on_request`` is called from any thread, and must take no lock.
         """
         self.requeued = 0
+        self.lost = 0
         self._consumer = consumer
         self._running = running
         self._ledger = ledger
@@ -76,6 +78,13 @@ class Shutdown:
     def begun(self) -> bool:
         """Whether a shutdown was requested, even if a CPU-bound task is preventing it from starting."""
         return bool(self._requested_at)
+
+    def summary(self) -> str:
+        """Say what has become of the tasks that could not finish."""
+        text = f"{self.requeued - self.lost} running task(s) requeued"
+        if self.lost:
+            text += f", and {self.lost} lost because they were acked early"
+        return text
 
     def start_deadline(self, mode: ShutdownMode) -> float:
         """Start the timeouts for ``mode``, and return the seconds that the process has left. Takes no lock."""
@@ -101,6 +110,7 @@ class Shutdown:
         if request is not None and not isinstance(request.stopping, Requeued):
             request.stopping = Requeued()
             self.requeued += 1
+            self.lost += acked
         return True
 
     def _deadline(self, *, acked: bool) -> float:
@@ -193,10 +203,13 @@ class Shutdown:
 
     def _requeue(self, *, acked: bool) -> None:
         """Requeue running tasks. With ``acked``, also terminate early-acked ones, which are then lost."""
+        if acked:
+            uncounted = [each for each in self._ledger.at(Stage.RUNNING) if not isinstance(each.stopping, Requeued)]
+            self.lost += sum(each.delivery.settled is not None for each in uncounted)
         count = self._running.requeue(acked=acked)
         self.requeued += count
         if count or acked:
-            logger.warning("Requeuing %d running task(s)", count)
+            logger.warning("Interrupting %d running task(s)", count)
         if self._ledger.wait_empty(INTERRUPT_TIMEOUT):
             return
         abandoned = self._running.abandon(acked=acked)

@@ -249,6 +249,7 @@ def test_interrupted_early_acked_task_is_reported_as_lost(pool: str, open_scene:
     assert result.state == "FAILURE"
     assert "TaskLostError" in repr(result.result)
     assert f"tests.early[{task_id}] was acked when it started" in worker.output
+    assert "Stopped; 0 running task(s) requeued, and 1 lost because they were acked early" in worker.output
     assert there.waiting() == 0
 
 

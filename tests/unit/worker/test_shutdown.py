@@ -161,7 +161,7 @@ def test_a_task_that_blocks_the_loop_expires_by_its_own_timeout() -> None:
     assert (other.stopping, acked.stopping, shutdown.requeued) == (Requeued(), None, 1)
     shutdown.start_deadline(ShutdownMode.COLD)
     assert [shutdown.expire(each) for each in (other, acked, None)] == [True, True, True]
-    assert shutdown.requeued == 2
+    assert shutdown.summary() == "1 running task(s) requeued, and 1 lost because they were acked early"
 
 
 def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
