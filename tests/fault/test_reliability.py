@@ -81,9 +81,10 @@ def cells() -> Iterator[Any]:
             yield pytest.param(Cell(promise.name, broker, first, True), marks=marks)
             if broker in promise.quick:
                 yield pytest.param(Cell(promise.name, broker, first, False), marks=(*timing, pytest.mark.timeout(120)))
+            timeout = 600 if broker == "sqs" else 180  # whichever of its tests is first also installs moto
             for pool in others:
                 cell = Cell(promise.name, broker, pool, False)
-                yield pytest.param(cell, marks=(full, *timing, pytest.mark.timeout(180)))
+                yield pytest.param(cell, marks=(full, *timing, pytest.mark.timeout(timeout)))
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ def cut_connection(trial: Trial) -> Figures:
     trial.assert_drained()
     slowest = max(resumed_after(trial.tally, *fault) for fault in faults)
     assert trial.extra_runs == {}
-    assert slowest < trial.promised(1.0)
+    assert slowest < trial.promised(1.0), f"new tasks started {slowest} s after a cut"
     return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": 0, "s until new tasks start": slowest}
 
 
