@@ -195,7 +195,7 @@ def _cause(found: Deployment, node: Row, queue: str, sample: Mapping[str, int]) 
         "both": signs == {"pool", "database"},
         "pool": "pool" in signs,
         "database": "database" in signs,
-        "slots": is_full,
+        "slots": is_full or "slots" in signs,  # one may just have become free
         "children": task["in_children"] and node["waiting_for_child"],
         "limit": "limit" in signs,
         "memory": "memory" in signs,

@@ -84,7 +84,7 @@ def test_unreachable_result_backend_is_reported(open_scene: OpenScene, kind: str
 def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("rabbitmq"), "native")
     shop.start(task={"time_limit": "1h"})
-    shop.wait_for(shop.send("spin", 0.5), "SUCCESS")
+    shop.wait_for(shop.send("spin", 2.5), "SUCCESS")  # a single shorter block is no reason to move
     shop.wait_for(shop.send("fail", "QueuePool limit of size 5 overflow 10 reached"), "FAILURE")
     for task_id in [shop.send("retry", 300) for _ in range(50)]:
         shop.wait_for(task_id, "RETRY")

@@ -108,8 +108,7 @@ def test_a_leak_names_its_task(shop):
         time.sleep(0.1)  # the pace of the leak
         return vitals(shop)["leaks"]
 
-    wait_until(leak)
-    assert vitals(shop)["leaks"]["worker"]["tasks"] == ["shop.leak"]
+    assert wait_for_value(leak)["worker"]["tasks"] == ["shop.leak"]
 
 
 def test_tasks_in_another_database_or_prefix_are_found(open_scene, tmp_path):

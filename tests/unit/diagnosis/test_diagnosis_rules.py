@@ -164,6 +164,7 @@ def test_backlog(case):
     ("own", "fields", "cause"),
     [
         ({}, {}, "the number of slots"),
+        ({"held_by": "slots"}, {"slots": 5}, "the number of slots"),
         ({}, {"cpu": 0.97}, "CPU"),
         ({}, {"cpu": 0.97, "spare_cpus": 0}, "CPU"),
         ({}, {"cpu": 0.97, "spare_cpus": 7}, "the event loop"),
