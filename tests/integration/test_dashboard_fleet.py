@@ -118,8 +118,12 @@ def test_metrics_count_child_processes(fleet: tuple[Scene, Site, dict[str, str]]
 def test_concurrency_limit_is_reported_per_task(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
     scene, site, _ = fleet
     scene.send("held", str(scene.folder / "gate"))
-    found = site.wait("/status", lambda found: any(task["running"] for task in found["concurrency"]))["concurrency"]
-    (task,) = (task for task in found if task.pop("name") == "tests.held")
+
+    def running(status: Any) -> list[dict[str, Any]]:
+        return [task for task in status["concurrency"] if task["name"] == "tests.held" and task["running"]]
+
+    (task,) = running(site.wait("/status", running))
+    del task["name"]
     assert task["limit"] >= task["running"] == 1 and "one per core" in task["reason"]
     site.wait_for_metrics(
         f'task_concurrency_limit{{task="tests.held"}} {task["limit"]}.0', 'tasks_held{task="tests.held"} 0.0'

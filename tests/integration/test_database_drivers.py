@@ -66,7 +66,7 @@ def test_unrelated_module_with_driver_name_still_imports(tmp_path: Path) -> None
 @pytest.mark.full
 @pytest.mark.parametrize("more", ["", "again"])
 def test_grpcio(more: str) -> None:
-    folder = install("grpcio", ["grpcio"])
+    folder = install("grpcio", ["grpcio"], timeout=300.0)
     run_patched("gevent", load_program("libraries/with_grpcio"), more, env={"PYTHONPATH": str(folder)})
 
 

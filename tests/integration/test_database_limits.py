@@ -65,7 +65,7 @@ def test_a_quarter_of_the_connections_stay_free(open_scene: OpenScene, server: P
         said = " ".join(run(scene.folder, "doctor", "-b", scene.url, timeout=60).stdout.split())
         finish(scene, ids)
     assert "raw SQL in database_tasks.run_sql" in said
-    assert "database_tasks.py:" in said
+    assert "database_tasks.py:" in said.replace(" ", "")  # a long path is folded
     assert "share_database_connections = always" in said
     assert "refused" not in worker.output
 

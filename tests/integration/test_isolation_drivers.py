@@ -37,7 +37,7 @@ def test_slow_queries_do_not_keep_task_in_child_processes(
 def test_grpcio_works_in_the_threads_of_a_child(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True)
     (scene.folder / "calls.py").write_text(load_program("isolation/with_grpcio"))
-    environ = {"PYTHONPATH": f"{install('grpcio', ['grpcio'])}:{scene.folder}:{REPOSITORY}"}
+    environ = {"PYTHONPATH": f"{install('grpcio', ['grpcio'], 300.0)}:{scene.folder}:{REPOSITORY}"}
     with scene.worker(app="calls:app", environ=environ):
         assert [scene.run("call", 5, how) for how in ("threads", "futures", "aio")] == [5, 5, 5]
         assert "isolation = process" in scene.run("green_aio")
