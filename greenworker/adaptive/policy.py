@@ -17,7 +17,7 @@ from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.service_limit import Call
 from greenworker.adaptive.services import Service, TaskState
 from greenworker.adaptive.task_limit import TaskLimit
-from greenworker.base.observations import CallEnded, CallStarted, Caught, MailTime, Observation
+from greenworker.base.observations import CallEnded, CallStarted, Caught, MailTime, Observation, Swallowed
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
@@ -121,10 +121,11 @@ class ConcurrencyPolicy:
                 self._set_mail_server(task, run.mail_server)
         elif isinstance(seen, Caught):
             run.caught = seen.kind
-        elif seen.is_retry:
-            run.has_retried = True
-        else:
-            run.has_logged_error = True
+        elif isinstance(seen, Swallowed):
+            if seen.is_retry:
+                run.has_retried = True
+            else:
+                run.has_logged_error = True
 
     def _on_call_started(self, task: TaskState, run: Observed, seen: CallStarted, now: float) -> None:
         if len(run.open_calls) >= MAX_OPEN_CALLS:

@@ -15,6 +15,7 @@ from greenworker.app.generics import Returned_co
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
 from greenworker.app.remote.control import Control
 from greenworker.app.typed import typed_call_of
+from greenworker.base.observations import report_result_wait
 from greenworker.base.records import record
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta, encode_meta
@@ -132,6 +133,8 @@ class AsyncResult(Generic[Returned_co]):
         """
         if self.ignored:
             return None
+        if self._final is None:
+            report_result_wait()
         if on_message is not None:
             self._report_states(timeout, on_message)
         meta = self._final or self._wait(timeout)
@@ -161,6 +164,7 @@ class AsyncResult(Generic[Returned_co]):
         if self.ignored:
             return
         if self._final is None:
+            report_result_wait()
             async with aclosing(afollow(self.app.result_watcher, self.id, timeout)) as states:
                 async for meta in states:
                     if is_final(meta):

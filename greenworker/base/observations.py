@@ -48,7 +48,11 @@ class Caught(NamedTuple):
     kind: str
 
 
-Observation = CallStarted | CallEnded | MailTime | Swallowed | Caught
+class ResultAwaited(NamedTuple):
+    """The run has begun to wait for the result of another task."""
+
+
+Observation = CallStarted | CallEnded | MailTime | Swallowed | Caught | ResultAwaited
 Report = Callable[[Observation], None]
 
 
@@ -64,3 +68,9 @@ def report_swallowed(*, is_retry: bool) -> None:
     """Report a failure that the current run, if there is one, may not raise."""
     if (report := current_report()) is not None:
         report(Swallowed(is_retry))
+
+
+def report_result_wait() -> None:
+    """Report that the current run, if there is one, waits for the result of another task."""
+    if (report := current_report()) is not None:
+        report(ResultAwaited())

@@ -8,6 +8,7 @@ help, it must leave them on the broker. Rules:
   returns the excess. It looks for longer, and more often, while it finds other task names.
 * RabbitMQ and kombu's transports count a returned message as delivered. There the worker never takes more than it
   keeps, which is SHARED_HOLD_TIME of work in a queue that has carried several task names.
+* But tasks that wait for results may be waiting for tasks behind their own backlog, so the worker takes all of that.
 """
 
 from __future__ import annotations
@@ -225,6 +226,8 @@ class LookAhead:
         extra = 0
         for row in held:
             allowance = self._allowance(row, seconds)
+            if row.awaits_results and row.held_by is not SLOT:
+                allowance = max(allowance, MAX_LOOK_AHEAD)
             rooms.append(allowance - row.waiting)
             if row.held_by is not None and row.held_by.looks_ahead:
                 # kombu's transports cannot limit a single queue, so only the total stops its backlog.

@@ -34,7 +34,7 @@ SKIP_INTERVAL = 1.0  # seconds between searches for requests that have expired
 
 
 class Backlog(NamedTuple):
-    """The requests of one task name from one queue. The counts after ``size`` are the name's, from all queues."""
+    """The requests of one task name from one queue. The fields after ``size`` are the name's, from all queues."""
 
     task: str
     queue: str
@@ -45,6 +45,7 @@ class Backlog(NamedTuple):
     running: int
     received: int
     ended: int
+    awaits_results: bool  # its recent runs have waited for the results of other tasks
 
 
 class Suspension(NamedTuple):
@@ -411,4 +412,15 @@ class Scheduler:
 
 def _backlog(stats: TaskStats, queue: str, now: float) -> Backlog:
     task = stats.task
-    return Backlog(task.name, queue, 0, stats.held_by(now), 0.0, 0, task.running, stats.received, stats.ended)
+    return Backlog(
+        task=task.name,
+        queue=queue,
+        waiting=0,
+        held_by=stats.held_by(now),
+        waited=0.0,
+        size=0,
+        running=task.running,
+        received=stats.received,
+        ended=stats.ended,
+        awaits_results=bool(stats.awaits_results),
+    )

@@ -12,7 +12,7 @@ from greenworker.adaptive.database import DatabaseLimit
 from greenworker.adaptive.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
 from greenworker.adaptive.services import TaskState
 from greenworker.base.clock import Clock
-from greenworker.base.observations import Observation
+from greenworker.base.observations import Observation, ResultAwaited
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
@@ -32,6 +32,7 @@ DATABASE_MEMORY = 20  # after this many runs without the database, a task name n
 # A task name counts as meeting a full connection pool of the project until the runs that were running at that time,
 # and this many more, have ended.
 POOL_MEMORY = 20
+RESULT_MEMORY = 20  # the same for a task name that waits for the results of other tasks
 NAME_SHARE = 0.95  # the largest share of the slots that one task name gets with ``concurrency = auto``
 MAX_OBSERVATIONS = 100_000  # bounds the observations from native threads that wait for the hub's thread to apply them
 
@@ -57,6 +58,7 @@ class TaskStats:
         self._wait_at = -math.inf
         self._rate_wait_at = -math.inf
         self._rate_share = 0.0
+        self.awaits_results = 0  # for the look-ahead; counts down with each run: see RESULT_MEMORY
         # For the pacer
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
         self.load = 0.0  # its share of the loop's thread, as of ``load_at``
@@ -220,10 +222,14 @@ class Statistics(Middleware):
     def apply_observations(self) -> None:
         while self._observations:
             run, seen, at = self._observations.popleft()
-            if run.request is not None:
-                if run.observed is None:
-                    run.observed = Observed()
-                self.policy.on_observed(run.stats.task, run.observed, seen, run.request.started_at, at)
+            if run.request is None:
+                continue
+            if isinstance(seen, ResultAwaited):
+                run.stats.awaits_results = RESULT_MEMORY + run.stats.task.running
+                continue
+            if run.observed is None:
+                run.observed = Observed()
+            self.policy.on_observed(run.stats.task, run.observed, seen, run.request.started_at, at)
 
     # --- after a run ------------------------------------------------------------------------------------------------
 
@@ -263,6 +269,8 @@ class Statistics(Middleware):
                 stats.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - stats.database_uses)
             if stats.meets_full_pool:
                 stats.meets_full_pool -= 1
+            if stats.awaits_results:
+                stats.awaits_results -= 1
             time_outside = now - request.started_at - run.database_time
             stats.outside += RUN_WEIGHT * (time_outside - stats.outside)
         else:

@@ -154,6 +154,26 @@ def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScen
     )
 
 
+@pytest.mark.parametrize("task", quick_only(["ask", "ask_in_child"], "ask"))
+@pytest.mark.parametrize("broker", quick_only([*BROKERS, "quorum"], "rabbitmq"))
+def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(open_scene: OpenScene, broker: str, task: str) -> None:
+    """They give up before their limit would grow for runs that do not end."""
+    scene = open_scene(broker, results="redis")
+    scene.send(task, count=150)
+    worker = start(scene, "first", result_backend=scene.results_url)
+    wait_until(lambda: len(scene.ids("answered")) == 150, 60, "all answers", lambda: worker.output[-2_000:])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("task", ["ask", "ask_async"])
+def test_an_own_apps_tasks_get_the_results_of_tasks_behind_their_backlog(open_scene: OpenScene, task: str) -> None:
+    scene = open_scene("rabbitmq", results="redis", worker={"concurrency": "auto"})
+    (scene.folder / "own_app.py").write_text(load_program("scheduling/own_app"))
+    scene.send(task, count=150)
+    (worker,) = scene.start("first", app="own_app:app")
+    wait_until(lambda: len(scene.ids("answered")) == 150, 60, "all answers", lambda: worker.output[-2_000:])
+
+
 @pytest.mark.full
 def test_a_backlog_does_not_reach_the_consumer_timeout(open_scene: OpenScene, rabbitmq: RabbitMQ) -> None:
     scene = open_scene("rabbitmq")

@@ -23,6 +23,7 @@ from typing import Any
 from celery.backends.base import Backend
 from celery.exceptions import Reject, TimeoutError
 
+from greenworker.base.observations import report_result_wait
 from greenworker.protocol.results import READY_STATES
 
 logger = logging.getLogger(__name__)
@@ -199,6 +200,7 @@ class SharedBackend(Backend):  # type: ignore[misc]
         meta = self.get_task_meta(task_id)
         if meta["status"] in READY_STATES:
             return meta
+        report_result_wait()
         with self.listening(task_id) as pause:
             while (remaining := deadline - time.monotonic()) > 0:
                 if on_interval is not None:

@@ -45,3 +45,12 @@ app.task(name="tests.limited_query", bind=True, rate_limit="10/s")(query)
 @app.task(name="tests.light")
 def light():
     note(event="end")
+
+
+def ask():
+    light.delay().get(timeout=25, disable_sync_subtasks=False)
+    note(event="answered")
+
+
+app.task(name="tests.ask")(ask)
+app.task(name="tests.ask_in_child", isolation="process")(ask)
