@@ -28,6 +28,7 @@ def test_resumed_process_dumps_only_the_loop_stack(pool: str) -> None:
 
 
 @in_both
+@pytest.mark.timing  # with less than a tenth of a core, computing looks like being suspended
 def test_suspended_process_is_not_reported_as_holding_gil(pool: str) -> None:
     """The same goes for a process frozen with its container, which receives no signal."""
     printed = run_patched(pool, load_program("held_interpreter/stopped"))
