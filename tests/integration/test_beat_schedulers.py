@@ -46,6 +46,13 @@ def test_worker_sends_entries_of_custom_scheduler(name: str, flags: list[str], t
     assert "ERROR" not in worker.output
 
 
+def test_scheduled_chains_and_groups_run(tmp_path: Path, redis_url: str) -> None:
+    with Worker(tmp_path, arguments=["-B", "-Q", "words"], **project(tmp_path, "workflows", redis_url)) as worker:
+        for text in ("first", "first second", "left", "right"):
+            worker.wait_for_line(rf"said {text}\.", TIMEOUT)
+    assert "ERROR" not in worker.output
+
+
 def test_embedded_beat_can_use_a_database_that_was_used_at_import(tmp_path: Path, redis_url: str) -> None:
     files = {"project.py": load_program("beat_schedulers/django_project")}
     with Worker(tmp_path, app="project", files=files, environ={"BROKER": redis_url}, arguments=["-B"]) as worker:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import pwd
 import re
 import stat
 from pathlib import Path
 
+import pytest
 from celery import Celery
 
+from tests.support.greenproc import run_python
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.worker import Worker, run
@@ -47,6 +51,16 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
     assert "tasks run at once" not in log
     assert "No effect here: worker_state_db" in log
     assert "max_memory_per_child applies only to tasks in child processes" not in log
+
+
+@pytest.mark.parametrize("group", ["", "1"])
+def test_uid_and_gid_give_up_root_for_good(group: str) -> None:
+    """Without a worker, because the other user may not be able to read this checkout."""
+    nobody = pwd.getpwnam("nobody")
+    first, second = run_python(load_program("celery_project_flags/switch_user"), "nobody", group).splitlines()
+    assert "only root can switch users" in second
+    gid = int(group or nobody.pw_gid)
+    assert first == (f"{(nobody.pw_uid,) * 3} {(gid,) * 3} {[gid]}" if os.getuid() == 0 else second)
 
 
 def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ Limits:
 * The tracer notices a greenlet switch only at the next call or return, so the few lines in between may count for the
   wrong file.
 * Tracing makes code slower and adds a thread to each process, so a test that measures time, memory or threads may fail.
+  So may the tests of how eventlet's slots are reused, and the test of the pytest plugin.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ import atexit
 import os
 import posix
 import sys
+import time
 from collections.abc import Callable
+from functools import partial
 from importlib.machinery import BuiltinImporter, ModuleSpec, PathFinder
-from time import sleep  # bound before the monkey-patching
 from types import ModuleType
 from typing import Any
 
@@ -39,6 +41,7 @@ PACKAGE = os.path.realpath(f"{os.path.realpath(__file__)}/../../../greenworker")
 
 _DO_NOTHING = tuple  # the tracer calls this twice for each call in the package, where a lambda would be slow
 _start_untraced_thread = _thread.start_new_thread
+_sleep = partial(time.sleep)  # the unpatched one; the worker would warn of a module that holds it directly
 
 
 def start() -> None:
@@ -60,7 +63,7 @@ def start() -> None:
 def wait_until_saved() -> None:
     """If coverage is being measured, give other processes the time to save. Call this before killing them."""
     if RECORDS_VARIABLE in os.environ:
-        sleep(2 * SAVE_INTERVAL)
+        _sleep(2 * SAVE_INTERVAL)
 
 
 class Recorder:
@@ -150,7 +153,7 @@ class Recorder:
 
     def _save_forever(self) -> None:
         while True:
-            sleep(SAVE_INTERVAL)
+            _sleep(SAVE_INTERVAL)
             self.save()
 
     def save(self) -> None:

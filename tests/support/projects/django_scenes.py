@@ -512,6 +512,17 @@ def sessions_that_the_server_has_ended_are_replaced() -> None:
     assert as_task(lambda: evaluate("pg_backend_pid()")) != pid
 
 
+def a_health_check_between_queries_keeps_no_connection() -> None:
+    def check(pause: Callable[[], None]) -> None:
+        Order.objects.count()
+        assert connection.is_usable()
+        pause()
+
+    share(REFUSED)
+    with others(check):
+        assert not is_refused()
+
+
 @mock.patch.object(database_pool, "MAX_IDLE", 0.0)
 def idle_sessions_are_closed() -> None:
     share(TIMEOUT)
@@ -616,6 +627,7 @@ SCENES = [
     an_error_within_a_query,
     green_threads_that_end_without_closing,
     always_shares_after_raw_sql,
+    a_health_check_between_queries_keeps_no_connection,
 ]
 if not HAS_OWN_POOL:
     SCENES += [
