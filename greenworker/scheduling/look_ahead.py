@@ -8,7 +8,7 @@ help, it must leave them on the broker. Rules:
   returns the excess. It looks for longer, and more often, while it finds other task names.
 * RabbitMQ and kombu's transports count a returned message as delivered. There the worker never takes more than it
   keeps, which is SHARED_HOLD_TIME of work in a queue that has carried several task names.
-* But tasks that wait for results may be waiting for tasks behind their own backlog, so the worker takes all of that.
+* But if tasks wait for results and none finishes, their subtasks may be behind the backlog. The worker then takes it.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ MIN_PAUSE = 1.0  # seconds between two looks; it doubles after each that has fou
 MAX_PAUSE = 10.0
 URGENT_INTERVAL = 1.0  # seconds without a delivery, after which one message makes room for a more urgent one
 REPUBLISH_AFTER = 300.0  # seconds with too many messages; RabbitMQ's consumer_timeout is 30 minutes
+STALL_TIME = 2.0  # seconds without a finished run, after which tasks that wait for results count as stalled
 SAMPLE_INTERVAL = 1.0  # seconds between samples of the ended runs, and the shortest period for a rate
 
 
@@ -68,6 +69,7 @@ class HeldQueue:
 
     delivered_at: float
     crowding: set[str] = field(default_factory=set)  # the task names that the worker has had too many of
+    stalled: set[str] = field(default_factory=set)  # the task names that have stalled while waiting for results
     excess_since: float | None = None
     found_at: float = -math.inf  # when a task of another name last arrived
     pause: float = 0.0
@@ -226,7 +228,9 @@ class LookAhead:
         extra = 0
         for row in held:
             allowance = self._allowance(row, seconds)
-            if row.awaits_results and row.held_by is not SLOT:
+            if self._is_stalled(row):
+                state.stalled.add(row.task)  # for the rest of this backlog, or each new subtask would stall it again
+            if row.task in state.stalled:
                 allowance = max(allowance, MAX_LOOK_AHEAD)
             rooms.append(allowance - row.waiting)
             if row.held_by is not None and row.held_by.looks_ahead:
@@ -238,6 +242,13 @@ class LookAhead:
             self._republish_excess(state, held, plan)
         others = sum(arrivals.values()) - sum(arrivals[row.task] for row in held)
         return _room(rooms, others)
+
+    def _is_stalled(self, row: Backlog) -> bool:
+        """Return whether a name's tasks wait for results, none has finished lately, and a subtask would get a slot."""
+        if not row.awaits_results or row.held_by is SLOT or row.waited < STALL_TIME:
+            return False
+        earlier = [ended for at, ended in self._ended if at <= self._now - STALL_TIME]
+        return bool(earlier) and earlier[-1].get(row.task, 0) == row.ended
 
     def _republish_excess(self, state: HeldQueue, held: Sequence[Backlog], plan: Plan) -> None:
         allowances = {row: self._allowance(row, SHARED_HOLD_TIME) for row in held}

@@ -32,7 +32,8 @@ DATABASE_MEMORY = 20  # after this many runs without the database, a task name n
 # A task name counts as meeting a full connection pool of the project until the runs that were running at that time,
 # and this many more, have ended.
 POOL_MEMORY = 20
-RESULT_MEMORY = 20  # the same for a task name that waits for the results of other tasks
+# A task name counts as waiting for other tasks' results until its running tasks, and this many more, have ended.
+RESULT_MEMORY = 20
 NAME_SHARE = 0.95  # the largest share of the slots that one task name gets with ``concurrency = auto``
 MAX_OBSERVATIONS = 100_000  # bounds the observations from native threads that wait for the hub's thread to apply them
 

@@ -165,6 +165,16 @@ def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(open_scene: Ope
 
 
 @pytest.mark.full
+@pytest.mark.timing  # a stall of the machine looks like one of the tasks
+def test_tasks_whose_subtasks_run_elsewhere_leave_their_backlog_on_the_broker(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq", results="redis")
+    start(scene, "first", result_backend=scene.results_url)
+    scene.send("ask_elsewhere", count=BACKLOG)
+    wait_until(lambda: len(scene.ids("answered")) >= 80, 60)
+    assert scene.waiting() > BACKLOG / 2
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("task", ["ask", "ask_async"])
 def test_an_own_apps_tasks_get_the_results_of_tasks_behind_their_backlog(open_scene: OpenScene, task: str) -> None:
     scene = open_scene("rabbitmq", results="redis", worker={"concurrency": "auto"})

@@ -52,5 +52,12 @@ def ask():
     note(event="answered")
 
 
+@app.task(name="tests.ask_elsewhere")
+def ask_elsewhere():
+    """The pool lets only ten of its subtasks finish in a second."""
+    app.send_task("tests.query", [0.4], queue="urgent").get(timeout=25, disable_sync_subtasks=False)
+    note(event="answered")
+
+
 app.task(name="tests.ask")(ask)
 app.task(name="tests.ask_in_child", isolation="process")(ask)
