@@ -43,6 +43,7 @@ from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
+from greenworker.settings.baseline import baseline_of
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
@@ -51,7 +52,6 @@ from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
-from greenworker.worker.isolation import MAX_PREFORK_CONCURRENCY
 from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
 
@@ -174,11 +174,10 @@ def _check_database_sharing(settings: Settings) -> None:
 
 def _prefork_connections(settings: Settings) -> int:
     """Return how many connections prefork would open for this process's share of ``-c``, or 0 if that is no guide."""
-    worker = settings.worker
-    is_prefork_sized = worker.slots.maximum * (worker.processes or 1) <= MAX_PREFORK_CONCURRENCY
-    if not is_prefork_sized or not settings.origin("worker", "database_connections").is_default:
+    baseline = baseline_of(settings)
+    if not baseline.is_prefork_sized or not settings.origin("worker", "database_connections").is_default:
         return 0
-    return worker.slots.maximum
+    return baseline.concurrency
 
 
 def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:

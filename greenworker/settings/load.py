@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NoReturn, TextIO
@@ -17,6 +18,7 @@ import configargparse
 from greenworker.errors import SettingsError
 from greenworker.settings import checks, table
 from greenworker.settings.ini import SourceFile, read_files, read_ini
+from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.sources import (
     RawValue,
@@ -61,7 +63,17 @@ def load_settings(
     problems += checks.find_problems(settings, effective, {name for name, _ in invalid})
     if problems:
         raise SettingsError([str(problem) for problem in sorted(set(problems))])
-    return with_urls(settings, environ)
+    return with_urls(_with_implied_concurrency(settings), environ)
+
+
+def _with_implied_concurrency(settings: Settings) -> Settings:
+    """Select ``concurrency = auto`` if only ``min_concurrency`` is set."""
+    worker = settings.worker
+    if worker.min_concurrency is None or not settings.origin("worker", "concurrency").is_default:
+        return settings
+    origins = {**settings.origins, ("worker", "concurrency"): settings.origin("worker", "min_concurrency")}
+    worker = replace(worker, concurrency=AutoSlots(worker.concurrency))
+    return replace(settings, worker=worker, origins=MappingProxyType(origins))
 
 
 def _gather(

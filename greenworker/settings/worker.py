@@ -99,6 +99,14 @@ class WorkerSettings:
         "core, grows while runs succeed, and shrinks if they fail or slow down. See docs/explanation/concurrency.md.",
         flags=("-c", "--concurrency"),
     )
+    min_concurrency: int | None = optional(
+        Integer(1, 1_000),
+        "Number of tasks at once that you know to be safe, such as the -c of your prefork worker. While fewer run in "
+        "all, no limit of concurrency = auto holds a task. It selects auto, also over a Celery project's "
+        "worker_concurrency, and provides as many child processes and database connections as -c would.",
+        flags=("--min-concurrency",),
+        default_note="one per core",
+    )
     memory_budget: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
         "The memory that the worker may use in total, counting its child processes and the programs that tasks start. "
@@ -117,8 +125,8 @@ class WorkerSettings:
     processes: int | None = optional(
         ProcessCount(1, 256),
         "Number of worker processes, to use more cores. A supervisor starts them, replaces any that exit, and restarts "
-        "them one by one on HUP. concurrency, autoscale, children, prefetch_bytes, database_connections and task "
-        "limits are totals across all processes.",
+        "them one by one on HUP. concurrency, min_concurrency, autoscale, children, prefetch_bytes, "
+        "database_connections and task limits are totals across all processes.",
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
     )

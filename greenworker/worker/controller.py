@@ -41,6 +41,7 @@ from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
+from greenworker.settings.baseline import baseline_of
 from greenworker.signals import (
     worker_init,
     worker_process_init,
@@ -178,7 +179,9 @@ class WorkController:
         http = settings.http
         self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)
-        self.isolation = Isolation(app, settings, self.ledger, self.restart, may_fork=make_fork_server is not None)
+        self.baseline = baseline_of(settings)
+        may_fork = make_fork_server is not None
+        self.isolation = Isolation(app, settings, self.baseline, self.ledger, self.restart, may_fork=may_fork)
         self.settings = self.isolation.settings
         if make_fork_server is not None and self.isolation.needs_server:
             self.isolation.server = make_fork_server(self)

@@ -68,10 +68,10 @@ from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings import Settings
+from greenworker.settings.baseline import has_fixed_concurrency
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
-from greenworker.worker.isolation import has_prefork_concurrency
 from greenworker.worker.limits import WorkerLimits
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
 from greenworker.worker.service_file import ServiceFile
@@ -149,7 +149,7 @@ class Execution:
         self._statistics = make_statistics(worker, self._is_limited)
         self.database_gate: DatabaseGate | None = None
         if worker.capabilities.green:
-            takes_turns = not has_prefork_concurrency(worker.settings)  # the project ran that many at once in prefork
+            takes_turns = not (worker.baseline.is_prefork_sized and has_fixed_concurrency(worker.settings))
             self.database_gate = DatabaseGate(
                 self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns
             )

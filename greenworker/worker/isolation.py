@@ -23,6 +23,7 @@ from greenworker.isolation.profiles import ProfileFile, isolation_modes, process
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
+from greenworker.settings.baseline import Baseline, has_fixed_concurrency
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -34,7 +35,6 @@ if TYPE_CHECKING:  # imported where they are used, because a worker with only gr
     from greenworker.scheduling.gates.child import ChildGate
 
 CHILDREN_PER_CPU = 4
-MAX_PREFORK_CONCURRENCY = 64  # a larger -c is meant for green threads
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
 CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 
@@ -46,14 +46,21 @@ class Isolation:
     """
 
     def __init__(
-        self, app: App, settings: Settings, ledger: Ledger, restart: Callable[[], None], *, may_fork: bool
+        self,
+        app: App,
+        settings: Settings,
+        baseline: Baseline,
+        ledger: Ledger,
+        restart: Callable[[], None],
+        *,
+        may_fork: bool,
     ) -> None:
         """Without ``may_fork``, all tasks run in the worker."""
         self.modes = isolation_modes(app) if may_fork else {}
         self.in_worker = set(self.modes.values()) != {PROCESS}
         self.needs_server = bool(set(self.modes.values()) - {GREEN})
         self.server: ForkServer | None = None  # set by the controller
-        if not self.in_worker and not _has_concurrency(settings):
+        if not self.in_worker and not has_fixed_concurrency(settings):
             slots = _max_children(settings)
             if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
                 slots = AutoSlots(slots)
@@ -62,7 +69,7 @@ class Isolation:
         self._app = app
         self._ledger = ledger
         self._restart = restart
-        self._prefork_children = _prefork_children(settings)
+        self._prefork_children = _prefork_children(settings, baseline)
         self._gate: ChildGate | None = None
 
     def make_gate(
@@ -123,7 +130,7 @@ class Isolation:
         children = _max_children(settings)
         if settings.worker.children is not None:
             return limits(lambda: children, None)
-        if settings.task.isolation == PROCESS and _has_concurrency(settings):
+        if settings.task.isolation == PROCESS and has_fixed_concurrency(settings):
             return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
         cpus = _share(cpu_count(), settings)
         if not self._prefork_children:
@@ -166,18 +173,6 @@ class Isolation:
         return f"up to {self._prefork_children or self.info()['max_children']}, for {tasks}"
 
 
-def has_prefork_concurrency(settings: Settings) -> bool:
-    """Return whether the concurrency is a number that prefork could have had too."""
-    total = settings.worker.slots.maximum * (settings.worker.processes or 1)
-    return _has_concurrency(settings) and total <= MAX_PREFORK_CONCURRENCY
-
-
-def _has_concurrency(settings: Settings) -> bool:
-    worker = settings.worker
-    is_number = not (settings.origin("worker", "concurrency").is_default or isinstance(worker.concurrency, AutoSlots))
-    return worker.autoscale is not None or is_number
-
-
 def _max_children(settings: Settings) -> int:
     default = CHILDREN_PER_CPU * cpu_count()
     if uses_django():  # each child may hold a connection
@@ -185,12 +180,12 @@ def _max_children(settings: Settings) -> int:
     return _share(settings.worker.children or default, settings)
 
 
-def _prefork_children(settings: Settings) -> int:
+def _prefork_children(settings: Settings, baseline: Baseline) -> int:
     """Return the number of children that a prefork-sized ``-c`` allows, or 0 if that does not raise the default."""
     worker = settings.worker
-    if worker.children is not None or settings.task.isolation == PROCESS or not has_prefork_concurrency(settings):
+    if worker.children is not None or settings.task.isolation == PROCESS or not baseline.is_prefork_sized:
         return 0
-    children = worker.slots.maximum
+    children = baseline.concurrency
     if uses_django() and not settings.origin("worker", "database_connections").is_default:
         children = min(children, _share(_connection_share(settings), settings))
     return children if children > _max_children(settings) else 0

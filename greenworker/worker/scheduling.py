@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
-from greenworker.base.resources import cpu_count, default_memory_budget
+from greenworker.base.resources import default_memory_budget
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.broker.drivers import driver_class_for
 from greenworker.scheduling.pacer import LoopPacer, Pacer, StartBatch
@@ -32,7 +32,7 @@ def make_statistics(worker: WorkController, has_max_running: Callable[[str], boo
 
     is_adaptive = is_green and settings.has_auto_concurrency
     policy = ConcurrencyPolicy(
-        floor=max(1, cpu_count() // (settings.processes or 1)) if is_adaptive else None,
+        floor=worker.baseline.concurrency if is_adaptive else None,
         memory_budget=settings.memory_budget or default_memory_budget(),
         clock_offset=worker.clock.utcnow().timestamp() - worker.clock.monotonic(),
         has_max_running=has_max_running,
