@@ -1,6 +1,6 @@
 """What is observed inside a run, and how it reaches the pool. ``execution/observer`` has the hooks.
 
-A child process sends each observation to its worker. A host is ``name:port``: nothing else of a call is kept.
+A child process sends each observation to its worker. A host is ``name:port``. No URL or credential is kept.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from greenworker.base.current import current_run
 
 CONNECTION_REFUSED = "connection refused"
 TOO_MANY_REQUESTS = "HTTP 429"
+RATE_LIMITS = frozenset({TOO_MANY_REQUESTS, "HTTP 403"})  # a 403 is a refusal only if its headers show a rate limit
 
 
 class CallStarted(NamedTuple):
@@ -22,11 +23,17 @@ class CallStarted(NamedTuple):
 
 
 class CallEnded(NamedTuple):
-    """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503". ``retry_after`` is in seconds."""
+    """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503". ``retry_after`` is in seconds.
+
+    ``account`` is a salted 64-bit hash of the request's credential, or 0 if it had none. ``is_error`` marks a status of
+    500 or more that is no refusal.
+    """
 
     number: int
     refusal: str = ""
     retry_after: float | None = None
+    account: int = 0
+    is_error: bool = False
 
 
 class MailTime(NamedTuple):
