@@ -8,6 +8,10 @@ from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 
 MAX_PREFORK_CONCURRENCY = 64  # a larger -c is meant for green threads
+CELERY_PREFETCH_MULTIPLIER = 4
+PREFORK = "prefork"
+PATCHED_POOLS = ("gevent", "eventlet")
+THREAD_POOLS = (*PATCHED_POOLS, "threads")
 
 
 @record
@@ -17,19 +21,66 @@ class Baseline:
     concurrency: int  # the tasks at once that are known to be safe: -c, --min-concurrency, or one per core
     is_given: bool  # the operator or the project has chosen that number
     is_prefork_sized: bool  # it is given, and prefork could have run as many processes
+    pool: str | None  # the pool that Celery would use, or None if the app is not a Celery project
+    tasks_at_once: int  # what Celery would run: ``concurrency``, but one per core if that is too large for prefork
+    messages: int  # the unacknowledged messages that Celery would hold
+
+    @property
+    def is_prefork(self) -> bool:
+        """Whether this is a Celery project whose tasks would each have a process to themselves."""
+        return self.pool == PREFORK
+
+    @property
+    def is_threaded(self) -> bool:
+        """Whether Celery would run all tasks side by side in one process, on green or native threads."""
+        return self.pool in THREAD_POOLS
+
+    @property
+    def is_patched(self) -> bool:
+        """Whether Celery would run the tasks on green threads."""
+        return self.pool in PATCHED_POOLS
+
+    @property
+    def processes(self) -> int:
+        """The number of processes in which Celery would run tasks."""
+        return self.tasks_at_once if self.is_prefork else 1
 
 
 def baseline_of(settings: Settings) -> Baseline:
     """Return the baseline of a worker process, from settings that are already reduced to its share."""
-    worker = settings.worker
-    processes = worker.processes or 1
-    if has_fixed_concurrency(settings):
-        concurrency = worker.slots.maximum
-    elif worker.min_concurrency is not None:
-        concurrency = worker.min_concurrency
+    processes = settings.worker.processes or 1
+    cores = max(1, cpu_count() // processes)
+    given = _given_concurrency(settings)
+    concurrency = given or cores
+    is_prefork_sized = given is not None and given * processes <= MAX_PREFORK_CONCURRENCY
+    if settings.celery_pool == "solo":
+        tasks_at_once = 1
+    elif is_prefork_sized or settings.celery_pool in THREAD_POOLS:
+        tasks_at_once = concurrency
     else:
-        return Baseline(max(1, cpu_count() // processes), is_given=False, is_prefork_sized=False)
-    return Baseline(concurrency, is_given=True, is_prefork_sized=concurrency * processes <= MAX_PREFORK_CONCURRENCY)
+        tasks_at_once = cores
+    return Baseline(
+        concurrency=concurrency,
+        is_given=given is not None,
+        is_prefork_sized=is_prefork_sized,
+        pool=settings.celery_pool,
+        tasks_at_once=tasks_at_once,
+        messages=int(tasks_at_once * _prefetch_multiplier(settings)),
+    )
+
+
+def _given_concurrency(settings: Settings) -> int | None:
+    if has_fixed_concurrency(settings):
+        return settings.worker.slots.maximum
+    return settings.worker.min_concurrency
+
+
+def _prefetch_multiplier(settings: Settings) -> float:
+    if settings.worker.disable_prefetch:
+        return 1
+    if settings.origin("worker", "prefetch_multiplier").is_default:
+        return CELERY_PREFETCH_MULTIPLIER
+    return settings.worker.prefetch_multiplier
 
 
 def has_fixed_concurrency(settings: Settings) -> bool:

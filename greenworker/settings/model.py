@@ -506,6 +506,8 @@ class Settings:
     make_kombu: Callable[..., Any] | None = field(default=None, repr=False, compare=False)
     # Not a setting: the project's TLS options for Redis that [broker] has no key for (ConnectionOptions.redis_tls).
     redis_tls: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+    # Not a setting: the pool that Celery's own worker would use, or None if the app is not a Celery project.
+    celery_pool: str | None = field(default=None, repr=False, compare=False)
 
     def origin(self, section: str, key: str) -> Origin:
         """Return the origin of ``[section] key``. The section of a queue is ``queue NAME``."""

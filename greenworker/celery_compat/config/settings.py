@@ -18,6 +18,7 @@ from greenworker.base.records import record
 from greenworker.celery_compat.config import conf, servers
 from greenworker.celery_compat.config.queues import with_queues
 from greenworker.errors import SettingsError
+from greenworker.settings.baseline import PREFORK
 from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.kinds import AutoSlots, ValueKind
 from greenworker.settings.model import Origin, Settings
@@ -260,7 +261,8 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     merged.problems += _unsupported_classes(project)
     merged.put_default("task", "acks_late")
     merged.put_default("worker", "max_depth")
-    if _expects_prefork(merged, project):
+    merged.settings = replace(merged.settings, celery_pool=_celery_pool(merged, project))
+    if merged.settings.celery_pool == PREFORK:  # the tasks were written for processes
         merged.put_default("task", "isolation")
     for mapping in MAPPED:
         value = project.get(mapping.name, conf.UNSET)
@@ -289,9 +291,12 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     return merged.result()
 
 
-def _expects_prefork(merged: _Merged, project: Any) -> bool:
-    """Return whether Celery would use its prefork pool, which means that the tasks were written for processes."""
-    return merged.is_unset("worker", "pool") and pool_name(project.get("worker_pool") or "prefork") in PROCESS_POOLS
+def _celery_pool(merged: _Merged, project: Any) -> str:
+    """Return the name of the pool that Celery would use."""
+    if not merged.is_unset("worker", "pool"):
+        return merged.settings.worker.pool
+    name = pool_name(project.get("worker_pool") or PREFORK)
+    return PREFORK if name in PROCESS_POOLS else name
 
 
 def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
