@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.cli.order import command_first
-from greenworker.service.agents import keep_patched_modules, postpone_agents, start_agents
+from greenworker.integrations.apm import keep_patched_modules, postpone_agents, start_agents
 from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:

@@ -30,8 +30,8 @@ from greenworker.celery_compat.signals import WorkerSignals, set_up_project_logg
 from greenworker.celery_compat.speedups import install_shortcuts
 from greenworker.celery_compat.tasks import wrap_task
 from greenworker.celery_compat.versions import reason_for_fallback
+from greenworker.integrations.apm import connect_new_relic
 from greenworker.results.store import NullResults
-from greenworker.service.agents import connect_new_relic
 from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings

@@ -12,8 +12,8 @@ from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.green.fork_watch import FORK, TERMINAL
+from greenworker.integrations.django.connections import advice_for
 from greenworker.isolation.profiles import FAILURES, LEAK, LONG_BLOCK, PINS, SHARED_STATE, blocks_heavily
-from greenworker.middleware.django_connections import advice_for
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``

@@ -35,7 +35,7 @@ from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
-from greenworker.green.roots.contexts import install_lazy_roots
+from greenworker.integrations.certificates.contexts import install_lazy_roots
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
@@ -133,7 +133,7 @@ def _run(
         make_fork_server=partial(_make_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
     if uses_django():  # after the fork server has started: its children use plain connections
-        from greenworker.middleware.django_connections import share_connections  # lazy: only Django projects need it
+        from greenworker.integrations.django.connections import share_connections  # lazy: only Django projects need it
 
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
         database = share_connections(
@@ -167,7 +167,7 @@ def _run(
 
 def _check_database_sharing(settings: Settings) -> None:
     if uses_django():
-        from greenworker.middleware.django_connections import check_sharing  # lazy: only Django projects need it
+        from greenworker.integrations.django.connections import check_sharing  # lazy: only Django projects need it
 
         check_sharing(settings.worker.share_database_connections)
 

@@ -35,7 +35,7 @@ def facts(node: Node) -> dict[str, Any]:
 def _unshared_databases() -> dict[str, str]:
     if not uses_django():
         return {}
-    from greenworker.middleware.django_connections import session_touchers  # lazy: only Django projects need it
+    from greenworker.integrations.django.connections import session_touchers  # lazy: only Django projects need it
 
     return session_touchers()
 

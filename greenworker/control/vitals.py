@@ -45,10 +45,8 @@ MAX_STACK_NAMES, MAX_STACKS = 10, 20  # names whose stacks are read, and stacks 
 
 # The paths of code that waits for a connection, and for a query
 _WAITS = {
-    "pool": re.compile(r"/database_pool\.py|/libraries/pools\.py|/sqlalchemy/pool/|/psycopg_pool/"),
-    "database": re.compile(
-        r"/django/db/backends/|/sqlalchemy/engine/|/psycopg|/libraries/postgres|/pymysql/|/MySQLdb/"
-    ),
+    "pool": re.compile(r"/database_pool\.py|/integrations/pools\.py|/sqlalchemy/pool/|/psycopg_pool/"),
+    "database": re.compile(r"/django/db/backends/|/sqlalchemy/engine/|/psycopg|/pymysql/|/MySQLdb/"),
 }
 _NOT_THE_TASK = (f"{Path(greenworker.__file__).parent}/", "-packages/celery/")
 _STANDARD_LIBRARY = f"{Path(heapq.__file__).parent}/"  # importing sysconfig would take 160 KB

@@ -27,15 +27,15 @@ PATCHED_MODULES = (
     "_thread", "os", "queue", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time",
 )  # fmt: skip
 
-# A library's module, and the function in ``green/libraries`` that patches it.
+# A library's module, and the function in ``integrations`` that patches it.
 PATCHED_LIBRARIES = {
-    "psycopg2": "postgres:install",
-    "psycopg": "transactions:patch_psycopg",
+    "psycopg2": "psycopg2:install",
+    "psycopg": "drivers.transactions:patch_psycopg",
     "MySQLdb.connections": "mysql:install",
     "sqlite3": "sqlite:install",
-    "grpc": "grpcio:install",
+    "grpc": "grpc:install",
     "sqlalchemy": "pools:patch_sqlalchemy",
-    "sqlalchemy.orm": "checkouts:track_scoped_sessions",
+    "sqlalchemy.orm": "sqlalchemy.checkouts:track_scoped_sessions",
     "redis": "pools:patch_redis",
 }
 
@@ -239,7 +239,7 @@ def _standard_queues() -> Iterator[None]:
 
 
 def _patch_eventlet() -> list[PatchFinding]:
-    """Patch with eventlet, but without its wait callback for psycopg2: see ``libraries/postgres``."""
+    """Patch with eventlet, but without its wait callback for psycopg2: see ``integrations/psycopg2``."""
     import ssl
     import threading
     import warnings
@@ -299,10 +299,10 @@ def _patch_libraries(pool: str) -> None:
         from pkgutil import resolve_name
 
         from greenworker.green.backends import get_backend
-        from greenworker.green.libraries.threads import DriverThreads
+        from greenworker.integrations.drivers.threads import DriverThreads
 
         try:
-            resolve_name(f"greenworker.green.libraries.{ours}")(DriverThreads(get_backend(pool), hub_thread))
+            resolve_name(f"greenworker.integrations.{ours}")(DriverThreads(get_backend(pool), hub_thread))
         except (ImportError, AttributeError) as exc:  # an unknown version, or the project's own module of that name
             logging.getLogger(__name__).warning(
                 "Cannot adapt %s to green threads (%s): give the tasks that use it isolation = process", theirs, exc

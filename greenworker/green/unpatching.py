@@ -29,7 +29,14 @@ from typing import Any, NamedTuple
 
 MISSING: Any = object()
 # Modules that mean the green version of whatever they refer to. The last two are eventlet's copies of other modules.
-GREEN_MODULES = ("gevent.", "eventlet.", "greenworker.green.", "__patched_module_", "__original_module_")
+GREEN_MODULES = (
+    "gevent.",
+    "eventlet.",
+    "greenworker.green.",
+    "greenworker.integrations.",
+    "__patched_module_",
+    "__original_module_",
+)
 # What was built on these replacements works in native threads too. Thread-locals hold values that were set at startup.
 KEPT_CLASSES = ("local", "_local", "RLock", "SimpleQueue")
 LOCK_TYPES = ("lock", "RLock", "_RLock", "Lock", "LockType")

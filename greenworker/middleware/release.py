@@ -31,7 +31,7 @@ from greenworker.errors import SettingsError
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
-from greenworker.middleware.django_caches import on_cache_created
+from greenworker.integrations.django.caches import on_cache_created
 from greenworker.pool.base import Run
 from greenworker.settings.model import Settings
 
@@ -77,12 +77,12 @@ class DjangoRelease(AsyncRelease):
     """Closes the current thread's database connections and caches, as Celery does after each task.
 
     ``django.db.close_old_connections`` is not enough: it keeps connections for CONN_MAX_AGE seconds, one per slot. In a
-    worker, closing a connection returns it to the pool (``django_connections``).
+    worker, closing a connection returns it to the pool (``connections``).
     """
 
     def __init__(self, *, keep_connections: bool = False) -> None:
         """With ``keep_connections``, it closes only those that the next task could not use."""
-        from greenworker.middleware.django_connections import session_reused  # lazy: only Django projects need it
+        from greenworker.integrations.django.connections import session_reused  # lazy: only Django projects need it
 
         tuple(importlib.import_module("django.db").connections)  # fail at startup if Django's settings are missing
         super().__init__(self._in_own_thread, close_broken_connections if keep_connections else self._close)
@@ -161,7 +161,7 @@ class Releases(Middleware):
         self._django_use = named[0][1].use if len(named) == 1 and isinstance(named[0][1], DjangoRelease) else None
         self._checkouts: Any = None
         if "sqlalchemy.orm" in sys.modules:  # if only a task imports it, the garbage collector finds its sessions
-            from greenworker.green.libraries.checkouts import Checkouts
+            from greenworker.integrations.sqlalchemy.checkouts import Checkouts
 
             self._checkouts = Checkouts
 

@@ -35,7 +35,6 @@ from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
-from greenworker.execution.observer import observe_calls
 from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
@@ -43,6 +42,8 @@ from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
+from greenworker.integrations.calls.observer import observe_calls
+from greenworker.integrations.django.caches import reuse_cache_connections
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
     Job,
@@ -54,7 +55,6 @@ from greenworker.isolation.channel import (
     frame,
 )
 from greenworker.isolation.fork_server import ForkServer, flush_streams
-from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import uses_django, worker_releases
 from greenworker.middleware.start_context import StartContext

@@ -37,15 +37,15 @@ from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Middleware, MiddlewareStack
-from greenworker.execution.observer import observe_calls
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.integrations.calls.observer import observe_calls
+from greenworker.integrations.django.caches import reuse_cache_connections
 from greenworker.isolation.profiles import SHARED_STATE
-from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.middleware.project import ProjectMiddleware, project_middleware

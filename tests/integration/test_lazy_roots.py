@@ -11,7 +11,7 @@ from typing import Any
 import certifi
 import pytest
 
-from greenworker.green.roots.bundles import split_bundle
+from greenworker.integrations.certificates.bundles import split_bundle
 from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates, trust
 from tests.support.greenproc import run_python

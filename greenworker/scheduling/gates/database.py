@@ -28,7 +28,7 @@ POOL_DIVISOR = 4  # near the size of a pool, a batch has one task of a name, plu
 
 
 class Connections(Protocol):
-    """See DatabasePool in middleware/database_pool."""
+    """See DatabasePool in integrations/django/database_pool."""
 
     def free_permits(self) -> int: ...
 

@@ -11,7 +11,7 @@ from django.conf import settings
 
 from greenworker.base.current import CURRENT
 from greenworker.green.backends import get_backend
-from greenworker.middleware.django_connections import share_connections
+from greenworker.integrations.django.connections import share_connections
 from greenworker.pool.slots import JobRun
 from tests.programs.libraries.common import concurrently
 from tests.support.patched import POOL

@@ -6,7 +6,7 @@ import time
 import redis
 import sqlalchemy
 
-from greenworker.green.libraries import pools
+from greenworker.integrations import pools
 from tests.programs.libraries.common import concurrently, raises
 
 URL, TIMEOUT = sys.argv[1], 2.0

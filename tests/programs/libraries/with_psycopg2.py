@@ -114,7 +114,7 @@ def time_limit():
 
 def time_limit_with_a_silent_server():
     """The proxy runs in the hub, which the request to cancel must not block."""
-    from greenworker.green.libraries import threads
+    from greenworker.integrations.drivers import threads
 
     threads.CANCEL_TIMEOUT, before = 0.2, threads.CANCEL_TIMEOUT
     with Proxy(psycopg2.connect(URL).info.port) as proxy:

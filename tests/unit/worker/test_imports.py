@@ -16,7 +16,7 @@ WHERE_NEEDED = (
     "greenworker.beat.scheduler",
     "greenworker.broker.redis.limits",
     "greenworker.isolation.placement",
-    "greenworker.middleware.django_connections",
+    "greenworker.integrations.django.connections",
     "hashlib",
     "http.client",
     "redis",

@@ -16,9 +16,9 @@ from typing import Any
 import psycopg2
 from psycopg2 import extensions
 
-from greenworker.green.libraries.subclasses import with_base
-from greenworker.green.libraries.threads import DriverThreads, Session, in_session
-from greenworker.green.libraries.transactions import is_open
+from greenworker.integrations.drivers.subclasses import with_base
+from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
+from greenworker.integrations.drivers.transactions import is_open
 
 COPY_ROWS = 100  # rows that COPY TO hands to the hub at a time
 

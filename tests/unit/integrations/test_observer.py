@@ -9,7 +9,7 @@ from celery.utils.dispatch import Signal
 
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Swallowed
-from greenworker.execution import observer
+from greenworker.integrations.calls import observer
 
 
 def install(monkeypatch, transport):

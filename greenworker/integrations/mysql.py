@@ -11,7 +11,7 @@ from MySQLdb import OperationalError
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
-from greenworker.green.libraries.threads import DriverThreads, Session, in_session
+from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 
 
 class MySQLSession(Session):

@@ -16,9 +16,9 @@ from functools import partial, wraps
 from itertools import chain, islice
 from typing import Any
 
-from greenworker.green.libraries.subclasses import with_base
-from greenworker.green.libraries.threads import DriverThreads
-from greenworker.green.libraries.transactions import TransactionOwner
+from greenworker.integrations.drivers.subclasses import with_base
+from greenworker.integrations.drivers.threads import DriverThreads
+from greenworker.integrations.drivers.transactions import TransactionOwner
 
 MIN_DELAY, MAX_DELAY = 0.001, 0.2  # seconds between attempts
 SPECIAL = re.compile(r"\b(returning|busy_timeout)\b", re.IGNORECASE)

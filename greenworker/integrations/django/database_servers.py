@@ -14,9 +14,9 @@ from collections.abc import Hashable
 from contextlib import closing
 from typing import Any
 
-from greenworker.middleware.database_pool import DatabasePool
+from greenworker.integrations.django.database_pool import DatabasePool
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.middleware.database_servers")  # the released name
 
 STEP = 4  # connections to take per answer; several workers may be told of the same free ones
 GROWTH_INTERVAL = 0.05  # seconds between questions while the limit rises

@@ -36,7 +36,7 @@ from weakref import WeakSet
 
 from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
-from greenworker.middleware.database_pool import (
+from greenworker.integrations.django.database_pool import (
     WAIT_TIMEOUT,
     DatabasePool,
     Permit,
@@ -44,7 +44,7 @@ from greenworker.middleware.database_pool import (
     in_logging_handler,
     warn_from_thread,
 )
-from greenworker.middleware.database_servers import Headroom, is_behind_pooler, kept_connections
+from greenworker.integrations.django.database_servers import Headroom, is_behind_pooler, kept_connections
 from greenworker.settings.kinds import ALWAYS
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 else:
     DatabaseWrapper = object
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.middleware.django_connections")  # the released name
 
 DEFAULT_POOL_SIZE = 4  # psycopg_pool's default size for Django's own pool
 OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one

@@ -34,7 +34,7 @@ from greenworker.base.observations import (
 from greenworker.base.retry_after import parse_retry_after
 from greenworker.green.patching import call_when_imported
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.execution.observer")  # the released name
 
 REFUSING_STATUSES = frozenset({429, 502, 503, 504})
 MAX_HOST_CHARS = 253  # the longest name in DNS

@@ -22,11 +22,11 @@ from typing import Any
 
 from greenworker.green.base import Backend
 from greenworker.green.leftovers import instances_of
-from greenworker.green.libraries.threads import DriverThreads
-from greenworker.green.roots.bundles import split_bundle
-from greenworker.green.roots.directories import Directory, is_plain_capath, load_locations, remove_unused
+from greenworker.integrations.certificates.bundles import split_bundle
+from greenworker.integrations.certificates.directories import Directory, is_plain_capath, load_locations, remove_unused
+from greenworker.integrations.drivers.threads import DriverThreads
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.green.roots.contexts")  # the released name
 
 # An attribute of a context: its Directory, None if it loads as usual, and absent while it has loaded nothing.
 FIRST_SOURCE = "_greenworker_first_source"

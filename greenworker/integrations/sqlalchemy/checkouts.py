@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from greenworker.base.current import CurrentRun
 from greenworker.green.task_runs import at_run_end, green_run
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.green.libraries.checkouts")  # the released name
 
 COLLECTION_DELAY = 0.02  # seconds for the slot to exit, and drop its thread-locals
 COLLECTION_SHARE = 0.2  # of the time, at most

@@ -1,6 +1,6 @@
 """The pool of database connections that a worker's tasks share: permits to hold one, and the idle connections.
 
-``django_connections`` makes Django use it. psycopg's pool would serve only one driver and one database, and knows
+``connections`` makes Django use it. psycopg's pool would serve only one driver and one database, and knows
 nothing of the deadlocks below.
 
 Invariants:
@@ -41,7 +41,7 @@ from greenworker.base.current import current_run
 from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.middleware.database_pool")  # the released name
 
 WAIT_TIMEOUT = 300.0  # seconds to wait for a permit; a late task is better than a failed one
 LONG_WAIT, WARNING_INTERVAL = 10.0, 60.0  # seconds: the wait that triggers a warning, and the gap between warnings

@@ -20,7 +20,7 @@ from typing import Any
 from greenworker.green.aio.turns import Turns
 from greenworker.green.task_runs import green_run, reported_wait
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.green.libraries.pools")  # the released name
 
 REDIS_TIMEOUT = 20.0  # seconds; the default of redis-py's BlockingConnectionPool
 RETRY_DELAY = 0.01  # seconds
@@ -115,7 +115,7 @@ def _waiting(
 
 def patch_sqlalchemy(threads: Any) -> None:
     """Patch QueuePool, and so its subclass for asyncio."""
-    from greenworker.green.libraries.checkouts import Checkouts  # it imports asyncio, as SQLAlchemy does
+    from greenworker.integrations.sqlalchemy.checkouts import Checkouts  # it imports asyncio, as SQLAlchemy does
 
     sqlalchemy: Any = sys.modules["sqlalchemy"]
     queue_pool, timeout_error = sqlalchemy.pool.QueuePool, sqlalchemy.exc.TimeoutError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from greenworker.green.libraries.threads import DriverThreads
+from greenworker.integrations.drivers.threads import DriverThreads
 
 MAX_THREADS = 10_000
 

@@ -22,7 +22,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from greenworker.green.roots.bundles import split_bundle
+from greenworker.integrations.certificates.bundles import split_bundle
 
 PREFIX = "greenworker-ca-"
 COPY = "bundle.pem"

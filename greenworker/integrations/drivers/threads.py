@@ -24,9 +24,9 @@ from greenlet import getcurrent
 
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend, HubCaller
-from greenworker.green.libraries.transactions import TransactionOwner
+from greenworker.integrations.drivers.transactions import TransactionOwner
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("greenworker.green.libraries.threads")  # the released name
 
 IDLE_TIMEOUT = 60.0  # seconds after which an unused thread exits
 CANCEL_TIMEOUT = 2.0  # seconds for each step of ending an interrupted call

@@ -1,0 +1,1 @@
+"""Lets many tasks use SQLAlchemy's engines, which the project has sized for one task per process."""
