@@ -7,7 +7,9 @@ from typing import Any
 
 from greenworker.app.client import Client
 from greenworker.app.task import Task
+from greenworker.app.typed.calls import attach_to_map
 from greenworker.app.workflow import ACCUMULATE
+from greenworker.protocol.locks import TYPES_HEADER
 
 
 def add_builtin_tasks(app: Client) -> None:
@@ -29,6 +31,9 @@ def _map(self: Task, task: Mapping[str, Any], it: Iterable[Any]) -> list[Any]:
 
 def _starmap(self: Task, task: Mapping[str, Any], it: Iterable[Sequence[Any]]) -> list[Any]:
     called = self.app.tasks[task["task"]]
+    headers = (self.request.message or self.request).headers
+    if called.typed_call is not None and TYPES_HEADER in headers:
+        it = [called.typed_call.load_arguments(args, {})[0] for args in attach_to_map(list(it), headers)]
     if called.is_coroutine:
         values = [self.app.run_coroutine(called(*args)) for args in it]
     else:

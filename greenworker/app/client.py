@@ -37,7 +37,8 @@ from greenworker.app.services import (
     run_on_new_loop,
     with_code_values,
 )
-from greenworker.app.typed import dump_call, dump_signatures
+from greenworker.app.typed.calls import dump_call, dump_signatures
+from greenworker.app.typed.hints import with_header
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -317,12 +318,15 @@ class Client(ABC):
     ) -> Outgoing:
         """Build the message that ``send_task`` would publish for the same arguments."""
         settings = self.settings
+        hints = ""
         if self.has_typed_tasks:
-            args, kwargs = dump_call(self.tasks, name, args, kwargs)
+            args, kwargs, hints = dump_call(self.tasks, name, args, kwargs, options.get("headers"))
             options = dump_signatures(self.tasks, options)
         routed = route(self.router, settings.routes, name, args, kwargs, options)
         task = self.tasks.find(name)
         merged = send_options(name, task, cast(SendOptions, options), routed)
+        if hints:
+            merged = with_header(merged, hints)
         if may_lock(task, settings):
             message = self.message(name, args, kwargs, merged)
             add_lock(message, task, self.project)

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any, Protocol
 
 from greenworker.base.current import CURRENT as ANY_CURRENT
-from greenworker.protocol.locks import without_lock
+from greenworker.protocol.locks import forwardable
 from greenworker.protocol.message import Envelope, TaskMessage, decode_again
 
 
@@ -119,7 +119,7 @@ class TaskContext:
             expires=message.expires,
             delivery_info=dict(delivery_info or {}),
             hostname=hostname,
-            headers=without_lock(message.headers),
+            headers=forwardable(message.headers),
             root_id=message.root_id,
             parent_id=message.parent_id,
             group=message.group,

@@ -151,7 +151,7 @@ def _call_body(task: Task, context: TaskContext) -> Any:
     if typed is None:
         value = body(*context.args, **context.kwargs)
     else:
-        args, kwargs = typed.load_arguments(context.args, context.kwargs)
+        args, kwargs = typed.load_arguments(context.args, context.kwargs, (context.message or context).headers)
         value = body(*args, **kwargs)
     if task.is_coroutine:
         value = task.app.run_coroutine(value)

@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeAlias, overload
 from greenworker.app.generics import Returned_co
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
 from greenworker.app.remote.control import Control
-from greenworker.app.typed import typed_call_of
+from greenworker.app.typed.calls import typed_call_of
 from greenworker.base.observations import report_result_wait
 from greenworker.base.records import record
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError

@@ -21,6 +21,7 @@ from greenworker.app.send.messages import as_list, checked_signature
 from greenworker.app.send.routes import route
 from greenworker.app.workflow import CHAIN, CHORD, GROUP
 from greenworker.errors import AppError
+from greenworker.protocol.locks import TYPES_HEADER
 
 Value = TypeVar("Value")
 
@@ -170,6 +171,9 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         if self.subtask_type is not None:
             return self.apply_async(args, kwargs)
         merged_args, merged_kwargs, _ = self.merged(args, kwargs)
+        headers = self.options.get("headers") or {}
+        if TYPES_HEADER in headers and (typed := self.type.typed_call):
+            merged_args, merged_kwargs = typed.load_arguments(merged_args, merged_kwargs, headers)
         return self.type(*merged_args, **merged_kwargs)
 
     # --- copying and modifying ------------------------------------------------------------------------------------

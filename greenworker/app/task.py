@@ -40,10 +40,12 @@ from greenworker.app.retries import inherited_arguments, retry_message, without_
 from greenworker.app.send import on_commit, outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
-from greenworker.app.typed import TypedCall
+from greenworker.app.typed.calls import TypedCall
+from greenworker.app.typed.hints import attach, detach
 from greenworker.base.observations import report_swallowed
 from greenworker.errors import AppError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.locks import TYPES_HEADER
 from greenworker.protocol.results import ResultMeta
 from greenworker.settings.named import GREEN, ISOLATIONS
 
@@ -381,9 +383,13 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         if context.called_directly:
             _raise_chained(exc or Retry("Task can be retried", None))
         original_call = context.original_message() or context
-        args, kwargs = inherited_arguments(self.run, original_call.args, original_call.kwargs, args, kwargs)
-        if self.typed_call is not None:
-            args, kwargs = self.typed_call.dump_arguments(args, kwargs)
+        hints = ""
+        if self.typed_call is None:
+            args, kwargs = inherited_arguments(self.run, original_call.args, original_call.kwargs, args, kwargs)
+        else:
+            received = attach(original_call.args, original_call.kwargs, original_call.headers)
+            args, kwargs = inherited_arguments(self.run, *received, args, kwargs)
+            args, kwargs, hints = detach(*self.typed_call.dump_arguments(args, kwargs))
         limit = self.max_retries if max_retries is None else max_retries
         if limit is not None and context.retries >= limit:
             if exc is not None:
@@ -392,6 +398,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             raise MaxRetriesExceededError(f"Can't retry {self.name}[{context.id}] {call}")
         if context.message is not None and is_overridden(self.app, self):
             options["headers"] = self._retry_headers(context, args, kwargs, options)
+        if hints or TYPES_HEADER in original_call.headers:  # even if empty, since a retry inherits headers
+            options["headers"] = {**(options.get("headers") or {}), TYPES_HEADER: hints}
         when = eta if eta is not None else self.default_retry_delay if countdown is None else countdown
         retry = Retry(exc=exc, when=when, signature={**options, "args": args, "kwargs": kwargs})
         if throw:

@@ -21,7 +21,7 @@ from typing import Any
 
 from greenworker.app.context import CURRENT
 from greenworker.app.retries import deciding_exception
-from greenworker.app.typed import TypedCall
+from greenworker.app.typed.calls import TypedCall
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import ACK, Settlement
 from greenworker.errors import EncodeError, Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
@@ -275,7 +275,7 @@ class TaskExecutor:
         return body()
 
     def _call_typed(self, request: Request, body: Callable[..., Any], typed: TypedCall) -> Any:
-        args, kwargs = typed.load_arguments(request.args, request.kwargs)
+        args, kwargs = typed.load_arguments(request.args, request.kwargs, request.message.headers)
         value = body(*args, **kwargs)
         if request.task.is_coroutine:
             value = self._coroutines.run(value)

@@ -1,4 +1,4 @@
-"""The header in which a unique task's message names its lock (see app/send/unique.py)."""
+"""The headers that belong to one call: the lock of a unique task, and the hints of typed arguments."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 LOCK_HEADER = "greenworker_lock"  # [lock name, seconds that the lock is held while the task is queued]
+TYPES_HEADER = "greenworker_types"  # see app/typed/hints.py
 
 
-def without_lock(headers: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return ``headers`` without the lock, because task code may forward its headers to other tasks."""
-    if LOCK_HEADER not in headers:
+def forwardable(headers: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return ``headers`` without these, because task code may forward its headers to other tasks."""
+    if LOCK_HEADER not in headers and TYPES_HEADER not in headers:
         return headers
-    return {name: value for name, value in headers.items() if name != LOCK_HEADER}
+    return {name: value for name, value in headers.items() if name not in (LOCK_HEADER, TYPES_HEADER)}

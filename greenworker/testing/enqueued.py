@@ -7,6 +7,7 @@ from typing import Any
 
 from greenworker.app.send.publishers import SignallingPublisher
 from greenworker.app.task import Task
+from greenworker.app.typed.hints import detach
 from greenworker.broker.publisher import Outgoing, Publisher, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.protocol.serialization import decode, encode
@@ -74,8 +75,8 @@ class Enqueued:
         found = [message for message in self.messages if message.task == name]
         typed = None if isinstance(task, str) else task.typed_call
         if typed is not None:
-            args = args and typed.dump_partial(args, {})[0]
-            kwargs = kwargs and typed.dump_partial((), kwargs)[1]
+            args = args and detach(typed.dump_positional(args), {})[0]
+            kwargs = kwargs and detach(*typed.dump_partial((), kwargs))[1]
         if args is not None:
             found = [message for message in found if list(message.args) == _as_sent(list(args))]
         if kwargs is not None:

@@ -13,7 +13,24 @@ from greenworker import chord, group
 from greenworker.errors import ConversionError
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.tiers import quick_only
-from tests.support.typed_tasks import Invoice, Item, Size, app, bill, merge, refund, remind, total, untyped, wrong
+from tests.support.typed_tasks import (
+    Charge,
+    Invoice,
+    Item,
+    Patch,
+    Refund,
+    Size,
+    app,
+    bill,
+    describe,
+    merge,
+    refund,
+    remind,
+    total,
+    undo,
+    untyped,
+    wrong,
+)
 
 CASES = [f"{broker}-{isolation}" for broker in BROKERS for isolation in ("auto", "process")]
 ITEMS = [Item(priceCents=3), Item(priceCents=4)]
@@ -94,3 +111,19 @@ def test_invalid_value_from_previous_step_fails_the_chain(scene: Scene) -> None:
 def test_inline_errback_gets_objects(scene: Scene) -> None:
     result = wrong.apply_async(link_error=refund.s(invoice=Invoice(9)))
     assert scene.wait_notes(1, result)[0]["cents"] == 9
+
+
+@pytest.mark.usefixtures("both_modes")
+def test_classes_and_unset_fields_survive_retries_and_workflows() -> None:
+    changes = (Refund(order=1), Charge(order=1), Patch(name="x"))
+    expected = ["Refund {'order': 1}", "Charge {'order': 1}", "Patch {'name': 'x'}"]
+    assert describe.delay(2, *changes).get(20) == expected
+    assert (untyped.s(1) | untyped.s() | describe.s(*changes)).delay().get(20) == expected
+    assert chord([untyped.s(1)], describe.si(0, *changes)).delay().get(20) == expected
+    assert (untyped.s(0) | group(describe.s(*changes), describe.s())).delay().get(20) == [expected, []]
+    assert describe.chunks([(0,), (0, *changes)], 2).delay().get(20) == [[[], expected]]
+
+
+def test_inline_errback_gets_the_class_that_was_sent(scene: Scene) -> None:
+    result = wrong.apply_async(link_error=undo.s(Refund(order=1)))
+    assert scene.wait_notes(1, result)[0]["kind"] == "Refund"

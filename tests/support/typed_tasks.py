@@ -66,3 +66,28 @@ def refund(request, exc: Exception, traceback, invoice: Invoice) -> None:
 @app.task(name="tests.untyped")
 def untyped(value):
     return value
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class Charge(BaseModel, frozen=True):
+    order: int
+
+
+class Refund(BaseModel, frozen=True):
+    order: int
+
+
+@app.task(name="tests.describe", pydantic=True, bind=True)
+def describe(self, retries: int, *changes: Charge | Refund | Patch) -> list[str]:
+    if self.request.retries < retries:
+        raise self.retry(countdown=0)
+    return [f"{type(each).__name__} {each.model_dump(exclude_unset=True)}" for each in changes]
+
+
+@app.task(name="tests.undo", pydantic=True)
+def undo(request, exc, traceback, change: Charge | Refund) -> None:
+    note(id=request.id, kind=type(change).__name__)

@@ -21,6 +21,7 @@ from greenworker.app.project import Project
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
 from greenworker.app.send.stale_locks import LockConflict, SendingApp, StaleLocks
+from greenworker.app.typed.hints import attach
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
@@ -57,7 +58,8 @@ def _lock_of(message: TaskMessage, task: LimitedTask, project: Project | None) -
     unique = unique_of(task)
     if unique is None:
         return None
-    key = unique.key.of(task.name, message.args, message.kwargs, message.headers)
+    args, kwargs = attach(message.args, message.kwargs, message.headers)  # equal JSON may stand for different models
+    key = unique.key.of(task.name, args, kwargs, message.headers)
     if project is not None:  # other projects on this broker may have tasks with the same name
         key += f":{project.name}"
     return [f"unique:{key}", unique.period]

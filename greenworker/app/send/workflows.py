@@ -19,7 +19,7 @@ from greenworker.app.send import outages
 from greenworker.app.send.messages import send_options
 from greenworker.app.send.overrides import SendCall, apply_overrides
 from greenworker.app.send.unique import publish_locked
-from greenworker.app.typed import dump_call
+from greenworker.app.typed.calls import dump_call
 from greenworker.app.workflow import CHAIN, CHORD, GROUP, Node
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError, EncodeError, ResultsAwayError, ResultsError, StateFolderError
@@ -41,7 +41,7 @@ def send(app: Client, node: Node) -> Result:
     except EncodeError:  # a message carries later steps too, so find the task that is at fault
         serializer = _options(app, plan.calls[0]).get("serializer")
         for task in workflow.tasks_in(node):
-            args, kwargs = dump_call(app.tasks, task["task"], task["args"], task["kwargs"], partial=True)
+            args, kwargs, _ = dump_call(app.tasks, task["task"], task["args"], task["kwargs"], partial=True)
             try:
                 app.outgoing(app.message(task["task"], args, kwargs, {}), serializer=serializer)
             except EncodeError as exc:

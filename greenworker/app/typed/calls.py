@@ -1,89 +1,24 @@
-"""The task option ``pydantic=True``: converts arguments and results to and from JSON by their annotations.
-
-Rules:
-
-* Messages and results hold plain JSON. Objects exist only in the caller and in the task's body.
-* Whoever writes a value also reads it back, so what the other side would refuse fails where it was made.
-* Dumping is idempotent, because a signature is dumped again by each worker that passes it on.
-"""
+"""Converts the arguments of calls and signatures, each by the annotation of its parameter."""
 
 from __future__ import annotations
 
 import inspect
-import json
-import re
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 from greenworker.app.registry import Registry
+from greenworker.app.typed.hints import CallArguments, Hinted, attach, detach, with_header
+from greenworker.app.typed.values import RESULT, ChangedValueError, TypedValue
 from greenworker.errors import AppError, ConversionError
-from greenworker.protocol.display import shorten
 
 MIN_PYDANTIC = (2, 11)  # the first that can read a field by its name as well as by its alias
-MAX_PROBLEMS = 5  # listed in one error
-RESULT = "return"  # the name of the result among the annotations
-SECRET_MASK = "**********"
-SECRET = re.compile(r"\w\(b?'\*{10}'\)")  # the repr of pydantic's secret types
 SIGNATURE_OPTIONS = ("link", "link_error", "chain", "chord")
 WORKFLOW_PARTS = ("tasks", "header", "body")
 MAP_TASKS = ("celery.map", "celery.starmap")
-
-CallArguments = tuple[list[Any], dict[str, Any]]
-
-
-class TypedValue:
-    """Converts the values of one annotation. Both directions raise ConversionError."""
-
-    def __init__(self, task: str, name: str, annotation: Any) -> None:
-        import pydantic
-
-        self._task = task
-        self._name = "result" if name == RESULT else name
-        try:
-            self._adapter = pydantic.TypeAdapter(annotation)
-        except pydantic.PydanticSchemaGenerationError:  # such as the exception that an errback is called with
-            self._adapter = pydantic.TypeAdapter(annotation, config={"arbitrary_types_allowed": True})
-
-    def load(self, value: Any) -> Any:
-        """Return ``value``, which is JSON or already an object, as the annotated type."""
-        import pydantic
-
-        text = _plain_json(value)
-        try:
-            if text is None:
-                return self._adapter.validate_python(value, by_name=True)
-            return self._adapter.validate_json(text, by_name=True)  # strict models accept a date's text only this way
-        except pydantic.ValidationError as exc:
-            problems = [self._describe(problem) for problem in exc.errors()[:MAX_PROBLEMS]]
-            raise ConversionError(shorten(f"task {self._task}: {'; '.join(problems)}")) from None
-
-    def dump(self, value: Any) -> Any:
-        """Return ``value`` as plain JSON that ``load`` accepts."""
-        text = _plain_json(value) or self._serialize(self.load(value))
-        dumped = json.loads(text)
-        self.load(dumped)
-        return dumped
-
-    def _serialize(self, value: Any) -> str:
-        where = f"task {self._task}: {self._name}"
-        try:
-            text = json.dumps(self._adapter.dump_python(value, mode="json", round_trip=True))
-        except (TypeError, ValueError) as exc:
-            raise ConversionError(f"{where} cannot be converted to JSON: {exc}") from None
-        if SECRET_MASK in text and SECRET.search(repr(self._adapter.dump_python(value))):
-            raise ConversionError(
-                f"{where} contains a secret, which would arrive as {SECRET_MASK}: pass a reference to it instead"
-            )
-        return text
-
-    def _describe(self, problem: Mapping[str, Any]) -> str:
-        """Name the field and what it expects. The value is left out, because it may be confidential."""
-        field = ".".join(map(str, (self._name, *problem["loc"])))
-        if problem["type"] == "missing":
-            return f"{field}: {problem['msg']}"
-        return f"{field}: {problem['msg']} (got {type(problem['input']).__name__})"
+PREPENDED_COUNTS = (1, 3, 0)  # a signature is called with a result, with an errback's arguments, or with nothing
 
 
 class TypedCall:
@@ -97,21 +32,44 @@ class TypedCall:
         self._globals = getattr(inspect.unwrap(function), "__globals__", {})
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
-        """Return the arguments for a message."""
+        """Return the arguments for a message, which ``detach`` splits into JSON and a header."""
         return self._convert(TypedValue.dump, args, kwargs)
 
-    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
-        """Return the arguments for the body."""
-        return self._convert(TypedValue.load, args, kwargs)
+    def load_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Mapping[str, Any] | None = None
+    ) -> CallArguments:
+        """Return the arguments for the body. ``headers`` are those of their message."""
+        return self._convert(TypedValue.load, *attach(args, kwargs, headers))
 
     def dump_partial(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
-        """Like ``dump_arguments``, but only check ``kwargs``: more arguments will be put before ``args``."""
+        """Like ``dump_arguments``, for a signature: more arguments will be put before ``args``."""
         dumped = {name: self._of_keyword(name).dump(value) for name, value in kwargs.items()}
-        return [self._untyped.dump(value) for value in args], dumped
+        fitting = (count for count in PREPENDED_COUNTS if self._accepts(count + len(args), kwargs))
+        return self.dump_positional(args, next(fitting, 1)), dumped
+
+    def dump_positional(self, args: Sequence[Any], start: int = 0) -> list[Any]:
+        """Dump arguments that probably begin at position ``start``. Invalid ones are left for the worker to refuse."""
+        dumped = []
+        for position, value in enumerate(args, start):
+            try:
+                *_, name = self._signature.bind_partial(*range(position + 1)).arguments
+                dumped.append(self._values[name].dump(value))
+            except ChangedValueError:
+                raise
+            except TypeError:  # it may be meant for another parameter
+                dumped.append(value if isinstance(value, Hinted) else self._untyped.dump(value))
+        return dumped
+
+    def _accepts(self, positional_count: int, kwargs: Mapping[str, Any]) -> bool:
+        try:
+            self._signature.bind(*range(positional_count), **kwargs)
+        except TypeError:  # the answer
+            return False
+        return True
 
     def dump_result(self, value: Any) -> Any:
         """Return what the body returned as JSON."""
-        return self._values[RESULT].dump(value)
+        return self._values[RESULT].dump_result(value)
 
     def load_result(self, value: Any) -> Any:
         """Return a stored result as the annotated type."""
@@ -164,19 +122,38 @@ def typed_call_of(tasks: Registry[Any], name: Any) -> TypedCall | None:
     return None if task is None else task.typed_call
 
 
-def dump_call(tasks: Registry[Any], name: Any, args: Any, kwargs: Any, *, partial: bool = False) -> tuple[Any, Any]:
-    """Return the arguments of a call as its message carries them. Malformed ones are left for the usual checks."""
+def dump_call(
+    tasks: Registry[Any], name: Any, args: Any, kwargs: Any, headers: Any = None, *, partial: bool = False
+) -> tuple[Any, Any, str]:
+    """Return the arguments of a call as its message carries them, and the header with their hints.
+
+    ``headers`` has the hints of arguments that were dumped before. Malformed arguments are left for the usual checks.
+    """
     args = args or ()
     kwargs = kwargs or {}
     if isinstance(args, (str, bytes)) or not isinstance(args, Sequence) or not isinstance(kwargs, Mapping):
-        return args, kwargs
+        return args, kwargs, ""
     if name in MAP_TASKS and (typed := typed_call_of(tasks, kwargs.get("task", {}).get("task"))):
-        items, _ = typed.dump_partial(kwargs["it"], {})
-        return args, {**kwargs, "it": items}
+        is_starmap = name == "celery.starmap"
+        calls = [typed.dump_positional(item if is_starmap else [item]) for item in kwargs["it"]]
+        values, _, header = detach(list(itertools.chain(*calls)), {})
+        return args, {**kwargs, "it": _regrouped(values, calls) if is_starmap else values}, header
     typed = typed_call_of(tasks, name)
     if typed is None:
-        return args, kwargs
-    return typed.dump_partial(args, kwargs) if partial else typed.dump_arguments(args, kwargs)
+        return args, kwargs, ""
+    dump = typed.dump_partial if partial else typed.dump_arguments
+    return detach(*dump(*attach(args, kwargs, headers)))
+
+
+def attach_to_map(calls: Sequence[Sequence[Any]], headers: Mapping[str, Any]) -> list[list[Any]]:
+    """Like ``attach``, for the calls of ``map`` and ``starmap``."""
+    values, _ = attach(list(itertools.chain(*calls)), {}, headers)
+    return _regrouped(values, calls)
+
+
+def _regrouped(values: Sequence[Any], calls: Sequence[Sequence[Any]]) -> list[list[Any]]:
+    remaining = iter(values)
+    return [list(itertools.islice(remaining, len(call))) for call in calls]
 
 
 def dump_signatures(tasks: Registry[Any], holder: Any, keys: Sequence[str] = SIGNATURE_OPTIONS) -> Any:
@@ -193,19 +170,16 @@ def _dump_signature(tasks: Registry[Any], signature: Any) -> Any:
         return signature
     args = signature.get("args")
     kwargs = signature.get("kwargs")
+    options = dump_signatures(tasks, signature.get("options")) or {}
     if signature.get("subtask_type"):
         kwargs = dump_signatures(tasks, kwargs, WORKFLOW_PARTS)
     else:
-        args, kwargs = dump_call(tasks, signature.get("task"), args, kwargs, partial=not signature.get("immutable"))
-    options = dump_signatures(tasks, signature.get("options"))
-    return {**signature, "args": args or (), "kwargs": kwargs or {}, "options": options or {}}
-
-
-def _plain_json(value: Any) -> str | None:
-    try:
-        return json.dumps(value)
-    except (TypeError, ValueError):  # it contains objects
-        return None
+        is_partial = not signature.get("immutable")
+        args, kwargs, header = dump_call(
+            tasks, signature.get("task"), args, kwargs, options.get("headers"), partial=is_partial
+        )
+        options = with_header(options, header)
+    return {**signature, "args": args or (), "kwargs": kwargs or {}, "options": options}
 
 
 def _require_pydantic(task: str) -> None:
