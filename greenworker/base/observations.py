@@ -5,6 +5,7 @@ A child process sends each observation to its worker. A host is ``name:port``. N
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from greenworker.base.current import current_run
 CONNECTION_REFUSED = "connection refused"
 TOO_MANY_REQUESTS = "HTTP 429"
 RATE_LIMITS = frozenset({TOO_MANY_REQUESTS, "HTTP 403"})  # a 403 is a refusal only if its headers show a rate limit
+ACCOUNT_SALT = os.urandom(16)  # made here, before the fork server starts, so that child processes have the same
 
 
 class CallStarted(NamedTuple):

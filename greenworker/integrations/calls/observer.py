@@ -16,7 +16,7 @@ import itertools
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 from urllib.parse import urlsplit
 
@@ -26,6 +26,7 @@ from greenworker.base.observations import (
     CallStarted,
     Caught,
     MailTime,
+    Observation,
     Report,
     Swallowed,
     current_report,
@@ -33,10 +34,12 @@ from greenworker.base.observations import (
 )
 from greenworker.base.retry_after import parse_retry_after
 from greenworker.green.patching import call_when_imported
+from greenworker.integrations.calls.accounts import account_of
 
 logger = logging.getLogger("greenworker.execution.observer")  # the released name
 
-REFUSING_STATUSES = frozenset({429, 502, 503, 504})
+REFUSING_STATUSES = frozenset({429, 502, 503, 504, 529})  # the last is Anthropic's "overloaded"
+REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
 MAX_HOST_CHARS = 253  # the longest name in DNS
 MAX_CAUSES = 8  # libraries wrap the socket's error in up to four of their own
 OPEN_CALL = "_greenworker_call"  # an attribute of a connection, while it has a call in progress
@@ -52,9 +55,13 @@ Returned = TypeVar("Returned")
 _next_number = itertools.count().__next__
 
 
-class OpenCall(NamedTuple):
-    report: Report
-    number: int
+class OpenCall:
+    """A call in progress. ``account`` is set once its headers are known."""
+
+    def __init__(self, report: Report, number: int) -> None:
+        self.report = report
+        self.number = number
+        self.account = 0
 
 
 def _guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, Returned | None]:
@@ -65,8 +72,9 @@ def _guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, R
         nonlocal has_warned
         try:
             return function(*args, **kwargs)
-        # Not Exception: a soft time limit may strike here, and belongs to the task.
-        except (AttributeError, LookupError, TypeError, ValueError) as exc:
+        except Exception as exc:
+            if not _is_own_error(exc):
+                raise
             if not has_warned:
                 has_warned = True
                 logger.warning(
@@ -78,6 +86,13 @@ def _guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, R
             return None
 
     return guarded
+
+
+def _is_own_error(error: Exception) -> bool:
+    """Return False for what a soft time limit or the project's alarm handler raises, which belongs to the task."""
+    if isinstance(error, AttributeError | LookupError | TypeError | ValueError):
+        return True
+    return type(error).__module__ == "builtins" and type(error) not in (Exception, TimeoutError)
 
 
 @_guarded
@@ -95,18 +110,23 @@ def _answered(call: OpenCall | None, response: Any) -> None:
     if call is None:
         return
     status = getattr(response, "status_code", None) or response.status
-    if status in REFUSING_STATUSES:
-        retry_after = parse_retry_after(response.headers.get("Retry-After"), time.time())
-        call.report(CallEnded(call.number, f"HTTP {status}", retry_after))
+    headers = getattr(response, "headers", None) or {}
+    if status in REFUSING_STATUSES or (status == 403 and _shows_rate_limit(headers)):
+        retry_after = parse_retry_after(headers.get("Retry-After"), time.time())
+        call.report(CallEnded(call.number, f"HTTP {status}", retry_after, call.account))
     else:
-        call.report(CallEnded(call.number))
+        call.report(CallEnded(call.number, account=call.account, is_error=status >= 500))
+
+
+def _shows_rate_limit(headers: Any) -> bool:
+    return "Retry-After" in headers or any(headers.get(name, "").strip() == "0" for name in REMAINING_HEADERS)
 
 
 @_guarded
 def _ended(call: OpenCall | None, error: BaseException | None = None) -> None:
     if call is None:
         return
-    call.report(CallEnded(call.number, _refusal_in(error)))
+    call.report(CallEnded(call.number, _refusal_in(error), account=call.account))
     if any(map(_may_be_overload, itertools.islice(_causes(error), MAX_CAUSES))):
         call.report(Swallowed(is_retry=False))
 
@@ -169,6 +189,17 @@ def _putrequest(original: Method, connection: Any, /, *args: Any, **kwargs: Any)
     return result
 
 
+def _putheader(original: Method, connection: Any, /, header: Any, *values: Any) -> Any:
+    if values and (call := vars(connection).get(OPEN_CALL)) is not None:
+        _note_header(call, header, values[0])
+    return original(connection, header, *values)
+
+
+@_guarded
+def _note_header(call: OpenCall, name: object, value: object) -> None:
+    call.account = account_of([(name, value)], call.account)
+
+
 def _send(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     try:
         return original(connection, *args, **kwargs)
@@ -192,6 +223,9 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
     call = _take_call(connection)
     try:
         response = original(connection, *args, **kwargs)
+    except TypeError:  # urllib3 1.x tries Python 2's ``buffering=True``, and then calls again
+        setattr(connection, OPEN_CALL, call)
+        raise
     except BaseException as exc:
         _ended(call, exc)
         raise
@@ -206,8 +240,17 @@ def _url_host(holder: Any) -> str:
     return _host(holder.url.host, holder.url.port, holder.url.scheme)
 
 
-def _handle_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
+@_guarded
+def _begin_request(request: Any) -> OpenCall | None:
+    account = account_of(request.headers.raw)
     call = _begin(_url_host, request)
+    if call is not None:
+        call.account = account
+    return call
+
+
+def _handle_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
+    call = _begin_request(request)
     try:
         response = original(transport, request, *args, **kwargs)
     except BaseException as exc:
@@ -218,7 +261,7 @@ def _handle_request(original: Method, transport: Any, /, request: Any, *args: An
 
 
 async def _handle_async_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
-    return await _await_response(_begin(_url_host, request), original(transport, request, *args, **kwargs))
+    return await _await_response(_begin_request(request), original(transport, request, *args, **kwargs))
 
 
 def _session_host(session: Any, method: str, str_or_url: Any, **options: Any) -> str:
@@ -228,17 +271,30 @@ def _session_host(session: Any, method: str, str_or_url: Any, **options: Any) ->
     return _host(parts.hostname or "", parts.port, parts.scheme)
 
 
+@_guarded
+def _session_account(session: Any, *args: Any, headers: Any = None, auth: Any = None, **options: Any) -> int:
+    merged = session.headers.copy()
+    if isinstance(headers, Mapping | list | tuple):  # reading an iterator would take them from the request
+        merged.update(headers)
+    if auth := auth or getattr(session, "auth", None):
+        merged["Authorization"] = auth.encode()
+    return account_of(merged.items())
+
+
 async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> Any:
     """aiohttp's public hooks would have to be added to each session, and the project may have made one at import."""
-    return await _await_response(_begin(_session_host, *args, **kwargs), original(*args, **kwargs))
+    call = _begin(_session_host, *args, **kwargs)
+    if call is not None:
+        call.account = _session_account(*args, **kwargs) or 0
+    return await _await_response(call, original(*args, **kwargs))
 
 
 async def _await_response(call: OpenCall | None, pending: Any) -> Any:
     try:
         response = await pending
     except BaseException as exc:
-        refusal = getattr(exc, "status", None)  # aiohttp's raise_for_status=True
-        if isinstance(refusal, int) and refusal in REFUSING_STATUSES:
+        status = getattr(exc, "status", None)  # aiohttp's raise_for_status=True
+        if isinstance(status, int) and status >= 400:
             _answered(call, exc)
         else:
             _ended(call, exc)
@@ -258,6 +314,11 @@ def _note_server(smtp: Any, host: str = "localhost", port: int = 0, *args: Any, 
     setattr(smtp, MAIL_SERVER, _host(host, port or smtp.default_port))
 
 
+@_guarded
+def _report_mail(report: Report, seen: Observation) -> None:
+    report(seen)
+
+
 def _smtp_connect(original: Method, smtp: Any, /, *args: Any, **kwargs: Any) -> Any:
     _note_server(smtp, *args, **kwargs)
     return _smtp_command(True, original, smtp, *args, **kwargs)
@@ -271,7 +332,7 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
     server = vars(smtp).get(MAIL_SERVER, "smtp")  # it may have connected before the hooks were installed
     number = _next_number()
     if is_call:
-        report(CallStarted(number, server))
+        _report_mail(report, CallStarted(number, server))
     refusals: list[str] = []  # ``_smtp_getreply`` adds to it
     began = time.monotonic()
     try:
@@ -282,12 +343,12 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
         raise
     finally:
         vars(smtp).pop(OPEN_CALL, None)
-        report(MailTime(server, time.monotonic() - began))
+        _report_mail(report, MailTime(server, time.monotonic() - began))
         refusal = refusals[0] if refusals else ""
         if refusal and not is_call:
-            report(CallStarted(number, server))
+            _report_mail(report, CallStarted(number, server))
         if refusal or is_call:
-            report(CallEnded(number, refusal))
+            _report_mail(report, CallEnded(number, refusal))
 
 
 def _smtp_getreply(original: Method, smtp: Any, /) -> Any:
@@ -299,14 +360,19 @@ def _smtp_getreply(original: Method, smtp: Any, /) -> Any:
 
 def _filter_record(original: Method, log: logging.Logger, /, record: logging.LogRecord) -> Any:
     """A handler would miss the loggers that do not propagate, and would turn ``logging.basicConfig`` off."""
+    _note_record(log, record)
+    return original(log, record)
+
+
+@_guarded
+def _note_record(log: logging.Logger, record: logging.LogRecord) -> None:
     level = record.levelno or 0
-    if level >= logging.WARNING and not log.name.startswith(IGNORED_LOGGERS):
+    if level >= logging.WARNING and not str(log.name).startswith(IGNORED_LOGGERS):
         error = sys.exception()
         if error is not None and (report := current_report()) is not None:
             report(Caught(type(error).__name__))
         if level >= logging.ERROR:
             report_swallowed(is_retry=False)
-    return original(log, record)
 
 
 # --- installing -------------------------------------------------------------------------------------------------------
@@ -321,17 +387,20 @@ class MethodHook(NamedTuple):
     parameters: tuple[str, ...] = ()
 
 
+HTTPX_HOOKS = (
+    MethodHook("HTTPTransport", "handle_request", _handle_request, ("request",)),
+    MethodHook("AsyncHTTPTransport", "handle_async_request", _handle_async_request, ("request",)),
+)
 HOOKS = {
     "http.client": (
         MethodHook("HTTPConnection", "putrequest", _putrequest, ("method", "url")),
+        MethodHook("HTTPConnection", "putheader", _putheader),
         MethodHook("HTTPConnection", "send", _send),
         MethodHook("HTTPConnection", "getresponse", _getresponse),
     ),
     "urllib3.connection": (MethodHook("HTTPSConnection", "connect", _connect),),
-    "httpx": (
-        MethodHook("HTTPTransport", "handle_request", _handle_request, ("request",)),
-        MethodHook("AsyncHTTPTransport", "handle_async_request", _handle_async_request, ("request",)),
-    ),
+    "httpx": HTTPX_HOOKS,
+    "httpx2": HTTPX_HOOKS,
     "aiohttp": (MethodHook("ClientSession", "_request", _session_request, ("method", "str_or_url")),),
     "smtplib": (
         MethodHook("SMTP", "connect", _smtp_connect, ("host", "port")),
