@@ -14,7 +14,7 @@ from typing import Any
 
 from greenworker.celery_compat.worker_facades import Facade
 from greenworker.consumer.consumer import Consumer
-from greenworker.middleware.release import close_django_connections, uses_django
+from greenworker.integrations.django.release import close_django_connections, uses_django
 from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.custom_schedulers import has_own_scheduler, own_scheduler
-from greenworker.middleware.release import uses_django
+from greenworker.integrations.django.release import uses_django
 from greenworker.schedules import Crontab, PolledSchedule, Schedule, Unusable, every, time_zone
 from greenworker.settings.named import PeriodicSettings
 from greenworker.settings.table import PERIODIC

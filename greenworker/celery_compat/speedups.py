@@ -17,7 +17,7 @@ from celery.app import amqp, trace
 from celery.app.utils import Settings
 from celery.utils.saferepr import saferepr
 
-from greenworker.middleware.release import uses_django
+from greenworker.integrations.django.release import uses_django
 
 MAX_CACHED_NAMES = 1_000  # setting names whose spellings are cached
 MAX_ARGUMENTS = 20

@@ -53,7 +53,7 @@ def _check_django() -> None:
     """Raise AppError if the project uses a Django whose connections the worker cannot release after a task."""
     django = sys.modules.get("django")
     if django is not None and django.VERSION < OLDEST_DJANGO:
-        from greenworker.middleware.release import uses_django  # imported lazily: only a worker needs the rest
+        from greenworker.integrations.django.release import uses_django  # imported lazily: only a worker needs the rest
 
         if uses_django():
             oldest = ".".join(map(str, OLDEST_DJANGO))

@@ -36,8 +36,8 @@ from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError,
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.integrations.certificates.contexts import install_lazy_roots
+from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.fork_server import ForkServer
-from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks

@@ -9,9 +9,9 @@ from typing import Any
 
 from greenworker.control.node import Node
 from greenworker.green.patching import blocking_drivers
+from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.process_use import process_use
 from greenworker.isolation.profiles import isolation_modes
-from greenworker.middleware.release import uses_django
 
 MAX_TASKS = 500
 

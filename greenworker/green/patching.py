@@ -30,13 +30,15 @@ PATCHED_MODULES = (
 # A library's module, and the function in ``integrations`` that patches it.
 PATCHED_LIBRARIES = {
     "psycopg2": "psycopg2:install",
-    "psycopg": "drivers.transactions:patch_psycopg",
+    "psycopg": "psycopg:install",
     "MySQLdb.connections": "mysql:install",
     "sqlite3": "sqlite:install",
     "grpc": "grpc:install",
-    "sqlalchemy": "pools:patch_sqlalchemy",
+    "sqlalchemy": "sqlalchemy.engines:install",
     "sqlalchemy.orm": "sqlalchemy.checkouts:track_scoped_sessions",
-    "redis": "pools:patch_redis",
+    "redis": "redis:install",
+    "uvloop": "uvloop:install",
+    "trio": "trio:install",
 }
 
 
@@ -107,8 +109,6 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
     _patch_libraries(pool)
-    patch_when_imported("uvloop", _replace_uvloop)
-    patch_when_imported("trio", _refuse_trio)
     module, name = ("gevent.monkey", "patch_all") if pool == "gevent" else ("eventlet", "monkey_patch")
     unpatching.repeat_after_undo(sys.modules[module], name)
     return tuple(findings)
@@ -326,27 +326,6 @@ def _patch_asyncio(pool: str) -> None:
     from greenworker.green.aio.default_loop import patch_get_event_loop  # its loop derives from the patched class
 
     patch_get_event_loop()
-
-
-def _replace_uvloop() -> None:
-    from greenworker.green.aio.loops import replace_uvloop
-
-    replace_uvloop()
-
-
-def _refuse_trio() -> None:
-    """Make trio fail with a clear error. It needs unpatched locks and ``select.epoll``, which patching removes."""
-    from types import SimpleNamespace
-
-    def epoll() -> None:
-        raise RuntimeError(
-            "trio cannot run in a process with green threads: set isolation = process for this task, or use a worker "
-            "with [worker] pool = threads"
-        )
-
-    module: Any = sys.modules.get("trio._core._io_epoll")
-    if module is not None:
-        module.select = SimpleNamespace(**{**vars(module.select), "epoll": epoll})
 
 
 def patch_when_imported(name: str, call: Callable[[], object]) -> None:

@@ -24,7 +24,6 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
-from weakref import WeakValueDictionary
 
 from greenworker.base.clock import Timer
 from greenworker.errors import SettingsError
@@ -32,6 +31,13 @@ from greenworker.execution.interruption import OvertimeError, TimedCalls, discar
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 from greenworker.integrations.django.caches import on_cache_created
+from greenworker.integrations.django.release import (
+    DjangoUse,
+    call_before_send,
+    close_broken_connections,
+    close_django_connections,
+    uses_django,
+)
 from greenworker.pool.base import Run
 from greenworker.settings.model import Settings
 
@@ -57,22 +63,6 @@ class AsyncRelease:
         return self._in_slot()
 
 
-class DjangoUse:
-    """The threads that have opened a connection or a cache.
-
-    Asking Django would cost every task a tenth of an empty one. So would a thread-local flag: a slot that has touched a
-    thread-local is not reused.
-    """
-
-    def __init__(self) -> None:
-        self._local = threading.local()  # keeps a thread's entry alive until the thread exits
-        self.threads: WeakValueDictionary[int, set[None]] = WeakValueDictionary()
-
-    def note(self) -> None:
-        if (thread := threading.get_ident()) not in self.threads:
-            self.threads[thread] = self._local.marker = set()
-
-
 class DjangoRelease(AsyncRelease):
     """Closes the current thread's database connections and caches, as Celery does after each task.
 
@@ -88,8 +78,8 @@ class DjangoRelease(AsyncRelease):
         super().__init__(self._in_own_thread, close_broken_connections if keep_connections else self._close)
         self.use = DjangoUse()
         self.use.note()  # this thread has imported the project, and may run its tasks
-        _call_before_send(importlib.import_module("django.db.backends.signals").connection_created, self.use.note)
-        _call_before_send(session_reused(), self.use.note)
+        call_before_send(importlib.import_module("django.db.backends.signals").connection_created, self.use.note)
+        call_before_send(session_reused(), self.use.note)
         on_cache_created(self.use.note)
 
     def _close(self) -> None:
@@ -105,49 +95,6 @@ class DjangoRelease(AsyncRelease):
             yield
             if context in SyncToAsync.context_to_thread_executor:  # it was used
                 await sync_to_async(close_django_connections)()
-
-
-def _call_before_send(signal: Any, call: Callable[[], None]) -> None:
-    """Have one of Django's signals make ``call`` first. Sentry would wrap a receiver in a span, for each task."""
-    send = signal.send
-
-    def call_and_send(sender: Any, **named: Any) -> Any:
-        call()
-        return send(sender, **named)
-
-    signal.send = call_and_send
-
-
-def close_django_connections() -> None:
-    """Close the current thread's connections to databases and caches."""
-    db = sys.modules["django.db"]
-    for connection in db.connections.all(initialized_only=True):
-        if hasattr(connection, "on_task_end"):  # it is pooled
-            connection.on_task_end()
-        _close_connection(db, connection)
-    if caches := sys.modules.get("django.core.cache"):
-        caches.close_caches()
-
-
-def close_broken_connections() -> None:
-    """Close the current thread's database connections that are lost, or that were left in a transaction."""
-    db = sys.modules["django.db"]
-    for connection in db.connections.all(initialized_only=True):
-        if connection.in_atomic_block:
-            _close_connection(db, connection)
-        elif connection.errors_occurred and connection.connection is not None:
-            if not connection.is_usable():
-                _close_connection(db, connection)
-            connection.errors_occurred = False
-
-
-def _close_connection(db: Any, connection: Any) -> None:
-    try:
-        connection.close()
-    except db.Error as exc:  # some drivers raise if it was already lost
-        logger.debug("Cannot close the connection to database %r: %r", connection.alias, exc)
-    if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
-        del db.connections[connection.alias]
 
 
 class Releases(Middleware):
@@ -223,11 +170,6 @@ def worker_releases(settings: Settings, timer: Timer, *, limits: bool, keep_conn
         # Last, since the others may use its connections
         named.append((DJANGO, DjangoRelease(keep_connections=keep_connections)))
     return Releases(named, timer, limits=limits)
-
-
-def uses_django() -> bool:
-    """Return whether this is a Django project. Some packages, such as Sentry's, import Django without settings."""
-    return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
 
 
 def find_releases(names: Sequence[str]) -> list[tuple[str, Release]]:

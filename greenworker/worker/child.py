@@ -42,8 +42,9 @@ from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
-from greenworker.integrations.calls.observer import observe_calls
 from greenworker.integrations.django.caches import reuse_cache_connections
+from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.registry import observe_calls
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
     Job,
@@ -56,7 +57,7 @@ from greenworker.isolation.channel import (
 )
 from greenworker.isolation.fork_server import ForkServer, flush_streams
 from greenworker.middleware.hooks import HookRunner
-from greenworker.middleware.release import uses_django, worker_releases
+from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.signals import worker_process_init, worker_process_shutdown

@@ -43,13 +43,14 @@ from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
-from greenworker.integrations.calls.observer import observe_calls
 from greenworker.integrations.django.caches import reuse_cache_connections
+from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.registry import observe_calls
 from greenworker.isolation.profiles import SHARED_STATE
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.middleware.project import ProjectMiddleware, project_middleware
-from greenworker.middleware.release import Releases, uses_django, worker_releases
+from greenworker.middleware.release import Releases, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext

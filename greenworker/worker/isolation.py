@@ -16,11 +16,11 @@ from greenworker.base.tree_memory import TreeMemory
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Stage
 from greenworker.green.backends import get_backend
+from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.allowance import ChildAllowance
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
-from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings.baseline import Baseline, has_fixed_concurrency

@@ -17,7 +17,6 @@ callbacks until it waits again.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import selectors
 import sys
@@ -45,8 +44,6 @@ from greenworker.green.base import Backend
 from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
 from greenworker.green.task_runs import run_of_slot
-
-logger = logging.getLogger(__name__)
 
 FOREVER = 3_600.0  # seconds; the select timeout of an idle loop
 MAX_THREADS = 32  # for ``asyncio.to_thread``, per process; asyncio's own maximum per loop
@@ -411,26 +408,6 @@ class NativeExecutor:
             settle = partial(future.set_exception, exc)
         with suppress(RuntimeError):  # the loop was closed
             loop.call_soon_threadsafe(lambda: None if future.done() else settle())
-
-
-def replace_uvloop() -> None:
-    """Make uvloop create standard asyncio loops, since its own would block the hub. Call after it is imported.
-
-    Projects enable uvloop for their web servers, often in a module that their tasks import too.
-    """
-    uvloop: Any = sys.modules["uvloop"]
-    native: Any = asyncio.SelectorEventLoop
-
-    class Loop(native):  # type: ignore[misc]
-        logged = False
-
-        def __init__(self) -> None:
-            if not Loop.logged:
-                Loop.logged = True
-                logger.info("uvloop is not compatible with green threads; using asyncio's standard event loop instead")
-            super().__init__()
-
-    uvloop.Loop = Loop
 
 
 def _wait_for_children_by_waitpid() -> None:

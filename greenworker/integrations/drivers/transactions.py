@@ -9,8 +9,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from functools import wraps
-from typing import Any
 
 from greenworker.base.current import CurrentRun, current_run
 
@@ -68,43 +66,6 @@ class TransactionOwner:
                 released.set()
 
 
-class PsycopgLock:
-    """Wraps the lock that psycopg 3 holds for each operation on a connection."""
-
-    def __init__(self, lock: Any, pgconn: Any, owner: TransactionOwner) -> None:
-        self._lock = lock
-        self._pgconn = pgconn
-        self._owner = owner
-
-    def __enter__(self) -> None:
-        self._owner.enter()
-        self._lock.acquire()
-
-    def __exit__(self, *exc_info: object) -> None:
-        self._lock.release()
-        self._owner.leave(is_open(self._pgconn.transaction_status))
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._lock, name)
-
-
 def is_open(status: int) -> bool:
     """Return whether one of libpq's transaction statuses is neither idle nor that of a lost connection."""
     return 0 < status < 4  # active, in a transaction, or in a failed one
-
-
-def patch_psycopg(threads: Any) -> None:
-    """Give each of psycopg 3's synchronous connections an owner."""
-    import psycopg
-
-    connection_class: Any = psycopg.Connection
-    original = connection_class.__init__
-
-    @wraps(original)
-    def initialize(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(self, *args, **kwargs)
-        if hasattr(self, "lock"):  # it is not documented
-            owner = TransactionOwner(threads.can_wait, psycopg.OperationalError)
-            self.lock = PsycopgLock(self.lock, self.pgconn, owner)
-
-    connection_class.__init__ = initialize

@@ -41,7 +41,7 @@ from greenworker.base.current import CURRENT
 from greenworker.green.backends import get_backend
 from greenworker.integrations.django import database_pool
 from greenworker.integrations.django.connections import MIN_STREAK, session_touchers, share_connections
-from greenworker.middleware.release import close_django_connections
+from greenworker.integrations.django.release import close_django_connections
 from greenworker.pool.slots import ENDED, JobRun
 from tests.support.polling import wait_until
 

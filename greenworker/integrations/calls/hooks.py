@@ -1,0 +1,55 @@
+"""Wraps a library's methods in hooks, if they have the expected parameters."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+Method = Callable[..., Any]
+
+
+class MethodHook(NamedTuple):
+    """``call`` gets the original method, and then its arguments. ``parameters`` are the first ones after ``self``."""
+
+    owner: str
+    method: str
+    call: Method
+    parameters: tuple[str, ...] = ()
+
+
+def install_hooks(module: str, *hooks: MethodHook) -> None:
+    """Install all hooks or none. Raise AttributeError if a method is missing or has other parameters."""
+    owners = [getattr(sys.modules[module], hook.owner) for hook in hooks]
+    for owner, hook in zip(owners, hooks, strict=True):
+        if not _has_parameters(getattr(owner, hook.method), hook.parameters):
+            raise AttributeError(f"expected {hook.owner}.{hook.method} to take ({', '.join(hook.parameters)})")
+    for owner, hook in zip(owners, hooks, strict=True):
+        original = getattr(owner, hook.method)
+        if getattr(original, "greenworker_hook", None) != hook:  # httpx2.alias_httpx() gives one module both names
+            wrapper: Any = _wrap(original, hook.call)
+            wrapper.greenworker_hook = hook
+            setattr(owner, hook.method, wrapper)
+
+
+def _has_parameters(method: Any, expected: tuple[str, ...]) -> bool:
+    try:
+        parameters = inspect.signature(method).parameters
+    except (TypeError, ValueError):  # it is missing, or no function
+        return False
+    if any(each.kind is each.VAR_POSITIONAL for each in parameters.values()):  # an APM agent's wrapper
+        return True
+    names = tuple(name for name in parameters if name != "self")
+    return names[: len(expected)] == expected
+
+
+def _wrap(original: Method, call: Method) -> Method:
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        return call(original, *args, **kwargs)
+
+    async def observed_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(original, *args, **kwargs)
+
+    return functools.wraps(original)(observed_async if inspect.iscoroutinefunction(call) else observed)

@@ -1,0 +1,98 @@
+"""Observes the calls of ``http.client``, which urllib, urllib3, requests and botocore use."""
+
+from __future__ import annotations
+
+from typing import Any
+from urllib.parse import urlsplit
+
+from greenworker.integrations.calls.accounts import account_of
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
+from greenworker.integrations.calls.observer import (
+    OPEN_CALL,
+    OpenCall,
+    begin_call,
+    guarded,
+    host_name,
+    report_answer,
+    report_end,
+)
+
+
+def _connection_host(connection: Any, method: str = "", url: str = "", *args: Any, **kwargs: Any) -> str:
+    if url and url.startswith(("http://", "https://")):  # only a proxy is sent a whole URL
+        parts = urlsplit(url)
+        return host_name(parts.hostname or "", parts.port, parts.scheme)
+    if tunnel := getattr(connection, "_tunnel_host", None):  # no public name has it
+        return host_name(tunnel, connection._tunnel_port)
+    return host_name(connection.host.rpartition("@")[2], connection.port)
+
+
+def _take_call(connection: Any) -> OpenCall | None:
+    call: OpenCall | None = vars(connection).pop(OPEN_CALL, None)
+    return call
+
+
+def _putrequest(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    result = original(connection, *args, **kwargs)
+    report_end(_take_call(connection))  # its response was never read
+    if (call := begin_call(_connection_host, connection, *args, **kwargs)) is not None:
+        setattr(connection, OPEN_CALL, call)
+    return result
+
+
+def _putheader(original: Method, connection: Any, /, header: Any, *values: Any) -> Any:
+    if values and (call := vars(connection).get(OPEN_CALL)) is not None:
+        _note_header(call, header, values[0])
+    return original(connection, header, *values)
+
+
+@guarded
+def _note_header(call: OpenCall, name: object, value: object) -> None:
+    call.account = account_of([(name, value)], call.account)
+
+
+def _send(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        return original(connection, *args, **kwargs)
+    except BrokenPipeError:  # a server may refuse before it has read the body, and urllib3 then reads that response
+        raise
+    except BaseException as exc:
+        report_end(_take_call(connection), exc)
+        raise
+
+
+def _connect(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """urllib3 opens an HTTPS connection before it begins the request."""
+    try:
+        return original(connection, *args, **kwargs)
+    except Exception as exc:
+        report_end(_take_call(connection) or begin_call(_connection_host, connection), exc)
+        raise
+
+
+def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    call = _take_call(connection)
+    try:
+        response = original(connection, *args, **kwargs)
+    except TypeError:  # urllib3 1.x tries Python 2's ``buffering=True``, and then calls again
+        setattr(connection, OPEN_CALL, call)
+        raise
+    except BaseException as exc:
+        report_end(call, exc)
+        raise
+    report_answer(call, response)
+    return response
+
+
+def install() -> None:
+    install_hooks(
+        "http.client",
+        MethodHook("HTTPConnection", "putrequest", _putrequest, ("method", "url")),
+        MethodHook("HTTPConnection", "putheader", _putheader),
+        MethodHook("HTTPConnection", "send", _send),
+        MethodHook("HTTPConnection", "getresponse", _getresponse),
+    )
+
+
+def install_urllib3() -> None:
+    install_hooks("urllib3.connection", MethodHook("HTTPSConnection", "connect", _connect))

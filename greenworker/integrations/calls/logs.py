@@ -1,0 +1,42 @@
+"""Observes the warnings and errors that a task logs."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import Any
+
+from greenworker.base.observations import (
+    Caught,
+    current_report,
+    report_swallowed,
+)
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
+from greenworker.integrations.calls.observer import (
+    guarded,
+)
+
+# Loggers whose errors say nothing about the run. Celery goes on after a signal's receiver has failed, and some projects
+# have one that always does.
+IGNORED_LOGGERS = ("greenworker.", "celery.utils.dispatch.")
+
+
+def _filter_record(original: Method, log: logging.Logger, /, record: logging.LogRecord) -> Any:
+    """A handler would miss the loggers that do not propagate, and would turn ``logging.basicConfig`` off."""
+    _note_record(log, record)
+    return original(log, record)
+
+
+@guarded
+def _note_record(log: logging.Logger, record: logging.LogRecord) -> None:
+    level = record.levelno or 0
+    if level >= logging.WARNING and not str(log.name).startswith(IGNORED_LOGGERS):
+        error = sys.exception()
+        if error is not None and (report := current_report()) is not None:
+            report(Caught(type(error).__name__))
+        if level >= logging.ERROR:
+            report_swallowed(is_retry=False)
+
+
+def install() -> None:
+    install_hooks("logging", MethodHook("Logger", "filter", _filter_record, ("record",)))
