@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.cli.order import command_first
-from greenworker.integrations.apm import keep_patched_modules, postpone_agents, start_agents
+from greenworker.integrations.apm import postpone_agents, start_agents
 from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:
@@ -32,15 +32,15 @@ def main() -> int:
         # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
         # the middle of patching has been seen to make the process hang on exit.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        agents = postpone_agents()
+        agents = postpone_agents(arguments[1:])
         record_early_signals()
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)  # or what tasks print would reach a pipe only at exit
         raise_gc_threshold()
-        from greenworker.settings.early import find_pool, is_supervised, wants_supervisor
+        from greenworker.settings.early import is_supervised, wants_supervisor
 
         if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
-            findings = _patch(find_pool(arguments[1:], os.environ), agents)
+            findings = _patch(arguments[1:], agents)
     try:
         from greenworker.cli.main import run
 
@@ -51,11 +51,16 @@ def main() -> int:
         return EXIT_INTERRUPTED
 
 
-def _patch(pool: str, agents: Sequence[str]) -> tuple[PatchFinding, ...]:
+def _patch(arguments: Sequence[str], agents: Sequence[str]) -> tuple[PatchFinding, ...]:
     from greenworker.green.patching import cached_entry_points, patch
+    from greenworker.settings.early import find_disabled_integrations, find_pool
 
+    pool = find_pool(arguments, os.environ)
     findings = patch(pool)
-    keep_patched_modules()
+    from greenworker.integrations.registry import registry  # must not be imported before patching
+
+    registry.disable(find_disabled_integrations(arguments, os.environ))
+    registry.adapt_libraries(pool)
     start_agents(agents)
     with cached_entry_points():
         importlib.import_module("greenworker.cli.run_worker")  # also imports kombu, which looks for plugins

@@ -13,6 +13,7 @@ from typing import Any
 
 from greenworker.bootsteps import Step
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
+from greenworker.integrations.catalog import INTEGRATIONS, Versions
 from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
@@ -35,6 +36,20 @@ def _metrics() -> Iterator[str]:
     yield from (f"| `{row.name}` | {', '.join(row.labels)} | {row.help} |" for row in METRICS)
 
 
+def _integrations() -> Iterator[str]:
+    yield from ("| Name | What it changes | Without it | Tested with | In children |", "|---|---|---|---|---|")
+    for row in INTEGRATIONS.values():
+        tested = _versions(row.tested) if row.tested else f"Python's `{row.module}`"
+        yield f"| `{row.name}` | {row.change} | {row.loss}. | {tested} | {'yes' if row.in_children else 'no'} |"
+
+
+def _versions(tested: Versions) -> str:
+    package = tested.package.partition("[")[0]
+    if tested.oldest == tested.newest:
+        return f"{package} {tested.newest}"
+    return f"{package} {tested.oldest} and {tested.newest}"
+
+
 def _steps() -> Iterator[str]:
     yield from ("| Blueprint | Steps, in order |", "|---|---|")
     yield f"| worker, started once | {_names(WORKER_STEPS)} |"
@@ -45,4 +60,8 @@ def _names(steps: tuple[type[Step[Any]], ...]) -> str:
     return ", ".join(f"`{step.name}`" for step in steps)
 
 
-TABLES: Mapping[str, Callable[[], Iterator[str]]] = {"metrics": _metrics, "steps": _steps}
+TABLES: Mapping[str, Callable[[], Iterator[str]]] = {
+    "metrics": _metrics,
+    "steps": _steps,
+    "integrations": _integrations,
+}

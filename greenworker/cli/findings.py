@@ -12,7 +12,9 @@ from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.green.fork_watch import FORK, TERMINAL
+from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
+from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
 from greenworker.isolation.profiles import FAILURES, LEAK, LONG_BLOCK, PINS, SHARED_STATE, blocks_heavily
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
@@ -99,6 +101,7 @@ def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
         "files": (_check_files, "The open file limits suit the concurrency"),
         "connections": (_check_connections, "No task has run out of connections lately"),
         "drivers": (_check_drivers, "No driver that is known to block is loaded"),
+        "integrations": (_check_integrations, "No worker reports an active integration"),
         "acks": (_check_acks, "All tasks are acknowledged after they have run"),
         "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
         "isolation": (_check_moved, "No task with isolation = auto has moved to child processes"),
@@ -152,6 +155,18 @@ def _check_drivers(facts: Facts) -> Issues:
     for driver in sorted({driver for node in facts.values() for driver in node["blocking_drivers"]}):
         text, _, fix = driver.partition("; ")
         yield WARNING, text, fix
+
+
+def _check_integrations(facts: Facts) -> Issues:
+    states = sorted({pair for node in facts.values() for pair in node.get("integrations", {}).items()})
+    for wanted in ACTIVE, DISABLED:
+        if names := [name for name, state in states if state == wanted]:
+            yield OK, f"{wanted.capitalize()}: {', '.join(names)}", ""
+    for name, state in states:
+        if state == DECLINED and name in INTEGRATIONS:  # a newer worker may have others
+            loss, _, fix = INTEGRATIONS[name].loss.partition(": ")
+            text = f"The {name} integration does not fit the installed library. {loss}"
+            yield WARNING, text, fix or "install a version that the manual lists under Integrations"
 
 
 def _check_acks(facts: Facts) -> Issues:

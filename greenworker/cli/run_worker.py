@@ -35,8 +35,8 @@ from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
-from greenworker.integrations.certificates.contexts import install_lazy_roots
 from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.registry import registry
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
@@ -132,7 +132,7 @@ def _run(
         handover=handover,
         make_fork_server=partial(_make_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
-    if uses_django():  # after the fork server has started: its children use plain connections
+    if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
         from greenworker.integrations.django.connections import share_connections  # lazy: only Django projects need it
 
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
@@ -233,7 +233,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
 def _load(settings: Settings, extra: ExtraArguments) -> App:
     """Load ``[worker] app`` and import ``[worker] include``. Raise SettingsError or AppError on failure."""
     if settings.worker.lazy_ca_certificates and settings.worker.pool in GREEN_POOLS:
-        install_lazy_roots(get_backend(settings.worker.pool))
+        registry.install("certificates", get_backend(settings.worker.pool))
     replace_build_tracer()
     app = load_project(app_name(settings), extra)
     for module in settings.worker.include:

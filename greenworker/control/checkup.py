@@ -10,6 +10,7 @@ from typing import Any
 from greenworker.control.node import Node
 from greenworker.green.patching import blocking_drivers
 from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.registry import registry
 from greenworker.isolation.process_use import process_use
 from greenworker.isolation.profiles import isolation_modes
 
@@ -26,6 +27,7 @@ def facts(node: Node) -> dict[str, Any]:
         "database_connections": _database_connections(node),
         "unshared_databases": _unshared_databases(),
         "blocking_drivers": [str(finding) for finding in blocking_drivers(node.settings.worker.pool)],
+        "integrations": dict(registry.states),
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
         "tasks": _tasks(node),
         "failures": [{**group, "traceback": None} for group in node.history.failures()[:MAX_TASKS]],
@@ -49,6 +51,8 @@ def _database_connections(node: Node) -> int | None:
         return None
     pools = [each.get("OPTIONS", {}).get("pool") for each in servers]
     limit = max(1, worker.database_connections // (worker.processes or 1))
+    if registry.is_off("django"):
+        limit = worker.slots.maximum
     if all(pools):  # the defaults are psycopg_pool's
         limit = max(4 if pool is True else pool.get("max_size") or pool.get("min_size", 4) for pool in pools)
     return min(limit, worker.slots.maximum)

@@ -27,20 +27,6 @@ PATCHED_MODULES = (
     "_thread", "os", "queue", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time",
 )  # fmt: skip
 
-# A library's module, and the function in ``integrations`` that patches it.
-PATCHED_LIBRARIES = {
-    "psycopg2": "psycopg2:install",
-    "psycopg": "psycopg:install",
-    "MySQLdb.connections": "mysql:install",
-    "sqlite3": "sqlite:install",
-    "grpc": "grpc:install",
-    "sqlalchemy": "sqlalchemy.engines:install",
-    "sqlalchemy.orm": "sqlalchemy.checkouts:track_scoped_sessions",
-    "redis": "redis:install",
-    "uvloop": "uvloop:install",
-    "trio": "trio:install",
-}
-
 
 class PatchFinding(NamedTuple):
     """A problem that may block every task in the process, with the module at fault and the fix."""
@@ -108,7 +94,6 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         unpatching.on_undo(leftovers.prepare(pool))
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
-    _patch_libraries(pool)
     module, name = ("gevent.monkey", "patch_all") if pool == "gevent" else ("eventlet", "monkey_patch")
     unpatching.repeat_after_undo(sys.modules[module], name)
     return tuple(findings)
@@ -286,30 +271,6 @@ def _patch_join() -> None:
             eventlet.with_timeout(timeout, join, handle, timeout_value=None)
 
     thread._ThreadHandle.join = join_without_raising
-
-
-def _patch_libraries(pool: str) -> None:
-    """Patch each library when the project imports it. Importing psycopg2 here would cost every worker 5 MB."""
-    import threading
-
-    hub_thread = threading.get_native_id()
-
-    def install(theirs: str, ours: str) -> None:
-        import logging
-        from pkgutil import resolve_name
-
-        from greenworker.green.backends import get_backend
-        from greenworker.integrations.drivers.threads import DriverThreads
-
-        try:
-            resolve_name(f"greenworker.integrations.{ours}")(DriverThreads(get_backend(pool), hub_thread))
-        except (ImportError, AttributeError) as exc:  # an unknown version, or the project's own module of that name
-            logging.getLogger(__name__).warning(
-                "Cannot adapt %s to green threads (%s): give the tasks that use it isolation = process", theirs, exc
-            )
-
-    for theirs, ours in PATCHED_LIBRARIES.items():
-        patch_when_imported(theirs, functools.partial(install, theirs, ours))
 
 
 def _patch_resolver() -> None:

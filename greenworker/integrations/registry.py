@@ -1,22 +1,102 @@
-"""Installs the integrations."""
+"""Installs the integrations of ``catalog``, and knows which of them are active in this process.
 
-import functools
+Rules:
+
+* An integration's module is imported only after its library. Importing psycopg2 here would cost every worker 5 MB.
+* One that does not fit the installed version declines with one warning, and the library's import succeeds.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterable
+from functools import partial
 from pkgutil import resolve_name
 
-from greenworker.green.patching import call_when_imported
+from greenworker.green import unpatching
+from greenworker.green.backends import get_backend
+from greenworker.green.patching import GREEN_POOLS, call_when_imported, patch_when_imported
+from greenworker.integrations.catalog import INTEGRATIONS, Integration, Kind
 
-OBSERVERS = {
-    "http.client": "http_client:install",
-    "urllib3.connection": "http_client:install_urllib3",
-    "httpx": "httpx:install",
-    "httpx2": "httpx:install_httpx2",
-    "aiohttp": "aiohttp:install",
-    "smtplib": "smtp:install",
-    "logging": "logs:install",
-}
+logger = logging.getLogger(__name__)
+
+ACTIVE = "active"
+DECLINED = "declined"
+DISABLED = "disabled"
+# What an unknown version raises, or a module of the project that has the library's name
+MISMATCHES = (ImportError, AttributeError, TypeError, NotImplementedError)
 
 
-@functools.cache
-def observe_calls() -> None:
-    for module, installer in OBSERVERS.items():
-        call_when_imported(module, resolve_name(f"greenworker.integrations.calls.{installer}"))
+class Registry:
+    """``states`` has ACTIVE, DECLINED or DISABLED by name. An integration that was never needed is not in it."""
+
+    def __init__(self) -> None:
+        self.states: dict[str, str] = {}
+        self._is_observing = False
+        self._is_quiet = False
+
+    def disable(self, names: Iterable[str]) -> None:
+        """Keep these integrations from being installed."""
+        self.states.update(dict.fromkeys(names, DISABLED))
+
+    def adapt_libraries(self, pool: str) -> None:
+        """Adapt each library to green threads once it is imported. Call right after monkey-patching."""
+        if pool not in GREEN_POOLS:
+            return
+        hub_thread = threading.get_native_id()
+        for row in self._rows(Kind.GREEN):
+            patch_when_imported(row.module, partial(self._adapt, row.name, pool, hub_thread))
+
+    def observe_calls(self) -> None:
+        """Install the hooks of each client once it is imported. Idempotent."""
+        if self._is_observing:
+            return
+        self._is_observing = True
+        self._is_quiet = unpatching.is_undone()  # the worker warns of the libraries that a child has inherited
+        for row in self._rows(Kind.OBSERVER):
+            call_when_imported(row.module, partial(self.install, row.name))
+        self._is_quiet = False
+
+    def install(self, name: str, *args: object) -> None:
+        """Call an integration's installer with ``args``, unless it is disabled or declines."""
+        if not self.admit(name):
+            return
+        try:
+            resolve_name(f"greenworker.integrations.{INTEGRATIONS[name].installer}")(*args)
+        except MISMATCHES as exc:
+            self._decline(name, exc)
+
+    def admit(self, name: str) -> bool:
+        """Return whether an integration is enabled and has its private names. If so, it counts as active."""
+        if self.is_off(name):
+            return False
+        try:
+            for private_name in INTEGRATIONS[name].private_names:
+                resolve_name(private_name)
+        except MISMATCHES as exc:
+            self._decline(name, exc)
+            return False
+        self.states[name] = ACTIVE
+        return True
+
+    def is_off(self, name: str) -> bool:
+        """Return whether an integration is disabled or has declined."""
+        return self.states.get(name) in (DECLINED, DISABLED)
+
+    def _rows(self, kind: Kind) -> list[Integration]:
+        return [row for row in INTEGRATIONS.values() if row.kind is kind and not self.is_off(row.name)]
+
+    def _adapt(self, name: str, pool: str, hub_thread: int) -> None:
+        from greenworker.integrations.drivers.threads import DriverThreads  # lazy: other pools do not need it
+
+        self.install(name, DriverThreads(get_backend(pool), hub_thread))
+
+    def _decline(self, name: str, error: Exception) -> None:
+        self.states[name] = DECLINED
+        if not self._is_quiet:
+            row = INTEGRATIONS[name]
+            logger.warning("Cannot adapt %s (%s), so the %s integration is off. %s", row.module, error, name, row.loss)
+
+
+registry = Registry()  # the patches are the process's, so there is one

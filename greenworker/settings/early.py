@@ -1,4 +1,4 @@
-"""The few settings needed before monkey-patching: the pool, and whether there is a supervisor.
+"""The few settings needed before monkey-patching: the pool, the integrations, and whether there is a supervisor.
 
 This module must not import anything that touches sockets or threads (a test checks this in a fresh interpreter). It
 reads the same sources as ``load_settings``, but leaves error reporting to that function, which runs later.
@@ -19,6 +19,7 @@ from greenworker.settings.worker import PROCESS_POOLS
 WORKER_IDENTITY_VARIABLE = "_GREENWORKER_PLACE"  # set for a supervised worker: index, count, file descriptor
 _POOL = ROW_BY_NAME["worker", "pool"]
 _PROCESSES = ROW_BY_NAME["worker", "processes"]
+_DISABLED_INTEGRATIONS = ROW_BY_NAME["worker", "disabled_integrations"]
 _LISTEN = ROW_BY_NAME["http", "listen"]
 
 
@@ -29,6 +30,11 @@ def find_pool(argv: Sequence[str], environ: Mapping[str, str]) -> str:
     the name is invalid, return the default; ``load_settings`` will report the error.
     """
     return str(_value(_POOL, argv, environ))
+
+
+def find_disabled_integrations(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Like ``find_pool``, for ``[worker] disabled_integrations``."""
+    return tuple(_value(_DISABLED_INTEGRATIONS, argv, environ))
 
 
 def wants_supervisor(argv: Sequence[str], environ: Mapping[str, str]) -> bool:

@@ -39,6 +39,13 @@ _CLASSES = Names(
     "names such as package.module:Class separated by commas",
     r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*",
 )
+# The rows of ``integrations/catalog``, which is in a higher layer. A test compares them.
+INTEGRATION_NAMES = (
+    "aiohttp", "certificates", "ddtrace", "django", "django_cache", "grpc", "http", "httpx", "httpx2",
+    "logging", "mysql", "newrelic", "opentelemetry", "psycopg", "psycopg2", "redis", "scoped_session",
+    "smtp", "sqlalchemy", "sqlite", "trio", "urllib3", "uvloop",
+)  # fmt: skip
+_INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))
 _RELEASES = Names(
     "NAME,...",
     "django, sqlalchemy:package.module:Session or package.module:function, separated by commas",
@@ -235,6 +242,12 @@ class WorkerSettings:
         Boolean(),
         "Have TLS contexts read only the CA certificates that they need, from a private directory in TMPDIR, instead "
         "of parsing the whole bundle. Applies to the gevent and eventlet pools, and their child processes.",
+    )
+    disabled_integrations: tuple[str, ...] = setting(
+        (),
+        _INTEGRATIONS,
+        "The integrations to turn off, so that the worker leaves their libraries unchanged. greenworker doctor lists "
+        "the active ones.",
     )
     strict: bool = setting(
         False,

@@ -42,9 +42,8 @@ from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
-from greenworker.integrations.django.caches import reuse_cache_connections
 from greenworker.integrations.django.release import uses_django
-from greenworker.integrations.registry import observe_calls
+from greenworker.integrations.registry import registry
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
     Job,
@@ -150,9 +149,9 @@ class ChildWorker:
         worker_process_init.send(hostname)
 
         if uses_django():
-            reuse_cache_connections()
+            registry.install("django_cache")
         if backend.green and settings.worker.observe_calls:
-            observe_calls()
+            registry.observe_calls()
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
         if not self._keeps_context:

@@ -43,9 +43,8 @@ from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
-from greenworker.integrations.django.caches import reuse_cache_connections
 from greenworker.integrations.django.release import uses_django
-from greenworker.integrations.registry import observe_calls
+from greenworker.integrations.registry import registry
 from greenworker.isolation.profiles import SHARED_STATE
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
@@ -432,9 +431,9 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
     if worker.capabilities.terminate:
         track_subprocesses()
     if worker.capabilities.green and worker.settings.worker.observe_calls:
-        observe_calls()
+        registry.observe_calls()
     if uses_django():
-        reuse_cache_connections()
+        registry.install("django_cache")
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
     if withheld:
         logger.warning(

@@ -72,7 +72,7 @@ def shared(open_module_scene):
         shop.environ["SINK_DSN"] = f"http://key@127.0.0.1:{sink.server_port}/1"
         with shop.worker(http={"listen": "127.0.0.1:0"}, **{"limit *.newsletter": {"max_running": 50}}) as shop.process:
             yield shop
-            assert not re.search("not observed|Cannot observe|Traceback", shop.process.output)
+            assert not re.search("Cannot adapt|Cannot observe|Traceback", shop.process.output)
 
 
 def refusals(shop, host):

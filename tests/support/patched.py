@@ -15,3 +15,6 @@ def start(pool: str) -> None:
     gc.set_threshold(10_000)
     atexit.register(gc.freeze)
     patch(pool)
+    from greenworker.integrations.registry import registry  # must not be imported before patching
+
+    registry.adapt_libraries(pool)

@@ -18,6 +18,7 @@ _NUMBERS = {
     kinds.Size: "3MiB",
 }
 _TEXTS = {
+    "disabled_integrations": "psycopg2, httpx",
     "global_keyprefix": "shop:",
     "sep": ":",
     "password": "p%t #;@/ss",

@@ -49,8 +49,7 @@ def install_lazy_roots(backend: Backend) -> None:
     }
     is_standard = all(hasattr(base, name) and name not in vars(base) for name in patches)
     if not (is_standard and ssl.OPENSSL_VERSION.startswith("OpenSSL ")):
-        logger.info("CA certificates are not loaded on demand: ssl is patched already, or does not use OpenSSL")
-        return
+        raise NotImplementedError("it is patched already, or does not use OpenSSL")
     for context in instances_of(base, *base.__subclasses__()):  # there is no telling what they have loaded
         vars(context)[FIRST_SOURCE] = None
     for name, patch in patches.items():

@@ -40,6 +40,9 @@ for name, function in public_callables():
         signatures[name] = inspect.signature(function)
 
 patching.patch(sys.argv[1])
+from greenworker.integrations.registry import registry
+
+registry.adapt_libraries(sys.argv[1])
 patched = dict(public_callables())
 for name, standard in signatures.items():
     if name not in patched:

@@ -22,6 +22,9 @@ from unittest import mock
 from greenworker.green.patching import patch
 
 patch(sys.argv[1])
+from greenworker.integrations.registry import registry
+
+registry.adapt_libraries(sys.argv[1])
 sys.path.insert(0, str(Path(__file__).with_name("with_django")))
 
 from concurrent.futures import ThreadPoolExecutor

@@ -9,12 +9,19 @@ from celery.utils.dispatch import Signal
 
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Swallowed
-from greenworker.integrations.calls import observer
+from greenworker.integrations.calls import hooks, logs
+from greenworker.integrations.registry import Registry
 
 
 def install(monkeypatch, transport):
-    monkeypatch.setitem(sys.modules, "future_httpx", SimpleNamespace(HTTPTransport=transport))
-    observer._install("future_httpx", observer.HOOKS["httpx"][:1])
+    class AsyncTransport:
+        async def handle_async_request(self, request): ...
+
+    library = SimpleNamespace(HTTPTransport=transport, AsyncHTTPTransport=AsyncTransport)
+    monkeypatch.setitem(sys.modules, "httpx", library)
+    registry = Registry()
+    for _ in range(2):
+        registry.install("httpx")
 
 
 def test_a_method_with_other_parameters_is_left_alone(monkeypatch, caplog):
@@ -24,7 +31,7 @@ def test_a_method_with_other_parameters_is_left_alone(monkeypatch, caplog):
     original = Transport.handle_request
     install(monkeypatch, Transport)
     assert Transport.handle_request is original
-    assert "Calls through future_httpx are not observed" in caplog.text
+    assert caplog.text.count("Cannot adapt httpx (expected HTTPTransport.handle_request to take (request))") == 1
 
 
 def test_unexpected_objects_do_not_change_the_call(monkeypatch, caplog):
@@ -45,7 +52,7 @@ def test_a_failing_receiver_of_a_celery_signal_is_no_failure_of_the_task(monkeyp
     seen = []
     signal = Signal(name="task_postrun")
     signal.connect(lambda **kwargs: 1 / 0, weak=False)
-    monkeypatch.setattr(logging.Logger, "filter", observer._wrap(logging.Logger.filter, observer._filter_record))
+    monkeypatch.setattr(logging.Logger, "filter", hooks._wrap(logging.Logger.filter, logs._filter_record))
 
     def task():
         CURRENT.set(SimpleNamespace(run=SimpleNamespace(ended=False, observe=seen.append)))
