@@ -67,6 +67,9 @@ class SourceOptions:
     by_priority: bool = False  # whether a higher priority in any queue comes before the order of the queues
     for_celery: bool = False  # whether the worker serves a Celery project
 
+    # RabbitMQ only
+    has_long_tasks: bool = False  # no queue may have more unsettled messages than the prefetch
+
     # Redis and the embedded broker
     lease_timeout: float = 60.0
     room: Callable[[], int] | None = None  # returns the most messages to take right now, whatever the prefetch allows
@@ -153,6 +156,14 @@ class Source(Protocol):
         This replaces the earlier limits. kombu's transports ignore it.
         """
         return
+
+    def can_hand_back(self, queue: str) -> bool:
+        """Return whether messages that are published to ``queue`` again now would be its next, and would stay there."""
+        return False
+
+    def priority_level(self, queue: str, priority: int) -> int:
+        """Return the priority by which the broker sorts such a message in ``queue``. Any thread may call this."""
+        return priority
 
     def set_prefetch_bytes(self, size: int) -> None:
         """Stop receiving while the bodies of unsettled messages total ``size`` bytes or more.

@@ -8,6 +8,9 @@ The count covers:
 
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
 them. It grows at once, with a margin, and shrinks rarely, because a change takes round trips on RabbitMQ.
+
+A multiplier of 1 with late acks is Celery's recipe for long tasks. With ``concurrency = auto``, the count then covers
+only the tasks that may run at present.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from greenworker.consumer.queues import ConsumedQueues, Prefetch
 from greenworker.consumer.strategy import Intake
 from greenworker.execution.request import Stage
 from greenworker.scheduling.look_ahead import MIN_KEPT, LookAhead, Returning
+from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work
 MIN_AHEAD = 64  # enough to keep the acks of a burst of fast tasks batched
@@ -47,6 +51,7 @@ class Load(NamedTuple):
     unacked: int = 0  # unacked messages that neither wait nor are covered by the headroom for deferred tasks
     started: int = 0  # in total; all that were received and do not wait
     finished: int = 0  # in total
+    capacity: int | None = None  # the tasks that may run at present, if the worker is to hold no others
 
 
 class Pacer:
@@ -80,6 +85,9 @@ class Pacer:
         if not load.waiting:
             margin += min(unacked, free)
         ample = min(bound, needed + margin)
+        if load.capacity is not None:
+            needed = min(needed, load.capacity)
+            ample = min(ample, load.capacity)
         self._peak = max(self._peak, ample)
         if needed > self.count:
             self.count = ample
@@ -90,6 +98,8 @@ class Pacer:
             self._shrink_at = now + SHRINK_INTERVAL
         self.count = min(self.count, bound)
         may_need_more = load.waiting or unacked < load.unacked
+        if load.capacity is not None and load.running and not may_need_more:
+            return SLOW_INTERVAL  # a limit may rise
         if self.count == bound or not may_need_more:
             return SHRINK_INTERVAL
         # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
@@ -130,6 +140,9 @@ class Pacing:
         self._pacer: Pacer | None = None
         self._look_ahead: LookAhead | None = None
         self._limits: dict[str, int] = {}  # of the queues, as the source has them
+        self._is_strict = False  # it follows the recipe for long tasks
+        self._capacity: int | None = None  # see Load
+        self._floor = 0  # the least capacity
         self._needs_review = False
         self._due_at = 0.0  # when the count is next updated (monotonic)
         self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
@@ -152,9 +165,19 @@ class Pacing:
         if may_change and not is_fixed:
             is_cautious = is_auto and not (can_release or self._disabled)
             self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
+            self._is_strict = is_auto and not self._disabled and self.has_recipe_for_long_tasks()
+            if self._is_strict:
+                self._floor = baseline_of(parts.settings).concurrency
+                self._pacer.count = self._floor
             self._prefetch.paced = self._pacer.count
         if may_change and not self._disabled:
             self._look_ahead = LookAhead(self._returning, parts.prefetch_bytes // 2, is_fixed=is_fixed)
+
+    def has_recipe_for_long_tasks(self) -> bool:
+        """Return whether the multiplier is 1, and any task is acked late."""
+        if self._parts.settings.worker.prefetch_multiplier != 1:
+            return False
+        return any(task.acks_late for task in self._parts.app.tasks.values())
 
     def update(self, source: Source) -> float:
         """Update the prefetch of ``source`` if that is due. Return the seconds that the loop may wait."""
@@ -164,6 +187,8 @@ class Pacing:
             wait = math.inf
         elif wait <= 0:
             self._due_at = now + INTERVAL
+            if self._is_strict:
+                self._update_capacity(source)
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._prefetch.pace(source, self._pacer.count)
         if self._parts.pool.pending or self._needs_review:
@@ -191,6 +216,13 @@ class Pacing:
         at_most = max(1, pool.busy)
         return max(0, min(free, at_most))
 
+    def _update_capacity(self, source: Source) -> None:
+        scheduler = self._parts.services.scheduler
+        is_full = source.unsettled >= self._prefetch.target() - self._prefetch.headroom
+        self._capacity = max(self._floor, scheduler.capacity(is_prefetch_full=is_full))
+        if any(row.running and row.awaits_results for row in scheduler.backlogs()):
+            self._capacity = None  # their subtasks may be behind the backlog
+
     def _review(self, source: Source, now: float) -> None:
         """Look further past the held tasks, or return those that would wait too long."""
         services = self._parts.services
@@ -206,6 +238,8 @@ class Pacing:
             prefetch=prefetch,
             is_full=source.unsettled >= prefetch,
             count_unsettled=self._count_unsettled,
+            can_hand_back=source.can_hand_back,
+            is_strict=self._capacity is not None,
         )
         if plan.limits != self._limits:
             self._limits = plan.limits
@@ -249,4 +283,5 @@ class Pacing:
             unacked=max(0, source.unsettled - waiting - elsewhere),
             started=received - waiting,
             finished=received - len(services.ledger),
+            capacity=self._capacity,
         )

@@ -95,6 +95,7 @@ class ConnectionStep(ConsumerStep[Consumer]):
                 for_celery=for_celery,
                 prefetch_bytes=consumer.prefetch.begin_bytes(),
                 room=consumer.pacing.room if settings.worker.disable_prefetch else None,
+                has_long_tasks=consumer.pacing.has_recipe_for_long_tasks(),
                 has_failover=len(settings.broker.url) > 1,
                 waits_for_queues=consumer.blueprint.restart_count > 0,
                 on_deliveries_requeued=consumer.forget_deliveries,

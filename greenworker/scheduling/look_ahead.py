@@ -8,6 +8,8 @@ help, it must leave them on the broker. Rules:
   returns the excess. It looks for longer, and more often, while it finds other task names.
 * RabbitMQ and kombu's transports count a returned message as delivered. There the worker never takes more than it
   keeps, which is SHARED_HOLD_TIME of work in a queue that has carried several task names.
+* A prefetch that quick tasks have earned may still bring it many slow ones. It publishes those again once their queue
+  is empty: other workers then lack work, and the order is kept.
 * But if tasks wait for results and none finishes, their subtasks may be behind the backlog. The worker then takes it.
 """
 
@@ -38,7 +40,9 @@ MAX_LOOK_TIME = 10.0  # seconds; a new worker may have to wait this long for its
 MIN_PAUSE = 1.0  # seconds between two looks; it doubles after each that has found nothing
 MAX_PAUSE = 10.0
 URGENT_INTERVAL = 1.0  # seconds without a delivery, after which one message makes room for a more urgent one
-REPUBLISH_AFTER = 300.0  # seconds with too many messages; RabbitMQ's consumer_timeout is 30 minutes
+HAND_BACK_AFTER = 15.0  # seconds with too many messages, until they go back to a queue that is empty
+REPUBLISH_TIME = 5.0  # seconds for which such messages may still count as unsettled
+REPUBLISH_AFTER = 300.0  # seconds until they go to the end of any queue; RabbitMQ's consumer_timeout is 30 minutes
 STALL_TIME = 2.0  # seconds without a finished run, after which tasks that wait for results count as stalled
 SAMPLE_INTERVAL = 1.0  # seconds between samples of the ended runs, and the shortest period for a rate
 
@@ -72,6 +76,7 @@ class HeldQueue:
     stalled: set[str] = field(default_factory=set)  # the task names that have stalled while waiting for results
     excess_since: float | None = None
     found_at: float = -math.inf  # when a task of another name last arrived
+    republished_at: float = -math.inf
     pause: float = 0.0
     look_at: float | None = None  # None while the worker is looking ahead
     extra: int = 0  # as last planned, like the next
@@ -92,6 +97,7 @@ class LookAhead:
         self._received: dict[str, int] = {}  # by task name, at the last review
         self._ended: deque[tuple[float, dict[str, int]]] = deque()  # samples, by task name
         self._now = 0.0
+        self._is_strict = False
 
     def review(
         self,
@@ -101,8 +107,14 @@ class LookAhead:
         prefetch: int,
         is_full: bool,
         count_unsettled: Callable[[], Mapping[str, int]],
+        can_hand_back: Callable[[str], bool],
+        is_strict: bool,
     ) -> Plan:
-        """``prefetch`` is the current count, which ``is_full`` if it is used up. Counting, by queue, is slow."""
+        """``prefetch`` is the current count, which ``is_full`` if it is used up. The two functions are slow.
+
+        With ``is_strict``, the worker is to hold only what may run, and does not look ahead.
+        """
+        self._is_strict = is_strict
         self._now = now
         self._sample(backlogs)
         by_queue: defaultdict[str, list[Backlog]] = defaultdict(list)
@@ -114,14 +126,20 @@ class LookAhead:
         unsettled = functools.cache(count_unsettled)
         for queue, state in self._queues.items():
             arrivals = {row.task: row.received - self._received.get(row.task, 0) for row in by_queue[queue]}
+            old_extra = state.extra
             if self._returning is Returning.RELEASE:
                 room = self._look(state, held[queue], arrivals, plan, is_full=is_full)
             else:
                 room = self._keep(state, held[queue], arrivals, plan)
+            if self._returning is Returning.REPUBLISH:
+                self._republish_excess(state, held[queue], plan, functools.partial(can_hand_back, queue))
             if room is not None:
-                self._limit(queue, max(1, unsettled().get(queue, 0) + room), prefetch, plan)
+                next_prefetch = prefetch + max(0, state.extra - old_extra)
+                self._limit(queue, max(1, unsettled().get(queue, 0) + room), next_prefetch, plan)
         largest = max([row.size for rows in held.values() for row in rows], default=0)
         plan.extra = min(plan.extra, MAX_LOOK_AHEAD, self._max_bytes // max(1, largest))
+        if is_strict:
+            plan.extra = 0
         self._received = {row.task: row.received for row in backlogs}
         return plan
 
@@ -139,6 +157,8 @@ class LookAhead:
         state = self._queues[queue]
         if self._returning is Returning.RELEASE:
             plan.limits[queue] = limit
+        elif state.limit and self._now < state.republished_at + REPUBLISH_TIME:
+            plan.limits[queue] = state.limit
         elif state.limit or limit < prefetch:
             plan.limits[queue] = state.limit = _steady(state.limit, limit)
 
@@ -152,11 +172,19 @@ class LookAhead:
 
     def _allowance(self, row: Backlog, seconds: float) -> int:
         """Return how many of a name's tasks will start in ``seconds``. Starts would overstate that as a pool fills."""
-        since, ended = next(sample for sample in self._ended if sample[0] >= self._now - seconds)
-        rate = (row.ended - ended.get(row.task, 0)) / max(SAMPLE_INTERVAL, self._now - since)
+        rate = self._rate(row, seconds)
+        if seconds > 2 * HOLD_TIME:  # its tasks may have become slow since then
+            rate = min(rate, self._rate(row, 2 * HOLD_TIME))
         fitting = self._max_bytes // max(1, row.size)
         least = MIN_RETURNABLE if self._returning is Returning.RELEASE else MIN_KEPT
+        if self._is_strict:
+            least = 1
         return max(1, min(fitting, max(least, row.running // RUNNING_DIVISOR, round(rate * seconds))))
+
+    def _rate(self, row: Backlog, seconds: float) -> float:
+        """Return how many of a name's runs have ended per second, in the last ``seconds``."""
+        since, ended = next(sample for sample in self._ended if sample[0] >= self._now - seconds)
+        return (row.ended - ended.get(row.task, 0)) / max(SAMPLE_INTERVAL, self._now - since)
 
     # --- brokers that take messages back ----------------------------------------------------------------------------
 
@@ -222,7 +250,7 @@ class LookAhead:
     # --- the other brokers ------------------------------------------------------------------------------------------
 
     def _keep(self, state: HeldQueue, held: Sequence[Backlog], arrivals: Mapping[str, int], plan: Plan) -> int:
-        """Like ``_look``. It returns messages only if a sudden slowdown has left it with far too many for long."""
+        """Like ``_look``, but it returns no messages."""
         seconds = SHARED_HOLD_TIME if len(arrivals) > 1 else HOLD_TIME
         rooms = []
         extra = 0
@@ -238,8 +266,6 @@ class LookAhead:
                 extra += min(row.waiting, allowance) if self._returning is Returning.NEVER else row.waiting
         state.extra = _steady(state.extra, extra)
         plan.extra += state.extra
-        if self._returning is Returning.REPUBLISH:
-            self._republish_excess(state, held, plan)
         others = sum(arrivals.values()) - sum(arrivals[row.task] for row in held)
         return _room(rooms, others)
 
@@ -250,15 +276,25 @@ class LookAhead:
         earlier = [ended for at, ended in self._ended if at <= self._now - STALL_TIME]
         return bool(earlier) and earlier[-1].get(row.task, 0) == row.ended
 
-    def _republish_excess(self, state: HeldQueue, held: Sequence[Backlog], plan: Plan) -> None:
+    def _republish_excess(
+        self, state: HeldQueue, held: Sequence[Backlog], plan: Plan, can_hand_back: Callable[[], bool]
+    ) -> None:
+        """Plan to return messages if a sudden slowdown has left the worker with far too many."""
         allowances = {row: self._allowance(row, SHARED_HOLD_TIME) for row in held}
         excess = [row for row in held if row.waiting > 2 * allowances[row]]
         if not excess:
             state.excess_since = None
-        elif state.excess_since is None:
+            return
+        if state.excess_since is None:
             state.excess_since = self._now
-        elif self._now >= state.excess_since + REPUBLISH_AFTER:
-            plan.returns |= {(row.task, row.queue): row.waiting - allowances[row] for row in excess}
+        waited = self._now - state.excess_since
+        if waited < REPUBLISH_AFTER:
+            # Long runs may all end together, and a stalled backlog was taken on purpose.
+            excess = [row for row in excess if row.waiting > row.running and row.task not in state.stalled]
+            if waited < HAND_BACK_AFTER or not excess or not can_hand_back():
+                return
+        state.republished_at = self._now
+        plan.returns |= {(row.task, row.queue): row.waiting - allowances[row] for row in excess}
 
 
 def _room(rooms: Sequence[int], others: int) -> int:

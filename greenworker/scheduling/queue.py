@@ -8,7 +8,7 @@ from __future__ import annotations
 import bisect
 import heapq
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 from greenworker.base.records import record
 from greenworker.execution.request import Request
@@ -26,6 +26,7 @@ class QueueOrder:
     strict: Collection[str] = ()
     lowest_first: bool = False  # 0 is the highest priority, as on Redis
     across_queues: bool = False  # a higher priority in any queue comes first
+    level: Callable[[str, int], int] | None = None  # see Source.priority_level
 
     def rank(self, lane: Lane, last_turns: Mapping[str, int]) -> tuple[int, ...]:
         """Return a key that sorts the next lane first. ``last_turns`` says when each queue was last served."""
@@ -72,6 +73,8 @@ class WaitingQueue:
             if is_first or delivery.is_from_side_queue:
                 request.number += FRONT_OFFSET
         priority = request.message.priority or 0
+        if priority and self._order.level is not None:
+            priority = self._order.level(delivery.queue, priority)
         lane = (delivery.queue, self._priority_sign * priority)
         try:
             line = self._lanes[lane][stats]

@@ -241,6 +241,25 @@ class Scheduler:
             others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
             return [*rows.values(), *others]
 
+    def capacity(self, *, is_prefetch_full: bool) -> int:
+        """Return how many tasks may run at present, of the names that are here, but at most twice those that are.
+
+        The backlog of a worker that takes no more than that is on the broker, so this does the gates' periodic work.
+        """
+        with self._lock:
+            now = self._now()
+            self.statistics.is_prefetch_full = is_prefetch_full
+            if is_prefetch_full and not self._is_checking:
+                for gate in self._gates:
+                    gate.check(now)
+            capacity = 0
+            for name, stats in self.statistics.by_name.items():
+                here = stats.task.running + stats.waiting
+                if here:
+                    rooms = [gate.room(stats, now) for gate in self._gates if gate.names is None or name in gate.names]
+                    capacity += min(2 * here, stats.task.running + max(0, min(rooms)))
+            return capacity
+
     def rate_backlogs(self) -> dict[tuple[str, str], int]:
         """Return the numbers of requests that wait for a rate limit, by task name and queue."""
         with self._lock:

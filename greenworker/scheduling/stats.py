@@ -153,6 +153,7 @@ class Statistics(Middleware):
         self.memory = MemoryWatch(policy, measure_memory)
         self.by_name: dict[str, TaskStats] = {}  # no more than there are registered tasks
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
+        self.is_prefetch_full = False  # tasks may be waiting on the broker for a limit: see Scheduler.capacity
         self.hub_thread = threading.get_native_id() if is_green else None
         self._max_running = math.ceil(slots * NAME_SHARE)
         self._now = clock.monotonic

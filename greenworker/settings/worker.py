@@ -201,7 +201,8 @@ class WorkerSettings:
     prefetch_multiplier: float = setting(
         2.0,
         Number(1, 1_000),
-        "Number of messages to prefetch, as a multiple of concurrency. With concurrency = auto, it is an upper bound.",
+        "Number of messages to prefetch, as a multiple of concurrency. With concurrency = auto, it is an upper bound, "
+        "and 1 with late acks takes only the tasks that may run at present.",
         flags=("--prefetch-multiplier",),
         default_note="about two seconds of work, but at most twice the concurrency",
     )

@@ -57,4 +57,10 @@ def queue_order(worker: WorkController) -> QueueOrder:
         strict=worker.queues if order == "strict" else (),
         lowest_first=has_priority_lists,
         across_queues=has_priority_lists and (order == "shared" or worker.app.engine is not None),
+        level=partial(_priority_level, worker),
     )
+
+
+def _priority_level(worker: WorkController, queue: str, priority: int) -> int:
+    source = worker.consumer.source
+    return priority if source is None else source.priority_level(queue, priority)

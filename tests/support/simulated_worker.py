@@ -155,6 +155,9 @@ class Source:
     def set_queue_limits(self, limits) -> None:
         self.limits = limits
 
+    def can_hand_back(self, queue: str) -> bool:
+        return not self.world.queues[queue]
+
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         stored = self.held.pop(delivery)
         self.counts[delivery.queue] -= 1
@@ -308,7 +311,9 @@ class Worker:
 
     def _make_parts(self) -> SimpleNamespace:
         settings = SimpleNamespace(
-            worker=SimpleNamespace(disable_prefetch=False, has_auto_concurrency=self.pool.size > 2),
+            worker=SimpleNamespace(
+                disable_prefetch=False, has_auto_concurrency=self.pool.size > 2, prefetch_multiplier=2
+            ),
             broker=SimpleNamespace(url=["redis://" if self.world.can_release else "amqp://"]),
             origin=lambda section, key: SimpleNamespace(is_default=True),
         )

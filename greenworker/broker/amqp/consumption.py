@@ -9,7 +9,9 @@ The prefetch is enforced in one of two ways:
 
 A change of prefetch never cancels a consumer of a quorum queue that holds messages: if our node died, the queue would
 not take them back until the node returned. Such a window therefore shrinks only once its queue is empty, and until then
-the QueueScheduler buffers the excess. The exceptions are running out of memory, and a single active consumer.
+the QueueScheduler buffers the excess. The exceptions are running out of memory, a single active consumer, and a queue
+that is overfull: for OVERFULL_TIMEOUT it has had over twice as many messages here as are wanted. Its window shrinks,
+and its buffer is dispatched, so that the worker can hand the excess back (scheduling/look_ahead).
 
 A large prefetch is spread over several channels. To process an ack, RabbitMQ scans the channel's unacked deliveries,
 oldest first. If tasks finish out of order, an ack costs the broker 15 us with 1,000 unacked deliveries and 238 us with
@@ -29,6 +31,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -49,6 +52,9 @@ logger = logging.getLogger(__name__)
 
 MIN_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 30.0  # seconds between attempts to consume a queue
 SHRINK_INTERVAL = 1.0  # seconds between attempts to shrink the window of a quorum queue
+OVERFULL_TIMEOUT = 10.0  # seconds
+QUORUM_PRIORITIES_SINCE = (4, 3)  # the version of RabbitMQ from which quorum queues have strict priorities
+MAX_QUORUM_PRIORITY = 31
 MAX_WINDOW = 65_535  # basic.qos has a 16-bit count, and 0 would mean unlimited
 PREFERRED_MAX_SHARE = 2_000  # max unacked deliveries per channel, unless that needs too many channels
 GROWTH_FACTOR = 4  # factor by which a throttled prefetch grows while messages are small
@@ -95,6 +101,9 @@ class Consumption:
         self._binds_delays = False
         self._classic: dict[str, bool] = {}  # whether each queue is known to be classic
         self._shrink_at = math.inf  # when to try again to shrink a window (monotonic)
+        self._overfull_since: dict[str, float] = {}  # by queue (monotonic)
+        version = str(connection.server_properties.get("version", ""))
+        self._version = tuple(int(number) for number in re.findall(r"\d+", version))
 
     # --- queues -----------------------------------------------------------------------------------------------------
 
@@ -103,6 +112,21 @@ class Consumption:
         """See Source.poll_problem. Any thread may read this."""
         refused = self._unavailable.refused_names
         return f"it cannot consume queue {refused[0]}: RabbitMQ refuses it (see the log)" if refused else ""
+
+    def max_priority(self, name: str) -> int:
+        """Return the highest priority that a queue is known to tell apart. Any thread may call this."""
+        queue = self._queues.get(name)
+        if queue is None:
+            return 0
+        if queue.type == "quorum" and self._version >= QUORUM_PRIORITIES_SINCE:
+            return MAX_QUORUM_PRIORITY
+        return queue.max_priority or 0
+
+    def can_hand_back(self, name: str) -> bool:
+        """See Source.can_hand_back."""
+        window = sum(channel.window(name) for channel in self._channels)
+        would_come_back = window > self._limits.get(name, math.inf)
+        return not (would_come_back or self._has_backlog(name))
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
         """Declare and consume ``queues``. Raise MissingQueueError if one is missing and may not be declared."""
@@ -311,14 +335,13 @@ class Consumption:
 
     def _shared_limit_works(self) -> bool:
         queues = self._queues.values()
-        major = str(self._connection.server_properties.get("version", "")).partition(".")[0]
         return (
             not self._strict
             # Switching to windows later briefly cancels all consumers, which would delete an auto-delete queue.
             and all(queue.type == "classic" and not queue.auto_delete for queue in queues)
             and len({queue.weight for queue in queues}) <= 1
-            and major.isdigit()
-            and int(major) < 4
+            and bool(self._version)
+            and self._version[0] < 4
         )
 
     def _new_scheduler(self) -> None:
@@ -382,22 +405,30 @@ class Consumption:
         consumed = [queue for name, queue in self._queues.items() if name not in self._unavailable]
         if self.scheduler is not None:
             self._shrink_at = math.inf
-            wanted = [split_windows(share, consumed, strict=self._strict) for share in shares]
+            if self._options.has_long_tasks:
+                wanted = [{queue.name: share for queue in consumed} for share in shares]
+            else:
+                wanted = [split_windows(share, consumed, strict=self._strict) for share in shares]
             for name in self._limits.keys() & wanted[0].keys():
                 left = self._limited_window(name)
                 for each in wanted:
                     each[name] = min(each[name], left)
                     left -= each[name]
             self.scheduler.limited = self._limits
-            windows = {
-                queue.name: self._plan_windows(queue, [each[queue.name] for each in wanted]) for queue in consumed
-            }
+            overfull = self._find_overfull({name: sum(each[name] for each in wanted) for name in wanted[0]})
+            windows = {}
+            for queue in consumed:
+                by_channel = [each[queue.name] for each in wanted]
+                windows[queue.name] = self._plan_windows(queue, by_channel, is_overfull=queue.name in overfull)
             self.scheduler.set_queues(
                 {name: queue.weight for name, queue in self._queues.items()},
                 {name: sum(each) for name, each in windows.items()},
             )
             for number, channel in enumerate(self._channels):
                 channel.consume_windows(consumed, {name: each[number] for name, each in windows.items()})
+            for name in overfull:
+                for delivery in self.scheduler.take_all(name):
+                    self._on_delivery(delivery)
             return
         for channel in self._channels[len(shares) :]:  # they have no share, and a limit of 0 would mean unlimited
             channel.cancel_all()
@@ -420,11 +451,25 @@ class Consumption:
             self._shrink_at = time.monotonic() + SHRINK_INTERVAL
         return min(limit, max(1, window, limit - left_over))
 
-    def _plan_windows(self, queue: QueueSpec, wanted: list[int]) -> list[int]:
+    def _find_overfull(self, windows: Mapping[str, int]) -> list[str]:
+        """Return the queues that are overfull, judging by their limits or else by the ``windows`` that are wanted."""
+        now = time.monotonic()
+        earlier = self._overfull_since
+        self._overfull_since = {}
+        for name, window in windows.items():
+            most = 2 * self._limits.get(name, window)
+            could_be_more = sum(len(channel.holders) for channel in self._channels) > most  # counting is slow
+            if could_be_more and sum(sum(channel.count_held(name)) for channel in self._channels) > most:
+                self._overfull_since[name] = earlier.get(name, now)
+                self._shrink_at = now + SHRINK_INTERVAL
+        return [name for name, since in self._overfull_since.items() if now >= since + OVERFULL_TIMEOUT]
+
+    def _plan_windows(self, queue: QueueSpec, wanted: list[int], *, is_overfull: bool) -> list[int]:
         """Return the queue's window on each channel, as close to ``wanted`` as is safe."""
         name, channels = queue.name, self._channels
         too_large = sum(channel.window(name) for channel in channels) > sum(wanted)
-        if queue.has_single_consumer or (too_large and (self._classic.get(name) or self.receiver.requeuing)):
+        may_cancel = self._classic.get(name) or self.receiver.requeuing or is_overfull
+        if queue.has_single_consumer or (too_large and may_cancel):
             return wanted + [0] * (len(channels) - len(wanted))
         if too_large:
             idle = [(channel, tag) for channel in channels for tag in channel.idle_consumers(name)]

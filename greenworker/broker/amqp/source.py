@@ -90,6 +90,9 @@ class AmqpSource(Source):
         self._consumption.prefetch_bytes = size
         self.wake()
 
+    def priority_level(self, queue: str, priority: int) -> int:
+        return min(priority, self._consumption.max_priority(queue))
+
     # --- called by the consumer's boot steps ------------------------------------------------------------------------
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
@@ -107,6 +110,10 @@ class AmqpSource(Source):
     def discard(self, queue: QueueSpec) -> bool:
         with self._detect_loss():
             return delete_if_empty(self.connection, queue)
+
+    def can_hand_back(self, queue: str) -> bool:
+        with self._detect_loss():
+            return self._consumption.can_hand_back(queue)
 
     def decode(self, *raw: Any) -> Envelope:
         return AmqpRawMessage(self._consumption.receiver.decode, *raw).read()

@@ -84,6 +84,11 @@ class KombuSource(Source):
             self._outbox.append((delivery.tag, settlement))
             self._waiter.notify()
 
+    def priority_level(self, queue: str, priority: int) -> int:
+        if hasattr(self._channel, "priority_steps"):  # Redis
+            return int(self._channel.priority(max(0, priority)))
+        return 0  # SQS has no priorities, and for the others the order of arrival is what Celery uses
+
     def keep_alive(self) -> None:
         """Do nothing: kombu's connections cannot send heartbeats from another thread."""
 

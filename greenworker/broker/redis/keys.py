@@ -54,13 +54,17 @@ class Layout:
         steps = tuple(sorted(options.priority_steps)) or PRIORITY_STEPS
         return cls(options.global_keyprefix, options.sep or SEPARATOR, steps)
 
+    def step_of(self, priority: int) -> int:
+        """Return the step whose list has the messages of this priority."""
+        return self.steps[bisect(self.steps, priority) - 1]
+
 
 DEFAULT_LAYOUT = Layout()
 
 
 def queue_key(queue: str, priority: int, layout: Layout = DEFAULT_LAYOUT) -> str:
     """Return the key of the list of ``queue`` for this priority."""
-    step = layout.steps[bisect(layout.steps, priority) - 1]
+    step = layout.step_of(priority)
     return f"{queue}{layout.separator}{step}" if step else queue
 
 

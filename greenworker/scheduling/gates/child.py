@@ -122,6 +122,12 @@ class ChildGate(Gate, Middleware):
         is_only_spread = profile.spread and not profile.moved
         return SPARE_CORE if is_only_spread else CHILD
 
+    def room(self, stats: TaskStats, now: float) -> int:
+        profile = self._profiles[stats.task.name]
+        if not profile.moved:
+            return super().room(stats, now)
+        return int(self._has_room(profile))
+
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         self.placement.on_placed(self._profiles[request.message.task], in_child=request in self._loads)
 

@@ -37,10 +37,15 @@ class ConcurrencyGate(Gate):
             return LOOP  # a server that refuses the first of a large batch would refuse the rest too
         return None
 
+    def room(self, stats: TaskStats, now: float) -> int:
+        limit, _, _ = self._statistics.policy.explain(stats.task, now)
+        return limit - stats.task.running
+
     def check(self, now: float) -> None:
         """Tell the policy about the names that wait for their limits, so that it can raise them."""
         statistics = self._statistics
-        held = [stats.task for stats in statistics.by_name.values() if stats.waiting and stats.task.is_at_limit(now)]
+        wanted = [stats for stats in statistics.by_name.values() if stats.waiting or statistics.is_prefetch_full]
+        held = [stats.task for stats in wanted if stats.task.is_at_limit(now)]
         if not held:
             return
         statistics.memory.check(now)

@@ -72,6 +72,13 @@ class DatabaseGate(Gate):
             return None if _has_stalled(stats, batch.now, MIN_STALL) else DATABASE
         return None
 
+    def room(self, stats: TaskStats, now: float) -> int:
+        if stats.pool_waiters > 0:
+            return 0
+        if not stats.uses_database or self._connections is None:
+            return super().room(stats, now)
+        return self._connections.free_permits()
+
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         if stats.uses_database:
             batch.database_starts += 1

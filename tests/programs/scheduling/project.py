@@ -42,6 +42,16 @@ app.task(name="tests.query_in_child", bind=True, isolation="process")(query)
 app.task(name="tests.limited_query", bind=True, rate_limit="10/s")(query)
 
 
+def wait_for_file(self, name):
+    note(event="begin", node=os.environ["NODE"], redelivered=self.request.delivery_info.get("redelivered"))
+    while not Path(name).exists():
+        time.sleep(0.05)
+
+
+app.task(name="tests.wait_for_file", bind=True)(wait_for_file)
+app.task(name="tests.wait_in_child", bind=True, isolation="process")(wait_for_file)
+
+
 @app.task(name="tests.light")
 def light():
     note(event="end")

@@ -152,6 +152,23 @@ def test_rabbitmq_gets_back_what_a_stall_has_left_in_the_worker(tmp_path: Path) 
     assert not any(request.returned for _, _, request in world.starts)
 
 
+@pytest.mark.parametrize("quick", [OTHER, HELD])
+def test_slow_tasks_that_follow_quick_ones_go_back_in_order(world: World, quick: str) -> None:
+    first = world.start_worker("database")
+    world.send(quick, 400, seconds=0)
+    world.run(0.5)
+    slow = world.send(HELD, 100, seconds=60)
+    world.run(1.5)
+    assert len(first.waiting) > 90
+    second = world.start_worker("database")
+    world.run(45)
+    assert second.pool.busy == 2
+    assert len(first.waiting) <= 2 * look_ahead.MIN_KEPT
+    assert not any(request.returned for _, _, request in world.starts)
+    queued = [each.message.id for each in sorted(world.queues["celery"])]
+    assert queued == sorted(queued, key=slow.index)
+
+
 @reasons("child", "rate")
 def test_a_task_that_waits_at_a_later_gate_gives_up_its_permit(world: World, reason: str) -> None:
     world.start_worker("max_running", reason, rate="1/m", permits=4)

@@ -37,7 +37,7 @@ from greenworker.broker.redis.consumer.line import WaitingLine
 from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
 from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
-from greenworker.broker.redis.message import unpack
+from greenworker.broker.redis.message import priority_of, unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
 from greenworker.broker.redis.scripts import SESSION_EXPIRED
 from greenworker.broker.source import Source, SourceOptions
@@ -143,6 +143,9 @@ class RedisSource(Source):
     def set_queue_limits(self, limits: Mapping[str, int]) -> None:
         self._prefetcher.limits = limits
         self.wake()
+
+    def priority_level(self, queue: str, priority: int) -> int:
+        return self._session.layout.step_of(priority_of({"priority": priority}))
 
     def set_prefetch_bytes(self, size: int) -> None:
         self._prefetcher.prefetch_bytes = size
