@@ -88,12 +88,13 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         _notify_without_yielding()
         from greenworker.green import leftovers  # these must not be imported before patching
         from greenworker.green.processes import patch_processes
-        from greenworker.green.tls import patch_handshake
+        from greenworker.green.tls import patch_handshake, pin_context_setters
 
         patch_handshake()
         unpatching.on_undo(leftovers.prepare(pool))
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
+    pin_context_setters()
     module, name = ("gevent.monkey", "patch_all") if pool == "gevent" else ("eventlet", "monkey_patch")
     unpatching.repeat_after_undo(sys.modules[module], name)
     return tuple(findings)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import _ssl
 import functools
 import ssl
+from types import FunctionType
 from typing import Any
 
 
@@ -51,3 +53,18 @@ def patch_handshake() -> None:
             self.setblocking(False)
 
     green_socket.do_handshake = do_handshake
+
+
+def pin_context_setters() -> None:
+    """Keep the setters of the standard SSLContext from recursing if a project replaces that class. Children keep this.
+
+    They call ``super(SSLContext, SSLContext)``, by the module's name. A project avoids them by copying the properties
+    of ``SSLContext.__base__``. But the base of the green class is the standard one, and not the one in C.
+    """
+    standard = next(each for each in ssl.SSLContext.__mro__ if each.__base__ is _ssl._SSLContext)
+    namespace = {**vars(ssl), "SSLContext": standard}
+    for name, member in list(vars(standard).items()):
+        setter = getattr(member, "fset", None)
+        if isinstance(setter, FunctionType) and "SSLContext" in setter.__code__.co_names:
+            pinned = FunctionType(setter.__code__, namespace, closure=setter.__closure__)
+            setattr(standard, name, member.setter(pinned))

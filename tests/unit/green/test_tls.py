@@ -33,3 +33,9 @@ def test_a_non_blocking_send_raises_when_the_buffer_is_full(pool: str, files: tu
 @pytest.mark.parametrize("where", ["green", "child"])
 def test_https_works_with_truststore(pool: str, where: str, files: tuple[str, str]) -> None:
     run_patched(pool, load_program("green_patching/with_truststore"), where, *files)
+
+
+@green_pools
+@pytest.mark.parametrize("where", ["green", "child"])
+def test_a_project_may_replace_the_context_class(pool: str, where: str) -> None:
+    run_patched(pool, load_program("green_patching/own_ssl_context"), where)
