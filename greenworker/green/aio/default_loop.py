@@ -17,6 +17,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any
+from weakref import ref
 
 from greenlet import getcurrent
 
@@ -82,7 +83,10 @@ class DefaultLoop(SharedLoop):
             if runner.greenlet is getcurrent() and not self.is_running():
                 runner.stopped = False  # its steps wait for ``run_until_complete``
             coro = BoundCoroutine(coro, runner)
-        return super().create_task(coro, **options)
+        task = super().create_task(coro, **options)
+        if sys.version_info >= (3, 14):  # earlier versions have ``loops._track_tasks_per_loop``
+            self.own_tasks.add(ref(task, self.own_tasks.discard))
+        return task
 
     def run_until_complete(self, future: Any) -> Any:
         if asyncio._get_running_loop() is not None:
@@ -167,19 +171,36 @@ def patch_get_event_loop() -> None:
             return policy._local._loop
         # nest_asyncio replaces the methods of a loop's class.
         if run_of_slot() is not None and _thread.get_native_id() == pid and "nest_asyncio" not in sys.modules:
-            if creates_loops and (main_loop is None or main_loop.is_closed()):
+            # Python 3.14 would raise. Each task would then set a new loop, where under prefork only the first does.
+            is_new = main_loop is None or main_loop.is_closed()
+            if is_new:
                 main_loop = policy.new_event_loop()
-            if creates_loops and type(main_loop) is asyncio.SelectorEventLoop and _is_unused(main_loop):
+            if (creates_loops or is_new) and type(main_loop) is asyncio.SelectorEventLoop and _is_unused(main_loop):
                 main_loop.__class__ = DefaultLoop
                 DefaultLoop.start(main_loop)  # type: ignore[arg-type]
-            if main_loop is not None:
-                return main_loop
+            return main_loop
         if creates_loops:
             policy.set_event_loop(policy.new_event_loop())
         return original_get(policy)
 
     policy_class.get_event_loop = get_event_loop
     policy_class.set_event_loop = set_event_loop
+    if not creates_loops:
+        _list_only_own_tasks()
+
+
+def _list_only_own_tasks() -> None:
+    """Keep a task that cancels ``asyncio.all_tasks()`` from cancelling those of others."""
+    original = asyncio.all_tasks
+
+    def all_tasks(loop: Any = None) -> set[asyncio.Task[Any]]:
+        loop = loop or asyncio.get_running_loop()
+        if not isinstance(loop, DefaultLoop):
+            return original(loop)
+        own = (reference() for reference in loop.own_tasks.copy())
+        return {task for task in own if task is not None and not task.done()}
+
+    asyncio.all_tasks = asyncio.tasks.all_tasks = all_tasks
 
 
 def _is_unused(loop: Any) -> bool:

@@ -11,7 +11,10 @@ from greenworker.base.current import current_run
 from tests.programs.libraries.common import Limit, raises, until
 from tests.programs.prefork_habits.common import run_tasks
 
-at_import = asyncio.get_event_loop()
+if sys.version_info < (3, 14):
+    at_import = asyncio.get_event_loop()
+else:  # only a task gets a loop
+    (at_import,) = run_tasks(asyncio.get_event_loop)
 local = threading.local()
 together = threading.Barrier(20)
 

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-
-import pytest
-
 from tests.support.greenproc import green_pools, run_patched
 from tests.support.programs import load_program
 
 
 @green_pools
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="get_event_loop no longer creates a loop")
 def test_tasks_share_the_default_loop_without_disturbing_each_other(pool: str) -> None:
     run_patched(pool, load_program("prefork_habits/default_loop"))
 
