@@ -4,6 +4,8 @@ Rules:
 
 * A thread that holds connections never waits behind those that hold fewer, or they could all wait for each other.
   While the pool is exhausted, second connections come from one spare pool, third ones from another, and so on.
+* Tasks can also wait for each other through two engines, or through their threads. So a task that holds any connection
+  does not queue for a pool that has a waiting task among its holders, but uses one more spare pool.
 * A finished task holds none. Its scoped sessions are removed, and the garbage collector finds any others: only it can
   tell whether a session is still in use elsewhere.
 """
@@ -16,7 +18,7 @@ import gc
 import logging
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from functools import wraps
 from typing import Any, ClassVar, NamedTuple
@@ -24,11 +26,13 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from greenworker.base.current import CurrentRun
 from greenworker.green.task_runs import at_run_end, green_run
+from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_lock, unbind_queue
 
 logger = logging.getLogger("greenworker.green.libraries.checkouts")  # the released name
 
 COLLECTION_DELAY = 0.02  # seconds for the slot to exit, and drop its thread-locals
 COLLECTION_SHARE = 0.2  # of the time, at most
+IS_LENT = "greenworker_is_lent"  # a key in the ``record_info`` of a spare connection
 THREAD_SCOPES = ("get_ident", "getcurrent", "current_thread")  # the names of scope functions
 
 
@@ -45,6 +49,37 @@ class Holder(NamedTuple):
         return cls(green_run(), id(asyncio.current_task()) if in_coroutine else _thread.get_ident(), id(pool))
 
 
+class SparePool:
+    """A copy of an exhausted pool. Like any overflow, a connection is closed after use, unless a task waits for it."""
+
+    def __init__(self, pool: Any, connect: Callable[[Any], Any]) -> None:
+        from sqlalchemy import event
+
+        self._pool = pool.recreate()
+        self._connect = connect
+        self._users = 0  # those that hold a connection, or have asked for one
+        unbind_queue(self._pool)
+        skip_first_connect_lock(self._pool)
+        event.listen(self._pool, "checkin", self._on_checkin)
+
+    def connect(self) -> Any:
+        self._users += 1
+        try:
+            connection = self._connect(self._pool)
+        except BaseException:
+            self._users -= 1
+            raise
+        connection.record_info[IS_LENT] = True
+        return connection
+
+    def _on_checkin(self, connection: Any, entry: Any) -> None:
+        if entry.record_info.pop(IS_LENT, False):  # a failed attempt to connect is checked in too
+            self._users -= 1
+        is_awaited = self._users >= self._pool.checkedout() + self._pool.checkedin()
+        if not is_awaited:
+            entry.close()
+
+
 class Checkouts:
     """The connections that green tasks have taken from all pools."""
 
@@ -59,6 +94,7 @@ class Checkouts:
 
     def connect(self, pool: Any) -> Any:
         """Take a connection from ``pool``, or from one of its spares."""
+        unbind_queue(pool)
         holder = Holder.current(pool)
         run = holder.run
         if run is None:
@@ -68,20 +104,26 @@ class Checkouts:
             at_run_end(run, lambda: self._on_run_end(run))
         held = self._held[run]
         depth = sum(each.is_valid and who == holder for each, who in list(held.items()))
-        needs_spare = 0 < depth < pool.checkedout() and self._is_exhausted(pool)
-        connection = self._connect_spare(pool, depth) if needs_spare else self._connect(pool)
+        if self._is_exhausted(pool) and self._may_deadlock(pool, run, depth):
+            connection = self._connect_spare(pool, depth)
+        else:
+            connection = self._connect(pool)
         held[connection] = holder
         return connection
 
+    def _may_deadlock(self, pool: Any, run: CurrentRun, depth: int) -> bool:
+        if depth:
+            return bool(depth < pool.checkedout())
+        return self.holds_connection(run) and any(map(_is_waiting, self._other_holders(pool)))
+
     def _connect_spare(self, pool: Any, depth: int) -> Any:
-        from sqlalchemy import event, exc
+        from sqlalchemy import exc
 
         spares = vars(pool).setdefault("greenworker_spares", {})
         if depth not in spares:
-            spares[depth] = pool.recreate()
-            event.listen(spares[depth], "checkin", lambda connection, entry: entry.close())  # like any overflow
+            spares[depth] = SparePool(pool, self._connect)
         try:
-            return self._connect(spares[depth])
+            return spares[depth].connect()
         except exc.TimeoutError:
             raise
         except Exception as error:  # the pool may have been sized for all that the server allows
@@ -93,12 +135,15 @@ class Checkouts:
     @classmethod
     def is_in_use(cls, pool: object) -> bool:
         """Return whether another running task holds one of the pool's connections, and waits for no pool itself."""
+        return not all(map(_is_waiting, cls._other_holders(pool)))
+
+    @classmethod
+    def _other_holders(cls, pool: object) -> Iterator[CurrentRun]:
         current = green_run()
         for run, held in list(cls._held.items()):
-            is_working = run is not current and not run.ended and not getattr(run, "pool_waits", 0)
-            if is_working and any(each.is_valid and who.pool == id(pool) for each, who in list(held.items())):
-                return True
-        return False
+            is_other = run is not current and not run.ended
+            if is_other and any(each.is_valid and who.pool == id(pool) for each, who in list(held.items())):
+                yield run
 
     @classmethod
     def holds_connection(cls, run: CurrentRun) -> bool:
@@ -127,6 +172,10 @@ class Checkouts:
             gc.collect()
             time.sleep((time.thread_time() - began) / COLLECTION_SHARE)
         self._is_collecting = False
+
+
+def _is_waiting(run: CurrentRun) -> bool:
+    return bool(getattr(run, "pool_waits", 0))
 
 
 def track_scoped_sessions(_threads: object) -> None:
