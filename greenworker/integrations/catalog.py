@@ -65,6 +65,16 @@ _ROWS = (
         in_children=True,
     ),
     Integration(
+        name="asgiref",
+        module="asgiref.sync",
+        kind=Kind.GREEN,
+        installer="asgiref:install",
+        change="Each task has its own thread for `sync_to_async` and Django's async ORM.",
+        loss="Under asyncio.run, such calls run one at a time in the whole worker: use async_to_sync",
+        tested=Versions("asgiref", "3.6", "3.14"),
+        private_names=("asgiref.sync:SyncToAsync.single_thread_executor",),
+    ),
+    Integration(
         name="sqlalchemy",
         module="sqlalchemy",
         kind=Kind.GREEN,
@@ -72,7 +82,14 @@ _ROWS = (
         change="Tasks wait for a full pool without deadlocks, and can share an async engine.",
         loss="Tasks fail after pool_timeout, or on sharing an async engine: set max_running, or isolation = process",
         tested=Versions("sqlalchemy", "2.0", "2.1"),
-        optional_names=("sqlalchemy.pool:QueuePool._max_overflow",),
+        optional_names=(
+            "sqlalchemy.pool:QueuePool._max_overflow",
+            "sqlalchemy.pool:QueuePool._pool",
+            "sqlalchemy.util.queue:AsyncAdaptedQueue._queue",
+            "sqlalchemy.event.attr:_ListenerCollection._exec_w_sync_once",
+            "asyncio:Queue._get_loop",
+            "asyncio:Queue._wakeup_next",
+        ),
     ),
     Integration(
         name="scoped_session",

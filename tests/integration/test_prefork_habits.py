@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -22,9 +21,9 @@ from tests.support.worker import Worker
 SOURCE = load_program("prefork_habits/project")
 TIMEOUT = 60.0
 TASKS = 20
-HAS_DEFAULT_LOOP = sys.version_info < (3, 14)
 HABITS: list[tuple[Any, ...]] = [
-    *([("global_client",), ("nested_async",)] if HAS_DEFAULT_LOOP else []),  # first: asyncio.run unsets a child's loop
+    ("global_client",),
+    ("nested_async",),
     ("global_loop",),
     ("global_runner",),
     ("disposed_engine", "psycopg"),
@@ -34,6 +33,10 @@ HABITS: list[tuple[Any, ...]] = [
     ("unremoved_session", "ident"),
     ("local_session",),
     ("nested_sessions", 3),
+    ("full_async_pool", 1),
+    ("full_async_pool", 2),
+    ("opposite_orders",),
+    ("querying_threads",),
 ]
 OpenProject = Callable[..., AbstractContextManager[Project]]
 
@@ -62,9 +65,9 @@ def services(request: pytest.FixtureRequest) -> Iterator[dict[str, str]]:
 @pytest.fixture(scope="module")
 def open_project(services: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> OpenProject:
     @contextmanager
-    def opened(url: str, flags: str, **settings: str) -> Iterator[Project]:
+    def opened(url: str, flags: str, source: str = SOURCE, **settings: str) -> Iterator[Project]:
         folder = tmp_path_factory.mktemp("project")
-        (folder / "project.py").write_text(SOURCE)
+        (folder / "project.py").write_text(source)
         environ = {**services, "BROKER": url}
         worker: Any
         if flags == "prefork":
@@ -115,6 +118,24 @@ def test_auto_moves_tasks_that_take_turns(open_project: OpenProject, redis_url: 
         check_habit(project, "global_loop")
 
 
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
+def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, redis_url: str, pool: str) -> None:
+    source = load_program("prefork_habits/async_orm")
+    with open_project(redis_url, f"-P {pool} -c 8", source, database_connections="3") as project:
+        for how in "run", "default":
+            check_habit(project, "meet", how)
+            check_habit(project, "query", how)
+        wait_until(lambda: project.run("leftovers") == 0, 20.0, "the end of the threads and their connections")
+        assert "Traceback" not in project.worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", ["prefork", "", "--isolation process -c 2"])
+def test_the_async_orm_works_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
+    with open_project(redis_url, flags, load_program("prefork_habits/async_orm")) as project:
+        check_habit(project, "query", "run")
+
+
 def check_stack(project: Project, kind: str) -> None:
     def stacks() -> str:
         return str(project.client.control.broadcast("stacks", reply=True, limit=1, timeout=TIMEOUT))
@@ -127,7 +148,7 @@ def check_stack(project: Project, kind: str) -> None:
     assert result.get(TIMEOUT) == "interrupted"
 
 
-@pytest.mark.parametrize("kind", ["run", "default"] if HAS_DEFAULT_LOOP else ["run"])
+@pytest.mark.parametrize("kind", ["run", "default"])
 def test_stacks_show_the_coroutine(green: Project, kind: str) -> None:
     check_stack(green, kind)
 

@@ -5,6 +5,7 @@ import gc
 import os
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 
 import asyncpg
@@ -32,10 +33,12 @@ connections = {}
 client = httpx.AsyncClient(timeout=60, trust_env=False)
 engine = create_engine(url("psycopg"), **SMALL_POOL)
 nested_engine = create_engine(url("psycopg"), **SMALL_POOL)
+opposite_engines = [create_engine(url("psycopg"), **SMALL_POOL) for _ in range(2)]
 async_engines = {
     "asyncpg": create_async_engine(url("asyncpg")),
     "psycopg": create_async_engine(url("psycopg")),
     "unpooled": create_async_engine(url("asyncpg"), poolclass=NullPool),
+    "small_psycopg": create_async_engine(url("psycopg"), **SMALL_POOL),
     "small": create_async_engine(url("asyncpg"), **SMALL_POOL),
 }
 scoped = {
@@ -45,6 +48,14 @@ scoped = {
 local = threading.local()
 runs = ContextVar("runs")
 runs.set(0)
+
+
+def default_loop():
+    try:
+        return asyncio.get_event_loop()
+    except RuntimeError:  # from Python 3.14 on
+        asyncio.set_event_loop(asyncio.new_event_loop())
+        return asyncio.get_event_loop()
 
 
 async def fetch(key, statement):
@@ -73,7 +84,7 @@ def global_client(self, number):
             response = await client.get(f"{os.environ['SITE']}/{self.request.args[0]}")
         return int(response.text)
 
-    return asyncio.get_event_loop().run_until_complete(asyncio.gather(get(), get()))[1]
+    return default_loop().run_until_complete(asyncio.gather(get(), get()))[1]
 
 
 @app.task(name="disposed_engine")
@@ -115,7 +126,32 @@ def nested_async(number):
             async with async_engines["small"].connect() as inner:
                 return await inner.scalar(QUERY, {"number": number})
 
-    return asyncio.get_event_loop().run_until_complete(query())
+    return default_loop().run_until_complete(query())
+
+
+@app.task(name="full_async_pool")
+def full_async_pool(number, depth):
+    async def query(depth):
+        async with async_engines["small_psycopg"].connect() as connection:
+            found = await connection.scalar(QUERY, {"number": number})
+            return found if depth == 1 else await query(depth - 1)
+
+    return asyncio.run(query(depth))
+
+
+@app.task(name="opposite_orders")
+def opposite_orders(number):
+    with opposite_engines[number % 2].connect() as first:
+        first.execute(text("SELECT pg_sleep(0.1)"))
+        with opposite_engines[1 - number % 2].connect() as second:
+            return second.scalar(QUERY, {"number": number})
+
+
+@app.task(name="querying_threads")
+def querying_threads(number):
+    with Session(nested_engine) as session, ThreadPoolExecutor(4) as threads:
+        session.execute(text("SELECT pg_sleep(0.1)"))
+        return max(threads.map(nested_sessions.run, [number] * 4, [1] * 4))
 
 
 async def wait_for_nothing():
@@ -124,7 +160,7 @@ async def wait_for_nothing():
 
 @app.task(name="hangs")
 def hangs(kind):
-    run = asyncio.run if kind == "run" else asyncio.get_event_loop().run_until_complete
+    run = asyncio.run if kind == "run" else default_loop().run_until_complete
     try:
         run(wait_for_nothing())
     except SoftTimeLimitExceeded:
