@@ -29,6 +29,7 @@ STARTED_VARIABLE = "_GREENWORKER_BEGUN"  # set for every process of a command ex
 PREFLIGHT_VARIABLE = "_GREENWORKER_TRIAL"  # set for a process that only checks whether a restart would succeed
 STDOUT = 1
 STDERR = 2
+PR_SET_DUMPABLE = 4
 
 
 @record
@@ -162,6 +163,11 @@ def _switch_user(user: str | None, group: str | None) -> None:
         os.setuid(uid)
     except PermissionError:
         raise UsageError("--uid, --gid: only root can switch users; remove these flags, or start as root") from None
+    import ctypes  # imported lazily: few commands switch users
+
+    # After setuid, Linux hides the memory maps of this process and its forks, and the memory budget would count their
+    # shared pages once for each. This makes it like any process that the user has started.
+    ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)
 
 
 def _account(user: str) -> pwd.struct_passwd:

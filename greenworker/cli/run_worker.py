@@ -47,7 +47,7 @@ from greenworker.settings.baseline import baseline_of
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
-from greenworker.settings.state import check_broker_directory
+from greenworker.settings.state import check_broker_directory, for_current_user
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
@@ -67,6 +67,8 @@ def run(namespace: argparse.Namespace) -> int:
     invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
+    if namespace.uid is not None:
+        settings = for_current_user(settings)
     if invocation.is_preflight:
         _run_preflight(namespace, settings)
         return EXIT_OK

@@ -84,7 +84,11 @@ class InflightFile:
     @classmethod
     def orphans(cls, directory: Path, key: str) -> Iterator[InflightFile]:
         """Lock and yield the files that dead processes created with the same ``key``."""
-        for path in sorted(directory.glob(f"{key}.*.inflight")):
+        try:
+            paths = sorted(directory.glob(f"{key}.*.inflight"))
+        except OSError:  # no worker of this user can have written there; the StateDB step reports the directory
+            return
+        for path in paths:
             if path.name.endswith(_OWN_SUFFIX):
                 continue
             try:

@@ -73,9 +73,24 @@ def with_urls(settings: Settings, environ: Mapping[str, str]) -> Settings:
     )
 
 
+def for_current_user(settings: Settings) -> Settings:
+    """Return ``settings`` with the default URLs of the user that this process has switched to since it read them."""
+    if not settings.origin("broker", "url").is_default:
+        return settings
+    directory = state_directory(settings)
+    broker = replace(settings.broker, url=(urls.sqlite_url(directory / BROKER_FILE_NAME),))
+    results = settings.results
+    if settings.origin("results", "url").is_default:
+        results = replace(results, url=urls.sqlite_url(directory / RESULTS_FILE_NAME))
+    return replace(settings, broker=broker, results=results)
+
+
 def _home(environ: Mapping[str, str]) -> Path | None:
-    if Path(environ.get("HOME", "")).is_absolute():
-        return Path(environ["HOME"])
+    home = Path(environ.get("HOME", ""))
+    # ``--uid`` and supervisord's ``user=`` leave root's HOME in the environment.
+    is_forbidden = os.access(home, os.F_OK) and not os.access(home, os.X_OK)
+    if home.is_absolute() and not is_forbidden:
+        return home
     try:
         return Path(pwd.getpwuid(os.getuid()).pw_dir)
     except KeyError:

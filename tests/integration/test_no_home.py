@@ -43,3 +43,18 @@ def test_embedded_broker_asks_for_a_directory(launcher, tmp_path):
     worker.launch()
     assert worker.wait(TIMEOUT) == 78
     assert "no home; set [worker] state_directory" in worker.output
+
+
+@pytest.mark.parametrize("variable", [pytest.param("HOME", marks=pytest.mark.full), "STATE_DIRECTORY"])
+def test_worker_starts_with_a_directory_that_it_may_not_enter(variable, launcher, tmp_path, redis_url):
+    forbidden = tmp_path / "root"
+    forbidden.mkdir(mode=0)
+    directory = forbidden if variable == "HOME" else forbidden / "state"
+    files = {"proj.py": load_program("celery_versions/project")}
+    environ = {"BROKER": redis_url, "BACKEND": redis_url}
+    worker = Worker(tmp_path, app="proj", files=files, environ=environ, launcher=[*launcher, f"{variable}={directory}"])
+    with worker, Celery(broker=redis_url, backend=redis_url, set_as_current=False) as client:
+        assert client.send_task("proj.add", (1, 2)).get(TIMEOUT) == 3
+        assert worker.stop() == 0
+    assert "Traceback" not in worker.output
+    assert (str(forbidden) in worker.output) == (variable != "HOME")

@@ -32,6 +32,7 @@ from greenworker.settings.command_line import (
     settings_from,
 )
 from greenworker.settings.model import Settings
+from greenworker.settings.state import for_current_user
 from greenworker.worker.process.restart import RESTART_REFUSED, Preflight
 from greenworker.worker.process.signals import HangupAction
 
@@ -86,6 +87,8 @@ def run(namespace: argparse.Namespace) -> int:
     for flag, reason in ignored_flags(namespace).items():
         warn(COMMAND, f"{flag} has no effect here: {reason}")
     prepare(namespace)
+    if namespace.uid is not None:
+        settings = for_current_user(settings)
     node = f"celerybeat@{socket.gethostname()}"  # for the placeholders in paths
     serves = not (invocation.is_preflight or namespace.list)
     if serves:  # before the import, as in a worker, so that the project's handlers stay
