@@ -9,12 +9,13 @@ import logging
 import os
 import socket
 from collections.abc import Iterator, Mapping
+from functools import partial
 from urllib.parse import quote
 
 import greenworker
 from greenworker.base.node_names import node_name
 from greenworker.cli.celery_flags import ignored_flags
-from greenworker.cli.detach import finish_detaching
+from greenworker.cli.detach import detached_output, finish_detaching, spawn_worker
 from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.errors import EXIT_OK, StateFolderError, UsageError
@@ -49,15 +50,23 @@ def run(namespace: argparse.Namespace) -> int:
                 announce(f"greenworker {greenworker.__version__} supervisor of {count} worker processes")
         supervisor = Supervisor(
             settings,
-            invocation.spawn,
+            partial(spawn_worker, invocation),
             lambda: settings_from(namespace),
-            lambda: None if count is None else announce(f"all {count} worker processes are ready"),
+            partial(_report_ready, invocation, count),
             {STARTED_VARIABLE: "yes"},
             SystemdNotifier.from_environ(invocation.environ),
         )
-        with http_server(settings, supervisor, invocation.environ):
-            finish_detaching(invocation, settings.log.file, name)
+        with (
+            http_server(settings, supervisor, invocation.environ),
+            detached_output(invocation, settings.log.file, name),
+        ):
             return supervisor.run()
+
+
+def _report_ready(invocation: Invocation, count: int | None) -> None:
+    finish_detaching(invocation)
+    if count is not None:
+        announce(f"all {count} worker processes are ready")
 
 
 @contextlib.contextmanager

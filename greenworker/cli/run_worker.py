@@ -19,7 +19,7 @@ from greenworker.app.remote.purge import Purge
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
-from greenworker.cli.detach import finish_detaching
+from greenworker.cli.detach import detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import (
@@ -79,7 +79,10 @@ def run(namespace: argparse.Namespace) -> int:
     node_name = NodeName.choose(settings, os.environ, numbered=numbered, inherited=handover.name)
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
     try:
-        with pid_file(pid_path and node_path(pid_path, node_name.name)):
+        with (
+            pid_file(pid_path and node_path(pid_path, node_name.name)),
+            detached_output(invocation, settings.log.file, node_name.name),
+        ):
             return _run(namespace, node_name, invocation, identity, handover)
     except NameTakenError as exc:
         other = node_name.after_conflict(exc, os.environ)
@@ -121,14 +124,13 @@ def _run(
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
     _raise_open_file_limit(settings.worker.slots.maximum)
-    finish_detaching(invocation, settings.log.file, node_name.name)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
     own_descriptors = node_name.lock, None if identity is None else identity.descriptor
     controller = WorkController(
         app,
         settings,
         STEPS,
-        on_ready=_print_ready,
+        on_ready=partial(_report_ready, invocation),
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
@@ -156,6 +158,7 @@ def _run(
     invocation.environ[STARTED_VARIABLE] = "yes"
     for text in (*start_notes(app, app.settings), *settings_warnings(settings)):
         logger.warning("%s", text)
+    report_loaded(invocation, settings.log.file)
     try:
         exit_code = controller.run()
     except OSError:  # the caller would mistake it for an error writing the output
@@ -333,5 +336,6 @@ def _queue(queue: QueueSpec) -> str:
     return queue.name if queue.type == "classic" else f"{queue.name} ({queue.type})"
 
 
-def _print_ready(hostname: str) -> None:
+def _report_ready(invocation: Invocation, hostname: str) -> None:
+    finish_detaching(invocation)
     announce(f"{hostname} ready")

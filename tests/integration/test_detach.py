@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 
@@ -112,3 +113,31 @@ def test_commands_printed_for_multi_start_nodes_that_celery_multi_stops(tmp_path
         assert client.send_task("proj.add", (1, 2), queue=queue).get(TIMEOUT) == 3
     subprocess.run([sys.executable, "-m", "celery", "multi", "stop", *nodes], cwd=tmp_path, check=True, timeout=TIMEOUT)
     wait_until(lambda: not list(tmp_path.glob("*.pid")), TIMEOUT)
+
+
+def extend_project(folder, *programs):
+    with (folder / "proj.py").open("a") as project:
+        project.writelines(load_program(f"detach/{name}") for name in programs)
+
+
+@pytest.mark.parametrize("flags", ["", pytest.param("--processes 2", marks=pytest.mark.full)])
+def test_failure_after_the_import_is_reported(flags, tmp_path, client):
+    extend_project(tmp_path, "helper", "failing_step")
+    done = run(tmp_path, "-A", "proj", "worker", *flags.split(), *DETACH, timeout=TIMEOUT)
+    assert done.returncode == 70
+    assert "no licence" in done.stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("command", ["worker", "beat"])
+def test_helper_process_does_not_keep_the_callers_output(command, tmp_path, client):
+    extend_project(tmp_path, "helper")
+    stop(tmp_path, start(tmp_path, command))
+
+
+@pytest.mark.full
+def test_unavailable_broker_is_no_failed_start(tmp_path, client):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        url = f"redis://127.0.0.1:{unused.getsockname()[1]}"
+        stop(tmp_path, start(tmp_path, "worker", "--processes", "1", "-b", url))

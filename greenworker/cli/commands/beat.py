@@ -17,7 +17,13 @@ from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
 from greenworker.cli.celery_flags import add_celery_beat_flags, ignored_flags
-from greenworker.cli.detach import finish_detaching, should_detach, spawn_detached
+from greenworker.cli.detach import (
+    detached_output,
+    finish_detaching,
+    report_loaded,
+    should_detach,
+    spawn_detached,
+)
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import app_name, load_project, with_app_config_file
@@ -90,23 +96,29 @@ def run(namespace: argparse.Namespace) -> int:
     if namespace.uid is not None:
         settings = for_current_user(settings)
     node = f"celerybeat@{socket.gethostname()}"  # for the placeholders in paths
-    serves = not (invocation.is_preflight or namespace.list)
-    if serves:  # before the import, as in a worker, so that the project's handlers stay
-        set_up_logging(_for_beat(settings).log, get_backend("threads"), node)  # nothing is patched here
-    app = load_project(name, namespace.extra)
-    final = _for_beat(with_app_config_file(settings, app, namespace))
-    app.use_settings(final)
-    with app:
-        if not serves:
+    if invocation.is_preflight or namespace.list:
+        with _load(name, settings, namespace) as app:
             return EXIT_OK if invocation.is_preflight else _list(app)
-        if final.log != _for_beat(settings).log:
-            set_up_logging(final.log, get_backend("threads"), node)
-        with pid_file(namespace.pidfile and node_path(namespace.pidfile, node)):
-            finish_detaching(invocation, final.log.file, node)
-            restart = _serve(app, Preflight(invocation.spawn_preflight))
+    log = _for_beat(settings).log
+    with detached_output(invocation, log.file, node):
+        # Before the import, as in a worker, so that the project's handlers stay. Nothing is patched here.
+        set_up_logging(log, get_backend("threads"), node)
+        app = _load(name, settings, namespace)
+        final_log = _for_beat(with_app_config_file(settings, app, namespace)).log
+        if final_log != log:
+            set_up_logging(final_log, get_backend("threads"), node)
+        with app, pid_file(namespace.pidfile and node_path(namespace.pidfile, node)):
+            report_loaded(invocation, log.file)
+            restart = _serve(app, invocation)
     if restart:
         invocation.reexec({})
     return EXIT_OK
+
+
+def _load(name: str, settings: Settings, namespace: argparse.Namespace) -> App:
+    app = load_project(name, namespace.extra)
+    app.use_settings(_for_beat(with_app_config_file(settings, app, namespace)))
+    return app
 
 
 def _for_beat(settings: Settings) -> Settings:
@@ -115,7 +127,7 @@ def _for_beat(settings: Settings) -> Settings:
     return settings if is_flag else replace(settings, log=replace(settings.log, file=None))
 
 
-def _serve(app: App, preflight: Preflight) -> bool:
+def _serve(app: App, invocation: Invocation) -> bool:
     """Send tasks until a signal arrives. Return whether to restart."""
     hangup = HangupAction.detect()
     handled = {*_EXIT_SIGNALS, *DEFERRED_SIGNALS} - ({signal.SIGHUP} if hangup is HangupAction.IGNORED else set())
@@ -123,6 +135,8 @@ def _serve(app: App, preflight: Preflight) -> bool:
     app.begin_beat()
     scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
     scheduler.start()
+    finish_detaching(invocation)
+    preflight = Preflight(invocation.spawn_preflight)
     restart = False
     while not restart:
         signum = signal.Signals(signal.sigwait(handled))
