@@ -96,7 +96,7 @@ class App(Client):
     tasks: Registry[BaseTask]
     engine: Any = None  # an Engine (worker/engine.py), for an App that replaces the default task execution
     has_builtin_tasks = True  # False for an App whose project brings its own
-    node_alias = ""  # another name under which a worker of this App answers read-only remote-control commands
+    node_alias = ""  # another name under which a worker of this App answers remote-control commands
 
     def __init__(
         self,

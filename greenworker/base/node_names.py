@@ -15,3 +15,9 @@ def node_name(template: str, host: str) -> str:
     parts = {"h": host, "n": first, "d": domain, "i": "0", "I": "", "%": "%"}
     name = re.sub("%([hndiI%])", lambda match: parts[match[1]], template)
     return name if "@" in name else f"{name}@{host}"
+
+
+def celery_node_name(template: str, host: str) -> str:
+    """Return the name that Celery gives its worker for ``-n template``, in which a single word is the host."""
+    name, _, given_host = template.rpartition("@")
+    return node_name(f"{name or 'celery'}@{given_host or '%h'}", host)

@@ -117,6 +117,7 @@ def _run(
         invocation.reexec({**node_name.exec_environ(), CONFIG_VARIABLE: file})
         return EXIT_OK
     use_native_handler_locks(backend)
+    app.node_alias = node_name.alias
     settings = app.begin_worker(settings)
     check_broker_directory(settings)
     _check_database_sharing(settings)

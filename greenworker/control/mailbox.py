@@ -86,15 +86,16 @@ class Mailbox:
         node = self._node
         if is_for(node.hostname, command):
             return node.hostname
-        alias, handler = node.app.node_alias, self._commands.get(command.method)
-        if (
-            alias
-            and not node.replaced
-            and alias in (command.destination or ())
-            and alias not in node.cluster.members.names
-        ):
-            return alias if handler is not None and handler.group == "inspect" and not handler.internal else None
-        return None
+        alias = node.app.node_alias
+        handler = self._commands.get(command.method)
+        has_alias = alias and not node.replaced and alias not in node.cluster.members.names
+        if not has_alias or handler is None or handler.internal:
+            return None
+        if node.settings.origin("worker", "name").is_default:  # a shutdown may be meant for this host's Celery worker
+            is_addressed = handler.group == "inspect" and alias in (command.destination or ())
+        else:
+            is_addressed = is_for(alias, command)
+        return alias if is_addressed else None
 
     def stop(self) -> None:
         """Wait briefly for running commands, so that the sender of a shutdown command still gets its reply."""

@@ -113,3 +113,12 @@ def test_kubernetes_service_variables_are_not_read_as_settings(service: str, tmp
     assert load_settings(environ=environ).http.listen is None
     with pytest.raises(SettingsError, match=f"unknown variable '{service}_PORT'"):
         load_settings(environ={**environ, f"{service}_PORT": "9270"})
+
+
+def test_a_name_without_a_host_takes_commands_under_celerys_name(tmp_path: Path, redis_url: str) -> None:
+    files = {"project.py": fill(PROJECT, url=redis_url)}
+    worker = Worker(tmp_path, app="project", files=files, environ=ENVIRON, named=False, arguments=["-n", "reports"])
+    with worker, client(redis_url) as app:
+        app.control.add_consumer("more", destination=["celery@reports"], reply=True, timeout=TIMEOUT)
+        queues = app.control.inspect(["celery@reports"], timeout=TIMEOUT).active_queues()
+        assert {queue["name"] for queue in queues["celery@reports"]} == {"celery", "more"}

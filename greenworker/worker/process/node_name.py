@@ -24,7 +24,7 @@ from itertools import chain
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from greenworker.base.node_names import node_name
+from greenworker.base.node_names import celery_node_name, node_name
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import StateFolderError
 from greenworker.settings import Settings
@@ -82,6 +82,13 @@ class NodeName:
     def settings(self) -> Settings:
         """The settings with this name filled in, escaped because the setting is a template."""
         return replace(self._settings, worker=replace(self._settings.worker, name=self.name.replace("%", "%%")))
+
+    @property
+    def alias(self) -> str:
+        """The name that Celery makes of the configured one, if that differs. Otherwise empty."""
+        template = self._settings.worker.name
+        alias = celery_node_name(template, socket.gethostname())
+        return "" if alias == node_name(template, socket.gethostname()) else alias
 
     @property
     def lock(self) -> int | None:

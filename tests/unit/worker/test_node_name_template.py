@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 import pytest
-from celery.utils.nodenames import host_format
+from celery.utils.nodenames import default_nodename, host_format
 
 from greenworker.base.node_names import node_name
 from greenworker.settings import load_settings
@@ -20,3 +20,9 @@ def test_a_name_is_expanded_as_in_celery(template: str) -> None:
 def test_a_chosen_name_is_not_expanded_twice() -> None:
     chosen = NodeName.choose(load_settings(environ={"GREENWORKER_WORKER_NAME": "w@%%h"}), {})
     assert chosen.name == node_name(chosen.settings.worker.name, socket.gethostname()) == "w@%h"
+
+
+@pytest.mark.parametrize("template", ["reports", "reports.%h", "w@%h"])
+def test_a_node_has_celerys_name_or_answers_to_it(template: str) -> None:
+    chosen = NodeName.choose(load_settings(environ={"GREENWORKER_WORKER_NAME": template}), {})
+    assert (chosen.alias or chosen.name) == host_format(default_nodename(template))
