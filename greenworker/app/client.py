@@ -6,6 +6,7 @@ Signatures, tasks and links see their App as a Client. Defining tasks is in ``ap
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import uuid
 from abc import ABC, abstractmethod
@@ -51,6 +52,7 @@ from greenworker.results.groups import GroupStore
 from greenworker.results.store import ResultReader, ResultStore
 from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
+from greenworker.settings.ini import CONFIG_VARIABLE, DROP_IN_DIRECTORY
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
 from greenworker.settings.urls import is_rpc
@@ -99,7 +101,21 @@ class Client(ABC):
             self._resources.use_settings(settings)
 
     def _load(self) -> Settings:
+        if file := os.environ.get(CONFIG_VARIABLE):
+            self._warn_of_other_files({Path(file)})
         return self._completed(load_app_settings(self._config, self._broker))
+
+    def _warn_of_other_files(self, files: set[Path]) -> None:
+        """Warn unless ``App(config=...)`` is among ``files``, which workers read."""
+        if self._config is None or not files or os.path.realpath(self._config) in map(os.path.realpath, files):
+            return
+        logger.warning(
+            "Senders read %s (App(config=...)), but workers and commands read %s, so they may use different brokers: "
+            "write config=os.environ.get('GREENWORKER_CONFIG', %r), and set that variable for both",
+            self._config,
+            ", ".join(sorted(map(str, files))),
+            str(self._config),
+        )
 
     def _completed(self, settings: Settings) -> Settings:
         """Fill in the URLs from the code, and warn if the embedded broker seems to be used by mistake."""
@@ -138,7 +154,9 @@ class Client(ABC):
         URLs given in code (``broker=``, ``results=``) replace those that ``settings`` leaves at the default.
         """
         self.close()
-        if self._config is not None and not any(origin.kind == "file" for origin in settings.origins.values()):
+        files = {Path(each.where.rpartition(":")[0]) for each in settings.origins.values() if each.kind == "file"}
+        self._warn_of_other_files({file for file in files if file.parent.name != DROP_IN_DIRECTORY})
+        if self._config is not None and not files:
             logger.warning(
                 "App(config=%r) is ignored here and no other file was given, so senders may use a different broker: "
                 "pass it with -C %s or GREENWORKER_CONFIG",

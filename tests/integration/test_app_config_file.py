@@ -2,6 +2,10 @@
 
 from pathlib import Path
 
+import pytest
+
+from greenworker import App
+from greenworker.settings import load_settings
 from tests.support.worker import Worker, run
 
 SHOP = """
@@ -33,3 +37,15 @@ def test_all_commands_read_app_config_file(tmp_path: Path) -> None:
         assert "of 7" in run(tmp_path, "status", "-A", "shop:app").stdout
         assert worker.stop() == 0
     assert "eventlet, 7 slots" in run(tmp_path, "check-config", "-A", "shop:app", "--import").stdout
+
+
+@pytest.mark.parametrize(("variable", "warnings"), [("live.ini", 2), ("shop.ini", 0)])
+def test_sender_and_worker_warn_of_different_files(variable, warnings, tmp_path, monkeypatch, caplog) -> None:
+    for name in ("shop.ini", "live.ini"):
+        (tmp_path / name).write_text(INI.format(folder=tmp_path / name))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GREENWORKER_CONFIG", str(tmp_path / variable))
+    app = App("shop", config="shop.ini", set_as_current=False)
+    assert "shop.ini" in app.settings.broker.url[0]
+    assert variable in app.use_settings(load_settings()).broker.url[0]
+    assert ["shop.ini" in text and "live.ini" in text for text in caplog.messages] == [True] * warnings
