@@ -33,6 +33,8 @@ import weakref
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar, overload
 
+from greenworker.base.introspection import signature_of
+
 __all__ = [
     "Signal",
     "after_task_publish",
@@ -207,7 +209,7 @@ def _weak_ref(receiver: Receiver, on_collected: Callable[[Any], object]) -> Call
 
 def _accepts_kwargs(receiver: Receiver) -> bool:
     try:
-        parameters = inspect.signature(receiver).parameters.values()
+        parameters = signature_of(receiver).parameters.values()
     except (TypeError, ValueError):  # C functions may have no signature; a wrong one fails when called
         return True
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)

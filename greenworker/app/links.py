@@ -18,6 +18,7 @@ from typing import Any
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext
 from greenworker.app.signature import Signature, read_signature
+from greenworker.base.introspection import signature_of
 from greenworker.base.records import record
 from greenworker.protocol.message import TaskMessage
 
@@ -85,7 +86,7 @@ def _is_called_inline(app: Client, errback: Signature) -> bool:
     if not errback.immutable:
         run = functools.partial(run, *errback.args, **errback.kwargs)  # the failure's arguments follow these
     try:
-        kinds = [parameter.kind for parameter in inspect.signature(run).parameters.values()]
+        kinds = [parameter.kind for parameter in signature_of(run).parameters.values()]
     except (TypeError, ValueError):
         return False  # it does not accept its arguments: send it as a task, which fails with Python's message
     by_position = kinds.count(inspect.Parameter.POSITIONAL_ONLY) + kinds.count(inspect.Parameter.POSITIONAL_OR_KEYWORD)

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, Protocol
 
 from greenworker.app.context import HasContext, TaskContext
 from greenworker.base.clock import to_datetime
+from greenworker.base.introspection import signature_of
 from greenworker.errors import ConversionError, Ignore, MaxRetriesExceededError, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redelivery import RETURNED
@@ -144,7 +145,7 @@ def inherited_arguments(
         return old_args, old_kwargs
     if args is not None and kwargs is not None:
         return args, kwargs
-    signature = inspect.signature(run)
+    signature = signature_of(run)
     if args is None:
         return _with_new_names(signature, old_args, dict(kwargs or {}))
     positional = [p for p in signature.parameters.values() if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]

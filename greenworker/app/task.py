@@ -42,6 +42,7 @@ from greenworker.app.send.overrides import SendCall, apply_overrides, is_overrid
 from greenworker.app.signature import Signature, chunks, mapped
 from greenworker.app.typed.calls import TypedCall
 from greenworker.app.typed.hints import attach, detach
+from greenworker.base.introspection import signature_of
 from greenworker.base.observations import report_swallowed
 from greenworker.errors import AppError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
@@ -156,7 +157,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             self.typed_call = TypedCall(name, self.run)
             app.has_typed_tasks = True
         self.typing: bool = options.get("typing", True)
-        self._signature = inspect.signature(self.run) if self.typing else None
+        self._signature = signature_of(self.run) if self.typing else None
         self._positional_counts = _positional_counts(self._signature) if self._signature is not None else range(0)
         read_limits(where, own_options(self), self.run)  # validate now, so that mistakes are reported at the definition
 

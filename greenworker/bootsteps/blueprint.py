@@ -15,7 +15,6 @@ Rules:
 from __future__ import annotations
 
 import enum
-import inspect
 import logging
 import sys
 import time
@@ -25,6 +24,7 @@ from typing import Any, Generic, TypeVar
 
 from kombu.utils import json
 
+from greenworker.base.introspection import signature_of
 from greenworker.bootsteps.order import Placement, describe_step, order_steps, placed
 from greenworker.bootsteps.steps import Step
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, BrokerError, GreenworkerError
@@ -277,4 +277,4 @@ class Blueprint(Generic[Parent]):
 
 def _instantiate(step_class: type[Step[Any]], parent: Any) -> Step[Any]:
     """Instantiate a step. Its ``__init__`` takes either the parent, as in Celery, or no arguments."""
-    return step_class(parent) if inspect.signature(step_class).parameters else step_class()
+    return step_class(parent) if signature_of(step_class).parameters else step_class()

@@ -19,11 +19,11 @@ A Celery-style strategy takes the consumer and returns a handler, which is calle
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.task import Task
+from greenworker.base.introspection import signature_of
 from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import DefaultStrategy, Strategy, TaskServices, resolve
 from greenworker.errors import Reject
@@ -124,7 +124,7 @@ def default(task: Task, app: Any, consumer: Consumer, **options: Any) -> Handler
 
 def _has_celery_signature(factory: Callable[..., Any]) -> bool:
     """Return whether the factory takes Celery's ``(task, app, consumer)`` rather than ``(task, services)``."""
-    parameters = inspect.signature(factory).parameters.values()
+    parameters = signature_of(factory).parameters.values()
     return sum(each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters) >= 3
 
 

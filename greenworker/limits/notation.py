@@ -17,6 +17,7 @@ from typing import Any
 from kombu.utils.json import dumps
 
 from greenworker.base import units
+from greenworker.base.introspection import signature_of
 from greenworker.base.records import record
 from greenworker.base.spelling import close_matches
 from greenworker.errors import EncodeError
@@ -158,7 +159,7 @@ def check_scope(where: str, scope: str) -> None:
 
 
 def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> LimitKey:
-    signature = inspect.signature(function) if kind in {"argument", "args"} else inspect.Signature()
+    signature = signature_of(function) if kind in {"argument", "args"} else inspect.Signature()
     if kind == "argument" and name not in signature.parameters:
         near = close_matches(name, signature.parameters)
         hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(signature.parameters) or 'none'}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -11,6 +10,7 @@ from greenworker.app.app import App
 from greenworker.app.context import CURRENT
 from greenworker.app.hooks import HookCall
 from greenworker.app.middleware import TaskCall, TaskMiddleware, TaskOutcome, overridden_hooks
+from greenworker.base.introspection import signature_of
 from greenworker.bootsteps.order import load_class
 from greenworker.errors import SettingsError
 from greenworker.execution.interruption import discard_pending_throws
@@ -97,7 +97,7 @@ def find_middleware(names: Sequence[str], *, has_app: bool = True) -> list[type[
 
 def _check_constructor(cls: type[TaskMiddleware]) -> None:
     try:
-        inspect.signature(cls).bind()
+        signature_of(cls).bind()
     except TypeError as exc:
         raise TypeError(f"expected a class that takes no arguments ({exc}): give them default values") from None
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
+from greenworker.base.introspection import signature_of
 from greenworker.base.records import record
 from greenworker.errors import AppError, GreenworkerError
 from greenworker.protocol.display import bounded_repr
@@ -131,7 +132,7 @@ class NodeCommand:
     def parameters(self) -> dict[str, tuple[inspect.Parameter, Argument]]:
         """The arguments that greenworker's clients send, in order. Raises ValueError for unreadable annotations."""
         found: dict[str, tuple[inspect.Parameter, Argument]] = {}
-        for each in list(inspect.signature(self.function).parameters.values())[1:]:
+        for each in list(signature_of(self.function).parameters.values())[1:]:
             if isinstance(each.annotation, str) or "Annotated[" in type_text(each.annotation):
                 raise ValueError(
                     f"{self.function.__module__}.{self.name}: {each.name}: expected Annotated[TYPE, Argument(...)] "
@@ -159,7 +160,7 @@ class NodeCommand:
 
     def _checked(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Return the validated arguments, without the None values that Celery's clients send for omitted ones."""
-        _, *parameters = inspect.signature(self.function).parameters.values()
+        _, *parameters = signature_of(self.function).parameters.values()
         named = {each.name: each for each in parameters if each.kind is not each.VAR_KEYWORD}
         given = {name: value for name, value in arguments.items() if value is not None}
         problems = [f"no {name}" for name, each in named.items() if each.default is each.empty and name not in given]
@@ -200,7 +201,7 @@ class NodeCommands:
             where = f"remote-control command {name!r}"
             if name in self._reserved and name not in OVERRIDABLE:
                 raise AppError(f"{where}: a built-in command has this name; choose another")
-            if not inspect.signature(function).parameters:
+            if not signature_of(function).parameters:
                 raise AppError(f"{where}: expected a function that takes the node as an argument")
             self._commands[name] = NodeCommand(name, group, function, **traits)
             return function

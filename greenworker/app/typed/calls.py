@@ -12,6 +12,7 @@ from typing import Any, get_type_hints
 from greenworker.app.registry import Registry
 from greenworker.app.typed.hints import CallArguments, Hinted, attach, detach, with_header
 from greenworker.app.typed.values import RESULT, ChangedValueError, TypedValue
+from greenworker.base.introspection import signature_of
 from greenworker.errors import AppError, ConversionError
 
 MIN_PYDANTIC = (2, 11)  # the first that can read a field by its name as well as by its alias
@@ -28,7 +29,7 @@ class TypedCall:
         """Raise AppError if pydantic is missing or too old."""
         _require_pydantic(task)
         self._task = task
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         self._globals = getattr(inspect.unwrap(function), "__globals__", {})
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
