@@ -63,10 +63,31 @@ def _pages(pid: int | str = "self") -> list[int]:
 def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:
     """Yield the memory limits, in bytes, of this process's cgroup and its ancestors."""
     for directory in _directories("memory", groups, root):
-        for name in ("memory.max", "memory.limit_in_bytes"):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             limit = _read(directory / name)
             if limit.isdigit():  # otherwise "max", or the file is missing
                 yield int(limit)
+        # In cgroups v1, this includes the ancestors that a container cannot see.
+        if inherited := _statistics(directory / "memory.stat").get("hierarchical_memory_limit"):
+            yield int(inherited)
+
+
+def limited_cgroup_statistics(groups: Path = GROUPS, root: Path = ROOT) -> Path | None:
+    """Return the memory.stat of this process's own cgroup, or None if no memory limit applies to it."""
+    physical = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
+    if min(memory_limits(groups, root), default=physical) >= physical:
+        return None
+    files = (directory / "memory.stat" for directory in _directories("memory", groups, root))
+    return next((file for file in files if "shmem" in _statistics(file)), None)
+
+
+def tmpfs_bytes(statistics: Path) -> int:
+    """Return the bytes of a cgroup's files in tmpfs and of its shared memory, which the kernel cannot drop."""
+    return int(_statistics(statistics).get("shmem", 0))
+
+
+def _statistics(file: Path) -> dict[str, str]:
+    return {words[0]: words[-1] for words in map(str.split, _read(file).splitlines())}
 
 
 def cpu_count(groups: Path = GROUPS, root: Path = ROOT) -> int:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
-from greenworker.base.resources import default_memory_budget
+from greenworker.base.resources import default_memory_budget, limited_cgroup_statistics
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.broker.drivers import driver_class_for
 from greenworker.scheduling.pacer import LoopPacer, Pacer, StartBatch
@@ -38,7 +38,9 @@ def make_statistics(worker: WorkController, has_max_running: Callable[[str], boo
         has_max_running=has_max_running,
         log=log,
     )
-    memory = TreeMemory(os.getppid() if settings.processes else os.getpid())
+    # A worker with a budget of its own may share its cgroup, whose files in tmpfs are then not all its own.
+    cgroup = None if settings.memory_budget else limited_cgroup_statistics()
+    memory = TreeMemory(os.getppid() if settings.processes else os.getpid(), cgroup)
     return Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green)
 
 

@@ -46,3 +46,8 @@ def test_cpu_count_respects_cgroup_quota(
 )
 def test_memory_limits_are_read_from_cgroups(groups: str, name: str, tmp_path: Path) -> None:
     assert list(memory_limits(*written(tmp_path, groups, {name: "1000000\n", "memory.max": "max\n"}))) == [1_000_000]
+
+
+def test_limit_of_a_hidden_ancestor_counts(tmp_path: Path) -> None:
+    files = {"memory/memory.stat": "cache 1\nhierarchical_memory_limit 1000000\n"}
+    assert list(memory_limits(*written(tmp_path, VERSION_1, files))) == [1_000_000]
