@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import time
 from collections.abc import Mapping
 
+from greenworker.app.task import Task
 from greenworker.control.node import Node
 from greenworker.diagnosis.model import Row
 from greenworker.diagnosis.shutdown import describe_long_run
@@ -32,8 +34,17 @@ class LongRuns:
             is_longest = seconds > (known["seconds"] if known else timeout)
             if not (is_longest and name in node.app.tasks and node.app.tasks[name].acks_late):
                 continue
+            if _saves_checkpoints(node.app.tasks[name]):  # a shutdown stops it at the next one, and loses nothing
+                continue
             self._runs[name] = {"name": name, "seconds": seconds, "timeout": timeout}
             if known is None:
                 finding = describe_long_run(self._runs[name])
                 logger.warning("%s: %s", finding.text, finding.fix)
         return list(self._runs.values())
+
+
+def _saves_checkpoints(task: Task) -> bool:
+    """Judge by the task's code too, because this process does not see what a run in a child does."""
+    code = getattr(inspect.unwrap(task.run), "__code__", None)
+    is_in_code = code is not None and "checkpoint" in code.co_names and not hasattr(task, "celery")
+    return task.run_checkpoints.used or (task.bind and is_in_code)

@@ -110,7 +110,10 @@ def blocking_location(stack: Sequence[FrameType]) -> str:
     installed packages. If the project is installed too, it is the outermost frame that is not a known wrapper's.
     """
     candidates = [frame for frame in reversed(stack) if not _is_wrapper(frame)] or [stack[0]]
-    body = next((frame for frame in candidates if "-packages/" not in frame.f_code.co_filename), candidates[0])
+    own = [frame for frame in candidates if "-packages/" not in frame.f_code.co_filename] or candidates
+    body = next(
+        (frame for frame in own if frame.f_code.co_name != "__call__"), own[-1]
+    )  # a Task class's wraps the body
     return format_frame(body) if body is stack[0] else f"{format_frame(body)}, in {format_frame(stack[0])}"
 
 

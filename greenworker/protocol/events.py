@@ -16,7 +16,7 @@ import math
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from json.encoder import encode_basestring_ascii as _quoted
-from time import altzone, localtime, time, time_ns, timezone
+from time import localtime, time, time_ns
 from typing import Any
 
 from greenworker.base.records import record
@@ -72,7 +72,7 @@ def _kind(event: EncodedEvent) -> str:
 
 def _utc_offset() -> float:
     """Return Celery's ``utcoffset``: the number of hours that local time is behind UTC."""
-    return (altzone if localtime().tm_isdst else timezone) / 3600
+    return -localtime().tm_gmtoff / 3600  # read each time: Django sets the zone after this module is imported
 
 
 # --- Task events. The first three occur for every task, so they format times as integers with an exponent: formatting a

@@ -159,10 +159,15 @@ def decode_exception(document: Mapping[str, Any]) -> Exception:
     cls = _find_class(module, name) or _placeholder_class(module, name)
     message = document.get("exc_message", "")
     args = message if isinstance(message, (list, tuple)) else (message,)
-    try:
-        return cls(*args)
-    except Exception:  # __init__ is user code and may take other arguments; fall back as Celery does
-        return Exception(f"{cls}({bounded_repr(message)})")
+    for base in cls.__mro__:
+        if base is Exception and cls is not Exception:
+            break
+        try:
+            if issubclass(base, Exception):
+                return base(*args)
+        except Exception:  # __init__ is user code and may take other arguments; Celery too uses the nearest base class
+            continue
+    return Exception(f"{cls}({bounded_repr(message)})")
 
 
 def _decode_result(result: Any, status: str, traceback: str | None) -> Any:

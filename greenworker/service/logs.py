@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import logging
 import os
 import re
@@ -17,7 +18,7 @@ from types import FunctionType
 from typing import Any, TextIO, cast
 
 from greenworker.green.base import Backend
-from greenworker.protocol.display import shorten
+from greenworker.protocol.display import bounded_repr, shorten
 from greenworker.protocol.tracebacks import traceback_text
 from greenworker.settings.model import LogSettings
 
@@ -27,6 +28,11 @@ OUTCOME_LOGGER = "celery.app.trace"
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
 CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
+JSON_KEYS = frozenset({"at", "level", "logger", "message", "task_name", "task_id", "exception"})
+# What a record has without ``extra``, once filters and formatters have seen it
+RECORD_KEYS = frozenset(
+    {*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime", "task_name", "task_id"}
+)
 
 # Logger's methods, except any that an agent has replaced before this module was imported
 LOGGER_METHODS = tuple(
@@ -168,11 +174,17 @@ class TaskFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         if getattr(record, "task_id", None) is None:
-            module: Any = sys.modules.get(CONTEXT_MODULE)
-            context = module.worker_context() if module else None
+            if getattr(record, "task_name", None) is not None:
+                record.extra_task_name = vars(record)["task_name"]
+            context = _running_task()
             record.task_id = context.id if context is not None else None
             record.task_name = context.task if context is not None else None
         return True
+
+
+def _running_task() -> Any:
+    module: Any = sys.modules.get(CONTEXT_MODULE)
+    return module.worker_context() if module else None
 
 
 class _Formatter(logging.Formatter):
@@ -213,7 +225,7 @@ class TextFormatter(_Formatter):
 
 
 class JsonFormatter(_Formatter):
-    """One JSON object per line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception."""
+    """One JSON object per line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception, extras."""
 
     def format(self, record: logging.LogRecord) -> str:
         # Built by hand, which takes a third of the time of json.dumps.
@@ -223,11 +235,36 @@ class JsonFormatter(_Formatter):
             f'"message": {json_string(self.message_of(record))}'
         )
         task = task_of(record)
+        extras = {}
+        if isinstance(record, logging.LogRecord):
+            task, extras = _task_and_extras(record)
         if task is not None:
             line += f', "task_name": {json_string(str(task[0]))}, "task_id": {json_string(str(task[1]))}'
         if record.exc_info:
             line += f', "exception": {json_string(self.formatException(record.exc_info))}'
+        for key, value in extras.items():
+            line += f", {json_string(key)}: {_json_value(value)}"
         return line + "}"
+
+
+def _task_and_extras(record: logging.LogRecord) -> tuple[tuple[str, str] | None, dict[str, Any]]:
+    """Return the record's task and the fields from ``extra``, with a prefix where their names are taken."""
+    task = task_of(record)
+    extras = {str(key): value for key, value in vars(record).items() if key not in RECORD_KEYS}
+    if str(record.name).partition(".")[0] in OWN_LOGGERS:
+        extras.pop("data", None)  # Celery's copy of the message's fields, with arguments that may be confidential
+    elif task is not None and (context := _running_task()) is not None and context.id != task[1]:
+        extras |= {key: value for key, value in vars(record).items() if key in ("task_name", "task_id")}
+        task = context.task, context.id
+    return task, {f"extra_{key}" if key in JSON_KEYS else key: value for key, value in extras.items()}
+
+
+def _json_value(value: Any) -> str:
+    try:
+        text = json.dumps(value, default=str, allow_nan=False, ensure_ascii=False)
+    except Exception:  # NaN, a cycle, or a __str__ that raises; the line must still be JSON
+        return json_string(bounded_repr(value))
+    return text if len(text) <= MAX_MESSAGE_CHARS else json_string(shorten(text, MAX_MESSAGE_CHARS))
 
 
 @functools.lru_cache(1)

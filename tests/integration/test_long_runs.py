@@ -46,3 +46,14 @@ def test_run_is_logged_before_it_ends(isolation, tmp_path, client):
         client.send_task("proj.late", (600,))
         worker.wait_for_line("proj.late has run for .* shutdown_timeout", TIMEOUT)
         assert worker.stop() == 75
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["auto", "process"])
+def test_task_with_checkpoints_is_not_said_to_start_over(isolation, tmp_path):
+    ini = {"worker": {"shutdown_timeout": "0.5s"}, "task": {"isolation": isolation}}
+    with Worker(tmp_path, app="shop", ini=ini, files={"shop.py": load_program("long_runs/checkpointed")}) as worker:
+        for name in ("shop.resumable", "shop.plain"):
+            assert run(tmp_path, "call", "-A", "shop", "--wait", name, timeout=TIMEOUT).returncode == 0
+        worker.wait_for_line("shop.plain has run for", TIMEOUT)
+    assert "shop.resumable has run for" not in worker.output

@@ -7,7 +7,9 @@ import types
 from datetime import UTC, datetime
 from typing import Any
 
+import httpx
 import pytest
+from celery.utils.serialization import get_pickleable_exception
 
 from greenworker.errors import EncodeError, ResultsError, UnstorableResultError
 from greenworker.protocol.results import (
@@ -139,3 +141,10 @@ def test_exception_with_broken_or_unserializable_args_is_encoded() -> None:
 def test_non_exception_result_in_exception_state_is_unchanged() -> None:
     assert decode_meta({"status": FAILURE, "task_id": "t", "result": "text"}).result == "text"
     assert decode_meta({"status": RETRY, "task_id": "t", "result": None}).result is None
+
+
+def test_exception_that_cannot_be_rebuilt_becomes_its_nearest_base_class() -> None:
+    raised = httpx.HTTPStatusError("503", request=httpx.Request("GET", "/"), response=httpx.Response(503))
+    rebuilt = decode_exception(encode_exception(raised))
+    assert type(rebuilt) is type(get_pickleable_exception(raised)) is httpx.HTTPError
+    assert rebuilt.args == ("503",)

@@ -7,10 +7,11 @@ import json
 import logging
 import re
 from collections.abc import Iterator
+from datetime import date
 
 import pytest
 
-from greenworker.app.context import CURRENT, TaskContext
+from greenworker.app.context import CURRENT, TaskContext, running
 from greenworker.green.backends import get_backend
 from greenworker.service.logs import log_routine_line, set_up
 from greenworker.settings.model import LogSettings
@@ -141,3 +142,17 @@ def test_routine_line_fast_path_is_skipped_when_logging_is_customized(
     monkeypatch.setattr(target, name, value)
     assert not log_routine_line(logging.getLogger("shop.routine"), logging.INFO, "text", "shop.add", "id-1")
     assert not stream.getvalue()
+
+
+def test_json_carries_extra_fields_beside_its_own() -> None:
+    stream = io.StringIO()
+    set_up(LogSettings(format="json"), get_backend("threads"), stream)
+    extra = {"data": {"due": date(2030, 1, 2)}, "ratio": float("nan"), "level": 3, "task_id": 7}
+    with running(TaskContext(id="id-1", task="shop.add")):
+        logging.getLogger("shop").info("paid", extra=extra)
+        logging.getLogger("celery.app.trace").warning("failed", extra={"data": {"args": "secret"}})
+    line = json.loads(stream.getvalue().splitlines()[0])
+    assert (line["data"], line["ratio"]) == ({"due": "2030-01-02"}, "nan")
+    assert (line["level"], line["extra_level"]) == ("INFO", 3)
+    assert (line["task_id"], line["extra_task_id"]) == ("id-1", 7)
+    assert "secret" not in stream.getvalue()
