@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import importlib
 import inspect
@@ -38,13 +39,13 @@ from greenworker.app.options import (
 from greenworker.app.result import AsyncResult, EagerResult, stored_value
 from greenworker.app.retries import inherited_arguments, retry_message, without_overridden
 from greenworker.app.send import on_commit, outages, workflows
-from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
+from greenworker.app.send.overrides import SendCall, apply_overrides, is_original, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
 from greenworker.app.typed.calls import TypedCall
 from greenworker.app.typed.hints import attach, detach
 from greenworker.base.introspection import signature_of
 from greenworker.base.observations import report_swallowed
-from greenworker.errors import AppError, Ignore, MaxRetriesExceededError, PublishError, Retry
+from greenworker.errors import AppError, EncodeError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.locks import TYPES_HEADER
 from greenworker.protocol.results import ResultMeta
@@ -223,6 +224,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         with direct_call(self.name, args, kwargs):
             return await cast(Any, self.run(*args, **kwargs))
 
+    @original
     def delay(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncResult[Returned_co]:
         """Send the task with these arguments."""
         return self.apply_async(args, kwargs)
@@ -239,6 +241,10 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         Raises TypeError if the function does not accept these arguments, EncodeError if they cannot be encoded, and
         BrokerError or StateFolderError if the broker is unavailable.
         """
+        self._check_call(args, kwargs)
+        return self.app.send_task(self.name, args, kwargs, **options)
+
+    def _check_call(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> None:
         if self._signature is not None:
             try:
                 if kwargs or len(args or ()) not in self._positional_counts:
@@ -246,7 +252,6 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             except TypeError as exc:
                 raise TypeError(f"task {self.name}: {exc}") from None
         self.check_name()
-        return self.app.send_task(self.name, args, kwargs, **options)
 
     async def adelay(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncResult[Returned_co]:
         """Like ``delay``, without blocking the event loop."""
@@ -263,7 +268,13 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
 
     def delay_on_commit(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         """Like ``delay``, but send the task when Django's transaction commits (see ``apply_async_on_commit``)."""
-        self.apply_async_on_commit(args, kwargs)
+        if is_original(self, "delay"):
+            self.apply_async_on_commit(args, kwargs)
+            return
+        if not self._is_sendable(args, kwargs, {}):  # raises the reason, unless an override converts them
+            on_commit.PreparedCall(self.app, SendCall(self.name, args, kwargs, {}))
+        args, kwargs = copy.deepcopy((args, kwargs))
+        on_commit.call_on_commit(functools.partial(self.delay, *args, **kwargs), self.name)
 
     def apply_async_on_commit(
         self,
@@ -274,12 +285,26 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """Send the task when Django's transaction commits, at once outside one, and never after a rollback.
 
         The arguments are checked and encoded now, and a countdown starts now. Broker errors are raised by the commit.
-        Raises AppError in a process without Django.
+        An override of ``apply_async`` runs at the commit. Raises AppError in a process without Django.
         """
         connections = on_commit.open_transactions()
         self.check_name()
+        if is_overridden(self.app, self) and self._is_sendable(args, kwargs, options):
+            args, kwargs = copy.deepcopy((args, kwargs))
+            on_commit.call_on_commit(functools.partial(self.apply_async, args, kwargs, **options), self.name)
+            return
         call = on_commit.PreparedCall(self.app, SendCall(self.name, args, kwargs, options))
         on_commit.send_on_commit(connections, call.send, self.name)
+
+    def _is_sendable(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: SendOptions) -> bool:
+        """Return whether a call is valid as it is. If not, only running an override shows whether that completes it."""
+        known = {name: value for name, value in options.items() if name in SendOptions.__annotations__}
+        try:
+            self._check_call(args, kwargs)
+            self.app.prepare(self.name, args, kwargs, known)
+        except (TypeError, ValueError, EncodeError):  # raised again if it is still invalid after the override
+            return False
+        return True
 
     def check_name(self) -> None:
         """Raise AppError if a worker would run a different function under this task's name (see ``_is_same``)."""
@@ -439,13 +464,14 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
         """Store a custom state, such as PROGRESS. ``AsyncResult.result`` then returns ``meta``.
 
-        ``task_id`` defaults to the current run's. Raises ValueError if ``state`` is missing, or ``task_id`` is missing
-        outside a run, and EncodeError if ``meta`` cannot be encoded.
+        ``task_id`` defaults to the current run's. A task that is called as a function has none, and stores nothing.
+        Raises ValueError if ``state`` is missing, and EncodeError if ``meta`` cannot be encoded.
         """
+        if not state:
+            raise ValueError(f"task {self.name}: update_state needs a state")
         task_id = task_id or self.request.id
-        if not task_id or not state:
-            missing = "task_id outside a worker" if not task_id else "state"
-            raise ValueError(f"task {self.name}: update_state needs a {missing}")
+        if not task_id:
+            return
         if self.request.is_eager:
             if self.app.eager_results is not None:
                 self.app.eager_results.store(ResultMeta(task_id, state, meta))

@@ -14,6 +14,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from typing import Any
 
 from greenworker.app.client import Client
@@ -86,6 +87,12 @@ def send_on_commit(connections: Sequence[Any], send: Send, task_name: str, task_
         connection.on_commit(errors)
         savepoint_ids = connection.run_on_commit[-1][0]
         savepoint_ids.clear()  # earlier sends need this hook even if the current savepoint is rolled back
+
+
+def call_on_commit(send: Callable[[], object], task_name: str) -> None:
+    """Like ``send_on_commit``, for a project's own method. It sees the caller's context variables, such as a tenant."""
+    context = copy_context()
+    send_on_commit(open_transactions(), lambda timeout: context.run(send), task_name)
 
 
 def send_early(task_id: str) -> None:

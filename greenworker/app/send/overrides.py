@@ -72,10 +72,11 @@ def original(function: Function) -> Function:
 
 def is_overridden(app: TaskSender, task: SendingTask | None) -> bool:
     """Return True if the project overrides how ``task`` is sent. ``task`` is None if it is not registered."""
-    return not _is_original(app, "send_task") or (task is not None and not _is_original(task, "apply_async"))
+    return not is_original(app, "send_task") or (task is not None and not is_original(task, "apply_async"))
 
 
-def _is_original(owner: object, name: str) -> bool:
+def is_original(owner: object, name: str) -> bool:
+    """Return whether the named method is greenworker's own, rather than an override or a mock."""
     found = vars(owner).get(name)
     if found is None:
         found = next(vars(each)[name] for each in type(owner).__mro__ if name in vars(each))

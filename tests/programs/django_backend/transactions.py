@@ -4,6 +4,7 @@ import contextlib
 import socket
 import time
 import unittest
+from unittest import mock
 
 import django.test
 import pytest
@@ -185,6 +186,31 @@ class DelayOnCommit(Common, unittest.TestCase):
             shout.delay_on_commit("a")
             assert sent == []
         assert sent == ["A"]
+
+    def test_an_override_runs_at_the_commit_with_the_arguments_of_the_call(self):
+        with mock.patch.object(own, "apply_async", wraps=own.apply_async) as override:
+            with rolled_back():
+                own.delay_on_commit(1)
+            with transaction.atomic():
+                value = [2]
+                own.delay_on_commit(value)
+                value.clear()
+                override.assert_not_called()
+                with pytest.raises(EncodeError):
+                    own.delay_on_commit(object())
+        assert sent == [[2]]
+
+    def test_an_override_may_make_the_arguments_valid(self):
+        with transaction.atomic():
+            shout.delay_on_commit("a", "dropped by the override")
+        assert sent == ["A"]
+
+    def test_a_mocked_delay_is_called_instead_of_sending(self):
+        with mock.patch.object(own, "delay") as delay, transaction.atomic():
+            own.delay_on_commit(value=1)
+            delay.assert_not_called()
+        delay.assert_called_once_with(value=1)
+        assert sent == []
 
     def test_an_eager_task_runs_at_the_commit(self):
         eager = App("eager", config="eager.ini")

@@ -282,8 +282,8 @@ def test_update_state_stores_state_for_current_task_id(app: App) -> None:
     finally:
         CURRENT.reset(token)
     assert [(meta.task_id, meta.status, meta.result) for meta in stored] == [("abc", "PROGRESS", {"done": 3})]
-    with pytest.raises(ValueError, match="needs a task_id"):
-        task()
+    task()
+    assert len(stored) == 1
     with pytest.raises(ValueError, match="needs a state"):
         task.update_state(task_id="abc")
 
