@@ -39,6 +39,8 @@ from greenworker.scheduling.waits import RATE
 logger = logging.getLogger(__name__)
 
 MAX_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
+SEARCH_DELAY = 20e-6  # seconds between searches for revoked requests, for each request that must be searched
+MAX_SEARCH_DELAY = 1.0
 MIN_PARK_DELAY = 1.0  # RabbitMQ's delay queues work in whole seconds
 MAX_RELEASED = 10_000  # how many released requests are remembered, which is several times the look-ahead
 
@@ -88,6 +90,8 @@ class Dispatcher:
         self._deferred_limit = deferred_limit
         self._not_due = 0  # requests that wait in memory for their ETA
         self._free_bytes = deferred_bytes  # what those requests leave of ``deferred_bytes``
+        self._search_at = 0.0  # the earliest time for the next search for revoked requests
+        self._is_search_scheduled = False
         self._can_park = can_park
         self._queues = queues  # every queue that has ever been consumed
 
@@ -262,20 +266,26 @@ class Dispatcher:
             return
         counts = self._scheduler.rate_backlogs()
         rates = self._rates.by_task
+        sizes = self._scheduler.message_sizes()
+        total = sum(counts.values())
+        by_rate: Counter[int] = Counter()  # several names may share one
+        for (task, _), count in counts.items():
+            by_rate[id(rates.get(task))] += count
         for task, queue in sorted(counts, key=counts.__getitem__, reverse=True):
             rate = rates.get(task)
             if rate is None:  # it has just been lifted
                 continue
-            waiting = sum(count for (name, _), count in counts.items() if rates.get(name) is rate)
-            size = self._scheduler.message_size(task, queue)
-            over_count = self._not_due + sum(counts.values()) - self._deferred_limit
+            waiting = by_rate[id(rate)]
+            size = sizes.get((task, queue), 0)
+            over_count = self._not_due + total - self._deferred_limit
             over_bytes = waiting - self._free_bytes // max(1, size)
             over_time = waiting - max(1, int(MAX_DEFERRAL / rate.interval))
             excess = max(over_count, over_bytes, over_time)  # each is the number of requests beyond one limit
             if excess <= 0:
                 continue
             requests = self._scheduler.remove_last(task, queue, excess)
-            counts[task, queue] -= len(requests)
+            total -= len(requests)
+            by_rate[id(rate)] -= len(requests)
             for request in reversed(requests):
                 delay = rate.park(self._clock.monotonic(), waiting - len(requests))
                 self._park(request, delay)
@@ -291,11 +301,23 @@ class Dispatcher:
             queue = None  # for a permanent queue the name is enough, and saves the publisher a declaration
         return Outgoing(envelope, name, queue=queue, delay=delay)
 
+    def _skip_revoked_soon(self) -> None:
+        """Search once for a burst of revokes. A revoked task whose turn comes before that does not run either."""
+        if self._is_search_scheduled:
+            return
+        if self._clock.monotonic() >= self._search_at:
+            self._skip_revoked()
+        else:
+            self._is_search_scheduled = True
+            self._timer.call_at(self._search_at, functools.partial(self._call_soon, self._skip_revoked))
+
     def _skip_revoked(self) -> None:
+        self._is_search_scheduled = False
         for request in self._ledger.at(Stage.DEFERRED):
             if self._revocations.covers(request.message):
                 self._on_due(request)
         self._scheduler.skip_stopped()
+        self._search_at = self._clock.monotonic() + min(SEARCH_DELAY * len(self._ledger), MAX_SEARCH_DELAY)
 
     # --- from anywhere ------------------------------------------------------------------------------------------
 
@@ -314,7 +336,7 @@ class Dispatcher:
         """
         self._revocations.revoke(ids)
         self._revocations.revoke_stamped(stamps)
-        self._call_soon(self._skip_revoked)
+        self._call_soon(self._skip_revoked_soon)
 
     def running(self, ids: Collection[str], stamps: Collection[str] = ()) -> list[Request]:
         """See RunningTasks.find."""

@@ -271,11 +271,10 @@ class Scheduler:
                     counts[key] = counts.get(key, 0) + len(line)
             return counts
 
-    def message_size(self, task: str, queue: str) -> int:
-        """Return the bytes of a task name's least urgent message from ``queue``, which stands for all of them."""
+    def message_sizes(self) -> dict[tuple[str, str], int]:
+        """Return the bytes of the least urgent message, which stands for all of them, by task name and queue."""
         with self._lock:
-            last = next(self._queue.least_urgent(self.statistics.by_name[task], queue), None)
-            return 0 if last is None else last.delivery.size
+            return {(line.stats.task.name, line.lane[0]): line[-1].delivery.size for line in self._queue.lines()}
 
     # --- starting ---------------------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from greenworker.broker.task_stores import StartRecord, this_process
 from greenworker.execution.executor import REQUEUE_DELAY
 from greenworker.execution.outcome import Outcome, Requeued, Revoked, Succeeded, TimedOut
 from greenworker.execution.request import Move, Request, Stage
+from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import CannotTerminateError
 from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.redelivery import RETURNED
@@ -236,3 +238,16 @@ def test_overdue_request_is_settled_and_its_late_outcome_discarded(
     assert bench.pool.given_up == [run]
     assert len(bench.ledger) == 0
     assert f"{request} finished after it was settled; discarding Succeeded" in caplog.text
+
+
+def test_burst_of_revokes_does_not_search_the_requests_for_each(bench: DispatcherBench) -> None:
+    ids = [str(number) for number in range(100)]
+    for task_id in ids:
+        bench.receive(task_id=task_id, eta=bench.later(500))
+    with mock.patch.object(Revocations, "covers", autospec=True, side_effect=Revocations.covers) as covers:
+        for task_id in ids:
+            bench.dispatcher.revoke([task_id])
+            bench.advance(0)
+        bench.advance(1)
+    assert bench.dispatcher.deferred == 0
+    assert covers.call_count < 5 * len(ids)
