@@ -253,8 +253,8 @@ def _task_and_extras(record: logging.LogRecord) -> tuple[tuple[str, str] | None,
     extras = {str(key): value for key, value in vars(record).items() if key not in RECORD_KEYS}
     if str(record.name).partition(".")[0] in OWN_LOGGERS:
         extras.pop("data", None)  # Celery's copy of the message's fields, with arguments that may be confidential
-    elif task is not None and (context := _running_task()) is not None and context.id != task[1]:
-        extras |= {key: value for key, value in vars(record).items() if key in ("task_name", "task_id")}
+    elif task is not None and "task_name" not in vars(record) and (context := _running_task()) is not None:
+        extras["task_id"] = task[1]  # without a name, it is probably the id of something else
         task = context.task, context.id
     return task, {f"extra_{key}" if key in JSON_KEYS else key: value for key, value in extras.items()}
 

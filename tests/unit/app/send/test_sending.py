@@ -411,7 +411,7 @@ def test_worker_without_config_file_warns_that_app_config_is_ignored(
     caplog.clear()
     given = Settings(origins={("worker", "app"): Origin("file", "other.ini:2")})
     App("shop", config=file, set_as_current=False).use_settings(given)
-    assert caplog.text == ""
+    assert ["shop.ini" in text and "other.ini" in text for text in caplog.messages] == ([True] if file else [])
 
 
 def test_close_leaves_injected_publisher_open(project: Project) -> None:
