@@ -25,6 +25,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.driver import Driver
 from greenworker.broker.health import ServerHealth
 from greenworker.broker.kombu.beat import LocalBeatStore
+from greenworker.broker.kombu.pgmq_channel import corrected_pgmq_channel
 from greenworker.broker.kombu.source import KombuSource, kombu_queue
 from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.source import Source, SourceOptions
@@ -66,6 +67,8 @@ class KombuDriver(Driver):
         source = KombuSource(connection, on_delivery, waiter)
         if (timeout := source.visibility_timeout()) is not None:
             _warn_of_redelivery(transport.driver_name, timeout)
+        if transport.driver_type == "sql":
+            _warn_of_lost_messages()
         return source
 
     def publisher(self, options: PublisherOptions) -> Publisher:
@@ -91,7 +94,18 @@ def _make_connection(url: str, connecting: ConnectionOptions) -> Any:
         from greenworker.broker.kombu.sqs_channel import corrected_channel  # needs boto3
 
         transport.Channel = corrected_channel(transport.Channel)
+    elif transport.driver_type == "pgmq":
+        transport.Channel = corrected_pgmq_channel(transport.Channel)
     return connection
+
+
+@functools.cache  # once, not after each reconnect
+def _warn_of_lost_messages() -> None:
+    logger.warning(
+        "On kombu's SQLAlchemy transport, late acks do not hold: a message leaves its queue when it is received, so a "
+        "worker that is killed loses its running and prefetched tasks. Use RabbitMQ, Redis or the embedded broker for "
+        "tasks that must not be lost"
+    )
 
 
 @functools.cache  # once, not after each reconnect
