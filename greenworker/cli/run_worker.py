@@ -37,6 +37,7 @@ from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
+from greenworker.integrations.socketio import socketio_warnings
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
@@ -124,6 +125,8 @@ def _run(
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
+    for text in socketio_warnings():
+        logger.warning("%s", text)
     _raise_open_file_limit(settings.worker.slots.maximum)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
     own_descriptors = node_name.lock, None if identity is None else identity.descriptor

@@ -11,6 +11,7 @@ from greenworker.cli.output import print_stderr, warn, warn_about_settings
 from greenworker.cli.project import find_app_name, import_project, project_lines, project_steps, task_count
 from greenworker.cli.section_warnings import section_warnings
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
+from greenworker.integrations.socketio import socketio_warnings
 from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
@@ -57,7 +58,7 @@ def run(namespace: argparse.Namespace) -> int:
     print(_summary(settings))
     if app is not None:
         print("\n".join([f"  tasks    {task_count(app)}", *project_lines(app, settings)]))
-        for text in section_warnings(app):
+        for text in (*section_warnings(app), *socketio_warnings()):
             warn("check-config", text)
     warn_about_settings("check-config", settings)
     return EXIT_OK
