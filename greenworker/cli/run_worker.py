@@ -50,6 +50,7 @@ from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory, for_current_user
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
+from greenworker.worker.beat_check import check_beat_later
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
@@ -134,7 +135,7 @@ def _run(
         app,
         settings,
         STEPS,
-        on_ready=partial(_report_ready, invocation),
+        on_ready=partial(_on_ready, invocation, app),
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
@@ -340,6 +341,7 @@ def _queue(queue: QueueSpec) -> str:
     return queue.name if queue.type == "classic" else f"{queue.name} ({queue.type})"
 
 
-def _report_ready(invocation: Invocation, hostname: str) -> None:
+def _on_ready(invocation: Invocation, app: App, hostname: str) -> None:
+    check_beat_later(app)
     finish_detaching(invocation)
     announce(f"{hostname} ready")
