@@ -126,8 +126,7 @@ def _run(
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
-    for text in socketio_warnings():
-        logger.warning("%s", text)
+    library_warnings = socketio_warnings()  # before the fork server freezes the project's objects
     _raise_open_file_limit(settings.worker.slots.maximum)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
     own_descriptors = node_name.lock, None if identity is None else identity.descriptor
@@ -161,7 +160,7 @@ def _run(
     if namespace.purge and STARTED_VARIABLE not in invocation.environ:
         _purge(settings, controller.queues.values())
     invocation.environ[STARTED_VARIABLE] = "yes"
-    for text in (*start_notes(app, app.settings), *settings_warnings(settings)):
+    for text in (*start_notes(app, app.settings), *settings_warnings(settings), *library_warnings):
         logger.warning("%s", text)
     report_loaded(invocation, settings.log.file)
     try:

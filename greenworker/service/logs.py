@@ -235,7 +235,7 @@ class JsonFormatter(_Formatter):
             f'"message": {json_string(self.message_of(record))}'
         )
         task = task_of(record)
-        extras = {}
+        extras: dict[str, Any] = {}
         if isinstance(record, logging.LogRecord):
             task, extras = _task_and_extras(record)
         if task is not None:

@@ -112,5 +112,6 @@ def _is_equal(sent: Any, arrived: Any) -> bool:
     except (TypeError, ValueError, ArithmeticError):  # an array has no single truth value
         return repr(sent) == repr(arrived)
     both_nan = sent != sent and arrived != arrived  # noqa: PLR0124
-    is_incomparable = type(sent).__eq__ is object.__eq__ and not isinstance(sent, Enum)
+    equality: object = type(sent).__eq__
+    is_incomparable = equality is object.__eq__ and not isinstance(sent, Enum)
     return bool(both_nan or is_incomparable)
