@@ -156,6 +156,8 @@ def _switch_user(user: str | None, group: str | None) -> None:
     uid = account.pw_uid if account is not None else os.getuid()
     if (uid, gid) == (os.getuid(), os.getgid()):
         return
+    import ctypes  # imported lazily: few commands switch users
+
     try:
         if account is not None:
             os.initgroups(account.pw_name, gid)
@@ -163,8 +165,6 @@ def _switch_user(user: str | None, group: str | None) -> None:
         os.setuid(uid)
     except PermissionError:
         raise UsageError("--uid, --gid: only root can switch users; remove these flags, or start as root") from None
-    import ctypes  # imported lazily: few commands switch users
-
     # After setuid, Linux hides the memory maps of this process and its forks, and the memory budget would count their
     # shared pages once for each. This makes it like any process that the user has started.
     ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)

@@ -35,8 +35,7 @@ def test_worker_on_pgmq_runs_tasks_and_sends_events(tmp_path, redis_url, request
             status = run(tmp_path, "status", "-A", "proj", timeout=TIMEOUT)
             assert status.returncode == 69
             assert "47 characters" in status.stderr
-            client.control.shutdown()
-            assert worker.wait(TIMEOUT) == 0
+            assert worker.stop() == 0
         assert "Traceback" not in worker.output
 
 

@@ -19,3 +19,9 @@ def switch(uid, gid):
 
 switch(sys.argv[1], sys.argv[2] or None)
 switch("root", None)
+
+# The memory budget reads this file of each child.
+child = os.fork()
+if not child:
+    os._exit(not open(f"/proc/{os.getppid()}/smaps_rollup").read())
+assert os.waitpid(child, 0)[1] == 0
