@@ -8,6 +8,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from greenworker.base.introspection import signature_of
+
 Method = Callable[..., Any]
 
 
@@ -36,7 +38,7 @@ def install_hooks(module: str, *hooks: MethodHook) -> None:
 
 def _has_parameters(method: Any, expected: tuple[str, ...]) -> bool:
     try:
-        parameters = inspect.signature(method).parameters
+        parameters = signature_of(method).parameters
     except (TypeError, ValueError):  # it is missing, or no function
         return False
     if any(each.kind is each.VAR_POSITIONAL for each in parameters.values()):  # an APM agent's wrapper
