@@ -104,7 +104,7 @@ def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
         "integrations": (_check_integrations, "No worker reports an active integration"),
         "acks": (_check_acks, "All tasks are acknowledged after they have run"),
         "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
-        "isolation": (_check_moved, "No task with isolation = auto has moved to child processes"),
+        "isolation": (_check_isolation, "No task with isolation = auto has moved to child processes"),
     }
     if broker.product == "RabbitMQ":
         checks["time limits"] = (
@@ -182,6 +182,19 @@ def _check_blocking(facts: Facts) -> Issues:
             yield WARNING, text, f"set isolation = {task['suits']} in its options or in [task {name}]"
 
 
+def _check_isolation(facts: Facts) -> Issues:
+    yield from _check_hangs(facts)
+    yield from _check_moved(facts)
+
+
+def _check_hangs(facts: Facts) -> Issues:
+    for name, task in task_profiles(facts).items():
+        if task.get("hangs_at") and not task.get("uses_gevent"):
+            text = f"A run of {name} has hung in the worker, at {task['hangs_at']}"
+            fix = f"add a time_limit; if its runs share a client, set isolation = process in [task {name}]"
+            yield WARNING, text, fix
+
+
 def _check_moved(facts: Facts) -> Issues:
     reasons = {name: task["reason"] for name, task in _tasks(facts) if task["isolation"] == AUTO and task.get("reason")}
     for name, reason in sorted(reasons.items()):
@@ -204,7 +217,7 @@ def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
     """Return how each task that has run behaves, and the isolation that suits it. The node where it is worst counts."""
     runs: Counter[str] = Counter()
     worst: dict[str, Mapping[str, Any]] = {}
-    for name, task in sorted(_tasks(facts), key=lambda pair: (pair[1]["in_children"], pair[1]["longest_block"] or 0)):
+    for name, task in sorted(_tasks(facts), key=lambda pair: _severity(pair[1])):
         if task["runs"]:
             runs[name] += task["runs"]
             worst[name] = task
@@ -214,10 +227,18 @@ def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
     }
 
 
+def _severity(task: Mapping[str, Any]) -> tuple[bool, bool, float]:
+    return bool(task.get("hangs_at")), task["in_children"], task["longest_block"] or 0
+
+
 def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
+    if task.get("uses_gevent"):
+        return {"behavior": "uses gevent", "suits": GREEN}
     for cause, behavior in (SHARED_STATE, "shares state"), (FAILURES, "fails when green"), (LEAK, "keeps memory"):
         if (task.get("reason") or "").startswith(PINS[cause]):
             return {"behavior": behavior, "suits": PROCESS}
+    if task.get("hangs_at"):
+        return {"behavior": "has hung", "suits": PROCESS}
     starts_processes = task.get("uses") or task.get("reason") in (PINS[FORK], PINS[TERMINAL])
     return {"behavior": "starts processes", "suits": PROCESS} if starts_processes else {}
 

@@ -73,6 +73,8 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "in_children": task.name in children["tasks"],
             "reason": children["tasks"].get(task.name),
             "uses": process_use(task) if task.name in children["tasks"] else "",
+            "hangs_at": children["hangs"].get(task.name),
+            "uses_gevent": task.name in children["use_gevent"],
             "cpu_seconds": children["cpu_seconds"].get(task.name),
             "runs": runs.get(task.name, 0),
             "runtime": runtimes.get(task.name),

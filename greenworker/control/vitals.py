@@ -254,7 +254,7 @@ def _where(requests: Sequence[Request]) -> dict[str, str | None]:
         stack = locations(request)
         causes = (cause for cause, paths in _WAITS.items() if any(paths.search(each[0]) for each in stack))
         is_computing = request.child is not None and request.child.is_computing()
-        seen["cpu" if is_computing else next(causes, None), _line(stack)] += 1
+        seen["cpu" if is_computing else next(causes, None), project_line(stack)] += 1
     if not seen:
         return {"waits_for": None, "line": None}
     (cause, line), _ = max(seen.items(), key=lambda item: (item[1], item[0][0] is not None))
@@ -262,7 +262,7 @@ def _where(requests: Sequence[Request]) -> dict[str, str | None]:
     return {"waits_for": cause if share >= 0.5 else None, "line": line}
 
 
-def _line(stack: Sequence[Location]) -> str | None:
+def project_line(stack: Sequence[Location]) -> str | None:
     """Return the innermost line of the project's code or, if that is installed like a library, the task's own."""
     own = [each for each in stack if not any(part in each[0] for part in _NOT_THE_PROJECT)]
     own = own or [each for each in reversed(stack) if not any(part in each[0] for part in _NOT_THE_TASK)]

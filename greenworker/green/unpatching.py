@@ -99,6 +99,11 @@ def repeat_after_undo(module: ModuleType, name: str) -> None:
     setattr(module, name, remembering)
 
 
+def is_patched_by_project() -> bool:
+    """Return whether the project has asked for the patches itself, so that child processes have them too."""
+    return bool(_State.repeats)
+
+
 def is_undone() -> bool:
     """Return whether this is a child process, or another descendant of the fork server."""
     return _State.undone

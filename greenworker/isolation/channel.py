@@ -63,6 +63,7 @@ class ReportKind(enum.IntEnum):
     DONE = 4  # with a flattened JobResult
     STACK = 5  # with the job's number and the locations of its body, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
+    USED_GEVENT = 7  # with the job's number
 
 
 class Usage(NamedTuple):

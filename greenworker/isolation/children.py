@@ -58,12 +58,13 @@ class ChildServices:
 class ChildProcess:
     """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
 
-    ``crashed`` and ``usage`` describe its last task. A ``retired`` child gets no more tasks.
+    ``crashed``, ``usage`` and ``has_used_gevent`` describe its last task. A ``retired`` child gets no more tasks.
     """
 
     def __init__(self, services: ChildServices, index: int) -> None:
         """Start a child, and wait until it is ready. Raise OSError."""
         self.crashed = self.retired = self.has_job = False
+        self.has_used_gevent = False
         self.index = index
         self.usage: Usage | None = None
         self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
@@ -119,6 +120,7 @@ class ChildProcess:
 
     def _run(self, request: Request) -> JobResult:
         delivery, self.usage = request.delivery, None
+        self.has_used_gevent = False
         job = Job(
             self._number,
             delivery.envelope,
@@ -141,6 +143,8 @@ class ChildProcess:
                 self._cancel_timers()
             elif kind == ReportKind.STACK:
                 self.stack = value[1] if value[0] == self._number else ()
+            elif kind == ReportKind.USED_GEVENT:
+                self.has_used_gevent = value == self._number
             elif kind == ReportKind.OBSERVED:
                 if value[0] == self._number and (report := current_report()) is not None:
                     report(value[1])

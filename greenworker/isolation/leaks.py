@@ -75,7 +75,8 @@ class LeakGuard:
         for candidate, growth in self._growth.copy().most_common():
             profile = self._profiles.get(candidate)
             is_excused = self._size < ACQUITTAL_FACTOR * self._healthy_sizes[candidate]
-            if profile is not None and candidate in self._warm_names and growth >= STEP_BYTES / 2 and not is_excused:
+            can_move = profile is not None and not profile.uses_gevent
+            if can_move and candidate in self._warm_names and growth >= STEP_BYTES / 2 and not is_excused:
                 self.suspect = profile
                 self._suspected_size = self._size
                 self._suspected_growth = growth
@@ -84,7 +85,7 @@ class LeakGuard:
     def judge(self) -> Profile | None:
         """Pin or acquit the suspect, and return it. Return None if there is none, or it still has green runs."""
         profile = self.suspect
-        if profile is None or profile.green_running > 0:
+        if profile is None or (profile.green_running > 0 and not profile.uses_gevent):
             return None
         self.suspect = None
         self._release_memory()

@@ -10,21 +10,20 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from greenworker.adaptive.policy import Observed
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Timer
 from greenworker.base.records import record
 from greenworker.execution.middleware import Hook, Middleware
-from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
+from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request, current_request
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.profiles import FAILURES, Profile, ProfileFile
-from greenworker.isolation.trial import HANG, REFUSAL, ChildTrial, Symptom
-from greenworker.limits.verdict import describe
+from greenworker.isolation.profiles import FAILURES, Hang, Profile, ProfileFile
+from greenworker.isolation.symptoms import symptom_of
+from greenworker.isolation.trial import HANG, ChildTrial, Symptom
 from greenworker.settings.named import AUTO
 
 logger = logging.getLogger(__name__)
@@ -36,12 +35,14 @@ FIRST_RUNS_TIMEOUT = 1.0  # seconds
 CHECK_INTERVAL = 0.5  # seconds, while tasks are running
 SCAN_INTERVAL = 5.0  # seconds between looks at all running tasks
 SAVE_DELAY = 0.5  # seconds
+GEVENT_SAVE_INTERVAL = 3600.0  # seconds
 
 
 class Place(enum.Enum):
     """Where a task should run."""
 
     WORKER = enum.auto()
+    SAMPLE = enum.auto()  # like the next, but its name takes only one or two children
     CHILD_IF_FREE = enum.auto()  # and otherwise in the worker
     CHILD = enum.auto()  # even if it has to wait for one
     UNDECIDED = enum.auto()  # it waits until more is known
@@ -75,15 +76,20 @@ class Placement(Middleware):
         backend: Backend,
         timer: Timer,
         running: Callable[[], Sequence[Request]] = tuple,
+        locate: Callable[[Request], str | None] = lambda request: None,
         leaks: LeakGuard | None = None,
+        watch_gevent_use: Callable[[Callable[[], None]], None] = lambda notify: None,
     ) -> None:
+        """``locate`` returns the line at which a running task is."""
         self.limits = limits
         self.profiles = profiles
         self.block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, waits=True))
         self._file = file
         self._timer = timer
         self._running = running
+        self._locate = locate
         self._leaks = leaks
+        self._watch_gevent_use = watch_gevent_use
         self._hanging: set[Request] = set()  # they have been counted as failures
         self._given_child: set[str] = set()  # names, since the last scan
         self._is_checking = False
@@ -96,6 +102,7 @@ class Placement(Middleware):
         if any(profile.mode == AUTO for profile in self.profiles.values()):
             self.block_timer.start()
             watch_forks(self._on_fork)
+            self._watch_gevent_use(self._on_gevent_use)
         if self._leaks is not None:
             self.block_timer.on_lap = self._leaks.on_lap
         for profile in self.profiles.values():
@@ -115,20 +122,20 @@ class Placement(Middleware):
         This is asked many times for a task that waits, also in the hub. So it is cheap, changes nothing, and does not
         log, lock or wait.
         """
-        if self._leaks is not None and self._leaks.suspect is profile:
+        if self._leaks is not None and self._leaks.suspect is profile and not profile.uses_gevent:
             return Place.CHILD
         trial = profile.trial
-        if trial is not None:
-            if trial.green_to_start > 0:
-                return WORKER
-            return Place.CHILD_IF_FREE if trial.lacks_children else Place.CHILD
+        if trial is not None and (trial.is_strict or trial.green_to_start > 0):
+            return _place_in_trial(trial)
         if profile.moved:
             return Place.CHILD if profile.needs_child(self.limits.children()) else Place.CHILD_IF_FREE
+        if trial is not None or profile.needs_sample:
+            return Place.SAMPLE
         if profile.known or profile.started < FIRST_RUNS:
             return WORKER
         return Place.UNDECIDED
 
-    def on_placed(self, profile: Profile, *, in_child: bool) -> None:
+    def on_placed(self, request: Request, profile: Profile, *, in_child: bool) -> None:
         """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
         profile.started += 1
         if in_child:
@@ -136,7 +143,7 @@ class Placement(Middleware):
         else:
             profile.green_running += 1
             if (trial := profile.trial) is not None:
-                trial.green_to_start -= 1
+                trial.start_green_run(request)
         if not profile.known and profile.started == FIRST_RUNS:
             self._timer.call_later(FIRST_RUNS_TIMEOUT, partial(self.review, profile))
         if not self._is_checking:
@@ -162,8 +169,12 @@ class Placement(Middleware):
         seconds = time.monotonic() - request.started_at
         if seconds > profile.failures.longest_success and type(outcome) is Succeeded:
             profile.failures.longest_success = seconds
+        if isinstance(child, ChildProcess) and child.has_used_gevent:
+            self._keep_patched(profile)
         if request not in self._hanging:
-            self._count_run(profile, _symptom_of(request, outcome), child is not None)
+            self._count_run(request, profile, symptom_of(request, outcome))
+        elif request.stopping is None and profile.hang is not None and profile.hang.task_id == request.id:
+            profile.hang = None  # it was only slow
         if profile.known and not profile.moved and (child is not None or not profile.blocked):
             return
         if not isinstance(child, ChildProcess):
@@ -179,16 +190,21 @@ class Placement(Middleware):
 
     # --- trials in children -------------------------------------------------------------------------------------
 
-    def _count_run(self, profile: Profile, symptom: Symptom | None, in_child: bool) -> None:
+    def _count_run(self, request: Request, profile: Profile, symptom: Symptom | None) -> None:
+        in_child = request.child is not None
         profile.ended += 1
         if not in_child and profile.green_running:
             profile.green_running -= 1
+        if profile.uses_gevent:
+            return
+        if symptom is not None and symptom.sign and profile.mode == AUTO:
+            self._on_sign_of_sharing(profile, symptom, in_child)
         trial = profile.trial
         if trial is None:
             if symptom is not None and not in_child and not profile.needs_own_process:
                 profile.trial = profile.failures.add_failure(symptom, profile.ended, time.monotonic())
                 if profile.trial is not None:
-                    logger.info("Task %s keeps failing (%s); trying it in child processes", profile.name, symptom.kind)
+                    logger.info("Task %s has failed (%s); trying a sample in children", profile.name, symptom.kind)
         elif profile.needs_own_process:  # another rule has decided meanwhile
             profile.trial = None
         elif in_child:
@@ -196,7 +212,20 @@ class Placement(Middleware):
             if must_move is not None:
                 self._end_trial(profile, trial, must_move=must_move)
         else:
-            trial.add_green_run(symptom)
+            trial.add_green_run(request, symptom)
+
+    def _on_sign_of_sharing(self, profile: Profile, symptom: Symptom, in_child: bool) -> None:
+        now = time.monotonic()
+        evidence = f'a run has failed with "{symptom.sign}"'
+        if not in_child:
+            if profile.failures.points_to_sharing(symptom, now):
+                profile.pin(FAILURES, evidence)
+                self.review(profile)
+        elif profile.evidence == evidence and profile.failures.add_sign_in_child(symptom.sign, profile.ended, now):
+            profile.unpin()
+            profile.announced = False, ""
+            self._save_soon(profile)
+            logger.info("Task %s moves back from child processes: it fails there too (%s)", profile.name, symptom.sign)
 
     def _end_trial(self, profile: Profile, trial: ChildTrial, *, must_move: bool) -> None:
         profile.trial = None
@@ -245,21 +274,42 @@ class Placement(Middleware):
             profile.green_running = green[name]
             if (trial := profile.trial) is not None:
                 trial.lacks_children = bool(with_child) and name not in with_child
-        for request in running:
-            owner = self.profiles.get(request.name)
-            hangs = owner is not None and now - request.started_at > owner.failures.hang_timeout
-            if hangs and request not in self._hanging:
-                self._hanging.add(request)
-                self._count_run(self.profiles[request.name], HANG, request.child is not None)
+        self._count_hangs(running, now)
         for name in with_child:
             if time.time() >= self.profiles[name].pin_expires_at:
                 self._expire_pin(self.profiles[name])
+
+    def _count_hangs(self, running: Sequence[Request], now: float) -> None:
+        reported: set[Profile] = set()
+        for request in running:
+            profile = self.profiles.get(request.name)
+            seconds = now - request.started_at
+            if profile is None or seconds <= profile.failures.hang_timeout or request in self._hanging:
+                continue
+            self._hanging.add(request)
+            if profile.failures.longest_success and profile not in reported:
+                reported.add(profile)
+                self._report_hang(request, profile, seconds)
+            self._count_run(request, profile, HANG)
+
+    def _report_hang(self, request: Request, profile: Profile, seconds: float) -> None:
+        line = self._locate(request) or "an unknown line"
+        profile.hang = Hang(request.id, line) if request.child is None else None
+        logger.warning(
+            "Task %s may hang: it has run for %.0f s, and the longest success took %.2f s. It is at %s. To stop it: "
+            "greenworker control terminate %s",
+            request,
+            seconds,
+            profile.failures.longest_success,
+            line,
+            request.id,
+        )
 
     def _expire_pin(self, profile: Profile) -> None:
         """Learn again where a name should run. Until that is known, the file keeps its pin."""
         reason = profile.reason()
         if profile.pinned == FAILURES:
-            profile.trial = ChildTrial(suspected=set(), ignored=set())
+            profile.trial = ChildTrial(suspected=set(), ignored=set(), is_strict=True)
         else:
             profile.known = False
             profile.started = profile.ended = 0
@@ -279,6 +329,26 @@ class Placement(Middleware):
     def _on_fork(self, cause: str) -> None:
         if (request := current_request()) is not None:
             self.pin(request, cause)
+
+    def _on_gevent_use(self) -> None:
+        request = current_request()
+        if request is not None and (profile := self.profiles.get(request.name)) is not None:
+            self._keep_patched(profile)
+
+    def _keep_patched(self, profile: Profile) -> None:
+        if profile.mode != AUTO or profile.uses:  # these have never run in a patched process
+            return
+        if time.time() < profile.gevent_seen_at + GEVENT_SAVE_INTERVAL:
+            return
+        is_news = not profile.uses_gevent
+        profile.keep_patched(time.time())
+        self._save_soon(profile)
+        if is_news:
+            logger.info(
+                "Task %s uses gevent or eventlet itself, so it stays in the worker: child processes are not patched. "
+                "To run it as prefork does, set isolation = process for it",
+                profile.name,
+            )
 
     def pin(self, request: Request, cause: str) -> None:
         """Move the request's name to children, if it is ``auto``. This may run inside a fork, so it takes no lock."""
@@ -316,23 +386,7 @@ class Placement(Middleware):
             self._file.save(unsaved)
 
 
-def _symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
-    """Return how a run has gone wrong, even if the task has caught the error, or None if it went well."""
-    observed = getattr(request.run, "observed", None)  # only green pools observe
-    if observed is None and type(outcome) is Succeeded:
-        return None
-    if isinstance(outcome, Failed) and outcome.expected:
-        return None
-    if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
-        return REFUSAL
-    if isinstance(outcome, Failed | Retried | TimedOut):
-        return Symptom(type(outcome.error).__name__, describe(outcome.error))
-    return None if observed is None else _swallowed_symptom(observed)
-
-
-def _swallowed_symptom(observed: Observed) -> Symptom | None:
-    if observed.caught:
-        return Symptom(observed.caught, f"{observed.caught}, which the task caught")
-    if observed.has_logged_error or observed.has_retried:
-        return Symptom("logged error or retry", "the task logged an error or sent its own retry")
-    return None
+def _place_in_trial(trial: ChildTrial) -> Place:
+    if trial.green_to_start > 0:
+        return WORKER
+    return Place.CHILD_IF_FREE if trial.lacks_children else Place.CHILD

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from greenworker.app.app import App
 from greenworker.app.send.routes import find_section
@@ -31,7 +31,7 @@ LONG_BLOCK = 2.0  # seconds; a run that blocks for longer is not given a second 
 WAITING_RUNS = 3  # that must have waited inside C. On a busy machine, a wait for the GIL or the kernel looks the same
 MIN_WAIT_PIN = HOUR
 WAIT_PIN_FACTOR = 10_000  # times a run's block, since learning it again costs a few of those
-RETRIAL_INTERVAL = 7 * DAY  # for a name that fails or leaks in the worker
+RETRIAL_INTERVAL = 7 * DAY  # for a name that fails or leaks in the worker, or has used gevent
 UNPIN_RUNS = 4 * WINDOW  # runs in the worker without a wait inside C, which show that the earlier waits were accidents
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
 SAVED_PIN = ("pinned", "pinned_at", "evidence")
@@ -72,6 +72,13 @@ def blocks_heavily(seconds: float, runs: float) -> bool:
     return seconds >= HEAVY * max(runs, MIN_RUNS)
 
 
+class Hang(NamedTuple):
+    """A run in the worker that has not ended by itself."""
+
+    task_id: str
+    line: str
+
+
 @dataclass(slots=True, eq=False)
 class Profile:
     """The recent runs of one task name. Times are in seconds.
@@ -84,6 +91,7 @@ class Profile:
     mode: str
     moved: bool = False  # its tasks run in child processes
     spread: bool = False  # they do for now, to use the other cores: see isolation/spreading
+    needs_sample: bool = False  # a few runs in a child must show whether to spread it
     known: bool = False  # a run has been seen, so ``moved`` means something
     runs: float = 0.0
     blocked: float = 0.0
@@ -105,6 +113,9 @@ class Profile:
     green_running: int = 0  # without those that hang
     failures: FailureHistory = field(default_factory=FailureHistory)
     trial: ChildTrial | None = None
+    hang: Hang | None = None  # the last, unless a run has hung in a child since
+    uses_gevent: bool = False  # or eventlet. Nothing moves it, because children are not patched
+    gevent_seen_at: float = 0.0  # a Unix time
 
     @property
     def is_announced(self) -> bool:
@@ -118,6 +129,8 @@ class Profile:
 
     def pin(self, cause: str, evidence: str = "") -> None:
         """Move the name until ``pin_expires_at``. ``cause`` is a key of PINS."""
+        if self.uses_gevent:
+            return
         self.moved = True
         if not self.needs_own_process:
             self.pinned = cause
@@ -130,6 +143,16 @@ class Profile:
         self.pinned = self.evidence = ""
         self.pinned_at = time.time()
         self.blocked = self.blocked_waiting = 0.0
+
+    def keep_patched(self, seen_at: float) -> None:
+        """Keep the name in the worker, because a run has used gevent or eventlet at this Unix time."""
+        self.unpin()
+        self.uses_gevent = True
+        self.gevent_seen_at = seen_at
+        self.known = True
+        self.spread = self.needs_sample = False
+        self.trial = None
+        self.announced = False, ""
 
     @property
     def pin_expires_at(self) -> float:
@@ -147,6 +170,8 @@ class Profile:
 
     def add_block(self, seconds: float, run: float, *, waits: bool = False) -> None:
         """Record that a run in the worker has blocked. ``run`` identifies it."""
+        if self.uses_gevent:
+            return
         if not self.blocked:
             self.blocked_waiting = self.first_blocked = 0.0
             self.waiting_runs.clear()
@@ -245,6 +270,8 @@ class ProfileFile:
                 if (cause := str(saved[name].get("pinned"))) in PINS:
                     profile.pin(cause, str(saved[name].get("evidence", "")))
                     profile.pinned_at = saved[name]["pinned_at"] or profile.pinned_at
+                if time.time() < saved[name]["gevent_seen_at"] + RETRIAL_INTERVAL:
+                    profile.keep_patched(saved[name]["gevent_seen_at"])
                 if not profile.moved:  # or the slow first runs of several workers would add up
                     profile.blocked = 0.0
         return profiles
@@ -258,6 +285,7 @@ class ProfileFile:
                 has_newer_pin = profile.pinned_at > row.get("pinned_at", 0.0)
                 keys = SAVED + SAVED_PIN if has_newer_pin else SAVED
                 row.update({key: getattr(profile, key) for key in keys})
+                row["gevent_seen_at"] = max(profile.gevent_seen_at, row.get("gevent_seen_at", 0.0))
         temporary = self._path.with_suffix(f".{os.getpid()}.tmp")
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -271,8 +299,9 @@ class ProfileFile:
     def _read(self) -> dict[str, dict[str, Any]]:
         try:
             rows = json.loads(self._path.read_text()).items()
-            dated = {name: {"pinned_at": 0.0} | row for name, row in rows}  # older versions did not save that
-            numbers = (*SAVED, "pinned_at")
+            dates = {"pinned_at": 0.0, "gevent_seen_at": 0.0}  # older versions did not save these
+            dated = {name: dates | row for name, row in rows}
+            numbers = (*SAVED, *dates)
             return {name: row for name, row in dated.items() if all(0 <= row[key] < math.inf for key in numbers)}
         except FileNotFoundError:
             return {}

@@ -3,7 +3,8 @@
 Rules:
 
 * A name is *spread* when the event loop is saturated, a core is idle, and much of the loop's time goes to that name's
-  runs, which do little else than compute.
+  runs, which do little else than compute. In a saturated loop, a wait for the other runs looks like any other. So if
+  the runs seem to wait, a sample in a child decides, by the same share of CPU time that it takes to stay there.
 * It stays so only while the children finish more of its runs than the loop did, mostly by computing. So the end of a
   backlog, runs that hang and children that are busy with other names all bring it back.
 """
@@ -14,7 +15,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from contextvars import Context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from greenworker.base.resources import idle_seconds
 from greenworker.green.block_timer import SATURATED, busy_time
@@ -27,13 +28,15 @@ INTERVAL = 0.25  # between looks at the loop
 MIN_CPU = 0.003  # of a run; below that, handing it to a child saves the loop too little
 JUDGE_INTERVAL = 2.0  # between looks at a spread name
 RETRY_DELAY = 30.0  # after children did no better with a backlog
+RESAMPLE_DELAY = 600.0  # after a sample has mostly waited
 ADVICE_DELAY = 30.0
 
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 MIN_LOOP_SHARE = 0.25
 MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
 MAX_RUNNING = 6  # tasks of a name at once; with more, they mostly wait, even if too few have ended to show it
-MIN_CPU_SHARE = 0.4  # a run's CPU time over its time, in a child
+MIN_CPU_SHARE = 0.4  # a run's CPU time over its time
+SAMPLE_RUNS = 5  # of which most must have that share. A child's first run also imports and connects
 
 
 @dataclass(slots=True)
@@ -55,6 +58,7 @@ class SpreadName:
     since: float
     runs: RunTotals
     was_busy: bool = False  # the children had work for all of the period. In the first, they have to start
+    sample: list[bool] = field(default_factory=list)  # before it is spread: whether each run mostly computed
 
 
 def measure() -> tuple[float, float]:
@@ -65,6 +69,10 @@ def measure() -> tuple[float, float]:
 def _log(text: str, *args: object) -> None:
     """Log without the name and id of the task that has just ended, which may be any."""
     Context().run(logger.info, text, *args)
+
+
+def _is_placed_otherwise(profile: Profile) -> bool:
+    return profile.moved or profile.uses_gevent or profile.trial is not None
 
 
 class Spreader:
@@ -78,6 +86,7 @@ class Spreader:
         self._measure = measure
         self.review_at, self._measured = now + INTERVAL, measure()
         self._spread: dict[str, SpreadName] = {}
+        self._candidates: dict[str, SpreadName] = {}  # the names whose sample is under way
         self._warm: set[str] = set()  # names whose first runs, which import and connect, are over
         self._retry_at: dict[str, float] = {}
         self._advise_at: float | None = now + ADVICE_DELAY  # None once it is done
@@ -97,6 +106,8 @@ class Spreader:
             spread.runs.count += 1
             spread.runs.seconds += seconds
             spread.runs.cpu += cpu
+        elif (candidate := self._candidates.get(name)) is not None:
+            candidate.sample.append(cpu >= MIN_CPU_SHARE * seconds)
 
     def review(self, now: float, *, has_backlog: bool) -> None:
         """Spread names and bring them back, if that is due. ``has_backlog``: spread tasks wait for a child."""
@@ -112,6 +123,9 @@ class Spreader:
         for name, spread in list(self._spread.items()):
             if now - spread.since >= spread.period:
                 self._judge(name, spread, now, has_backlog)
+        for name, candidate in list(self._candidates.items()):
+            if len(candidate.sample) >= SAMPLE_RUNS:
+                self._judge_sample(self._profiles[name], now)
         if could_use_cores:
             loop_cpu = sum(runs.cpu for runs in sampled.values())
             for name, runs in sampled.items():
@@ -121,15 +135,33 @@ class Spreader:
         self._advise(now, could_use_cores and not self._spread)
 
     def _consider(self, profile: Profile, runs: RunTotals, now: float, elapsed: float) -> None:
-        if profile.trial is not None:  # it decides where the next tasks run
+        if _is_placed_otherwise(profile):
             return
-        if profile.moved or profile.spread or now < self._retry_at.get(profile.name, 0.0) or not runs.count:
+        if profile.needs_sample or profile.spread or now < self._retry_at.get(profile.name, 0.0) or not runs.count:
             return
         if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu and runs.running <= MAX_RUNNING:
             period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
-            self._spread[profile.name] = SpreadName(runs.count / elapsed, period, now, RunTotals())
-            profile.spread, profile.load = True, 1.0
-            _log("Task %s moves to child processes: %s", profile.name, profile.reason())
+            spread = SpreadName(runs.count / elapsed, period, now, RunTotals())
+            if runs.cpu >= MIN_CPU_SHARE * runs.seconds:
+                self._begin(profile, spread)
+            else:
+                self._candidates[profile.name] = spread
+                profile.needs_sample = True
+
+    def _judge_sample(self, profile: Profile, now: float) -> None:
+        spread = self._candidates.pop(profile.name)
+        profile.needs_sample = False
+        if 2 * sum(spread.sample) <= len(spread.sample):
+            self._retry_at[profile.name] = now + RESAMPLE_DELAY
+        elif not _is_placed_otherwise(profile):
+            spread.since = now
+            self._begin(profile, spread)
+
+    def _begin(self, profile: Profile, spread: SpreadName) -> None:
+        self._spread[profile.name] = spread
+        profile.spread = True
+        profile.load = 1.0
+        _log("Task %s moves to child processes: %s", profile.name, profile.reason())
 
     def _judge(self, name: str, spread: SpreadName, now: float, has_backlog: bool) -> None:
         runs, profile = spread.runs, self._profiles[name]
@@ -143,7 +175,7 @@ class Spreader:
         profile.spread = False
         if has_backlog:
             self._retry_at[name] = now + RETRY_DELAY
-        if not profile.moved:
+        if not (profile.moved or profile.uses_gevent):
             reason = "it is no faster there" if has_backlog else "its backlog has ended"
             _log("Task %s moves back from child processes: %s", name, reason)
 

@@ -1,10 +1,12 @@
 """The rule that finds out whether a task name fails only in the worker. It does no I/O, and times are monotonic.
 
-After repeated failures, the name's next tasks run in children, with a small batch of green ones now and then.
+After repeated failures or one hang, a sample of the name's tasks runs in children, with a small batch of green ones now
+and then. The other tasks stay green, unless most of those fail. The trial is then *strict*: they wait for children.
 
 Rules:
 
-* Green runs count only between runs in children, so that an outage that begins or ends is seen on both sides.
+* A move needs failures in a batch. The sample is not random: a customer's bad input may always miss the children.
+* Batches lie between runs in children, so that an outage that begins or ends is seen on both sides.
 * A batch starts only once all earlier green runs have ended, so that failures from their load do not count.
 * A kind of failure that children have too says nothing about the worker, and is ignored for hours.
 """
@@ -13,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
+from collections.abc import Hashable
 from typing import NamedTuple
 
 from greenworker.base.units import HOUR, MINUTE
@@ -41,17 +44,39 @@ class Symptom(NamedTuple):
 
     kind: str
     text: str
+    sign: str = ""  # the words in the error that point to sharing, if any
 
 
 HANG = Symptom("hang", "a run that does not end")
 REFUSAL = Symptom("refusal", "a refusal by a service")
 
 
+class GreenTraffic:
+    """The green runs that have started during a trial, outside its batches. They count as healthy until they fail."""
+
+    def __init__(self) -> None:
+        self.started = 0
+        self.running: dict[Hashable, int] = {}  # the value is its number
+        self.ended: Counter[str] = Counter()
+        self.last_failed = 0  # the highest number. Later runs may not have had the time to fail
+
+    def start(self, run: Hashable) -> None:
+        self.started += 1
+        self.running[run] = self.started
+
+    def end(self, run: Hashable, symptom: Symptom | None) -> None:
+        number = self.running.pop(run)
+        self.ended[symptom.kind if symptom else ""] += 1
+        if symptom is not None:
+            self.last_failed = max(self.last_failed, number)
+
+
 class ChildTrial:
     """The runs of one trial by their kind of failure, which is "" for a success."""
 
-    def __init__(self, suspected: set[str], ignored: set[str]) -> None:
-        self.green: Counter[str] = Counter()
+    def __init__(self, suspected: set[str], ignored: set[str], *, hangs: int = 0, is_strict: bool = False) -> None:
+        self.is_strict = is_strict or hangs >= SUSPICIOUS_FAILURES
+        self.green: Counter[str] = Counter()  # in batches
         self.children: Counter[str] = Counter()
         self.green_to_start = 0
         self.lacks_children = False  # other names keep them busy, perhaps while they wait for this one
@@ -61,18 +86,55 @@ class ChildTrial:
         self._batch = 0  # the size of the last
         self._earlier_failures = 0  # in the batches before that
         self._child_runs = 0  # since the last green run
+        self._in_batch: set[Hashable] = set()  # the runs that have yet to end
+        self._traffic = GreenTraffic()
+        self._hangs = hangs
+        self._may_relax = not is_strict  # only once, since a global pool serves a small batch without a failure
 
-    def add_green_run(self, symptom: Symptom | None) -> None:
-        if not self._batch:
-            return
-        self._child_runs = 0
-        if symptom is None:
-            self.green[""] += 1
+    def start_green_run(self, run: Hashable) -> None:
+        if self.green_to_start > 0:
+            self.green_to_start -= 1
+            self._in_batch.add(run)
         else:
-            self.green[symptom.kind] += 1
+            self._traffic.start(run)
+
+    def add_green_run(self, run: Hashable, symptom: Symptom | None) -> None:
+        """Count the end of a run. Of one that started before the trial, only a hang counts."""
+        if symptom is not None:
             self._texts[symptom.kind] = symptom.text
-        if self._unexplained(self.green).total() >= self._earlier_failures + BATCH:
+        if run in self._in_batch:
+            self._in_batch.remove(run)
+            self._add_batch_run(symptom)
+        elif run in self._traffic.running:
+            self._traffic.end(run, symptom)
+            if symptom is not None and not self.is_strict:
+                self._tighten_if_most_fail()
+        if symptom is HANG:
+            self._hangs += 1
+            if self._hangs == SUSPICIOUS_FAILURES:  # they show late, and would have taken all slots by then
+                self.is_strict = True
+
+    def _add_batch_run(self, symptom: Symptom | None) -> None:
+        self._child_runs = 0
+        self.green[symptom.kind if symptom else ""] += 1
+        new_failures = self._unexplained(self.green).total() - self._earlier_failures
+        if new_failures >= BATCH:
             self.green_to_start = 0
+        was_healthy = not (new_failures or self.green_to_start or self._in_batch)
+        if was_healthy and self.is_strict and self._may_relax:
+            self.is_strict = self._may_relax = False
+            self._traffic = GreenTraffic()
+
+    def _tighten_if_most_fail(self) -> None:
+        failures = self._unexplained(self._traffic.ended)
+        if failures.total() < SUSPICIOUS_FAILURES or 2 * failures.total() <= self._traffic.last_failed:
+            return
+        self.is_strict = True
+        if not self._batch and failures.total() == BATCH:  # these serve as the first batch, which saves as many tasks
+            self.green = self._traffic.ended
+            self._traffic = GreenTraffic()
+            self._batch = BATCH
+            self._child_runs = 0
 
     def add_child_run(self, symptom: Symptom | None, green_running: int) -> bool | None:
         """Count a run. Return whether the name must move, or None if the trial goes on."""
@@ -82,13 +144,22 @@ class ChildTrial:
             return False
         if self._child_runs < CHILD_RUNS_PER_BATCH:
             return None
+        if not self.is_strict and self._is_traffic_healthy():
+            return False
+        if not self.is_strict and self._sample_does_better():
+            self.is_strict = True
+            self._may_relax = False
+        return self._judge_batches(green_running)
+
+    def _judge_batches(self, green_running: int) -> bool | None:
+        """Return the verdict, or else start the next batch if that is due."""
         failures = self._unexplained(self.green).total()
         has_enough = failures >= ENOUGH_FAILURES and 0 < self._earlier_failures < failures
         if has_enough and self._children_do_better():
             return True
         if green_running or self.green_to_start > 0:
             return None
-        is_rare = self.green.total() >= max(MIN_GREEN_RUNS, RUNS_PER_FAILURE * (failures + 1))
+        is_rare = _is_rare(failures, self.green.total())
         if is_rare or (has_enough and self.children.total() >= MAX_CHILD_RUNS):
             return False
         if not has_enough:
@@ -98,14 +169,26 @@ class ChildTrial:
             self.green_to_start = self._batch
         return None
 
+    def _is_traffic_healthy(self) -> bool:
+        ended = self._traffic.ended
+        return _is_rare(self._unexplained(ended).total(), ended.total()) or self.children.total() >= MAX_CHILD_RUNS
+
+    def _sample_does_better(self) -> bool:
+        failures = self._unexplained(self._traffic.ended).total()
+        if failures < ENOUGH_FAILURES or self._unexplained(self.children).keys() & self._traffic.ended.keys():
+            return False
+        success_rate = 1 - failures / self._traffic.started
+        return success_rate ** self.children[""] < UNLIKELY
+
     def shared_kinds(self) -> set[str]:
         """Return the kinds of failure that children have too."""
         return {kind for kind, count in self.children.items() if kind and count >= SHARED_FAILURES}
 
     def describe(self) -> str:
         """Return the counts, and the commonest failure that only the worker has had."""
+        green = self.green + self._traffic.ended
         counts = (
-            f"{_failures(self.green)} of {self.green.total()} runs failed in the worker, "
+            f"{_failures(green)} of {green.total()} runs failed in the worker, "
             f"and {_failures(self.children)} of {self.children.total()} in children"
         )
         commonest = self._unexplained(self.green).most_common(1)
@@ -131,17 +214,22 @@ class ChildTrial:
         return as_uneven / math.comb(green_runs + child_runs, failures) < UNLIKELY
 
 
+def _is_rare(failures: int, runs: int) -> bool:
+    return runs >= max(MIN_GREEN_RUNS, RUNS_PER_FAILURE * (failures + 1))
+
+
 def _failures(runs: Counter[str]) -> int:
     return runs.total() - runs[""]
 
 
 class FailureHistory:
-    """Decides when a name needs a trial."""
+    """Decides when a name needs a trial, and whether a sign of sharing is believed."""
 
     def __init__(self) -> None:
         self.longest_success = 0.0  # seconds
         self._recent: deque[tuple[int, str]] = deque(maxlen=SUSPICIOUS_FAILURES)  # the run's number, and the kind
-        self._ignored_until: dict[str, float] = {}  # by kind
+        self._ignored_until: dict[str, float] = {}  # by kind or sign
+        self._child_sign_run = -math.inf  # the number of the last run that had a sign in a child
         self._next_trial_at = -math.inf
         self._trial_delay = FIRST_TRIAL_DELAY
 
@@ -156,11 +244,25 @@ class FailureHistory:
             return None
         self._recent.append((number, symptom.kind))
         kinds = [kind for earlier, kind in self._recent if number - earlier < WINDOW]
-        if len(kinds) < SUSPICIOUS_FAILURES or now < self._next_trial_at:
+        stands_out = symptom is HANG and self.longest_success > 0
+        is_suspicious = stands_out or len(kinds) >= SUSPICIOUS_FAILURES
+        if not is_suspicious or now < self._next_trial_at:
             return None
         self._recent.clear()
         ignored = {kind for kind, until in self._ignored_until.items() if now < until}
-        return ChildTrial(set(kinds), ignored)
+        return ChildTrial(set(kinds), ignored, hangs=kinds.count(HANG.kind))
+
+    def points_to_sharing(self, symptom: Symptom, now: float) -> bool:
+        """Return whether one such failure in the worker is enough to move the name."""
+        return bool(symptom.sign) and now >= self._ignored_until.get(symptom.sign, -math.inf)
+
+    def add_sign_in_child(self, sign: str, number: int, now: float) -> bool:
+        """Count a child's run with the sign that has moved the name. Return whether the name should move back."""
+        has_repeated = number - self._child_sign_run < WINDOW
+        self._child_sign_run = number
+        if has_repeated:
+            self._ignored_until[sign] = now + IGNORE_TIMEOUT
+        return has_repeated
 
     def postpone(self, trial: ChildTrial, now: float) -> None:
         """Put off the next trial, because this one has moved nothing."""

@@ -36,7 +36,7 @@ class Verdict:
 
 def judge(rule: BreakerRule, error: BaseException, now: float, *, expected: bool = False) -> Verdict:
     """Judge ``error`` and its causes at the Unix time ``now``. It is ``expected`` if the task has it in ``throws``."""
-    errors = sorted(_with_causes(error), key=lambda each: isinstance(each, Retry))  # its reason tells operators more
+    errors = sorted(with_causes(error), key=lambda each: isinstance(each, Retry))  # its reason tells operators more
     for each in errors:
         if (seconds := _retry_after(each, now)) is not None:
             return Verdict(describe(each), seconds)
@@ -53,7 +53,7 @@ def describe(error: BaseException) -> str:
     return f"{type(error).__name__}: {safe_str(error)}"[:MAX_TEXT]
 
 
-def _with_causes(error: BaseException) -> Iterator[BaseException]:
+def with_causes(error: BaseException) -> Iterator[BaseException]:
     """Yield ``error`` and the exceptions behind it, nearest first."""
     found = [error]
     for each in found:  # which grows meanwhile

@@ -152,6 +152,7 @@ class ChildWorker:
             registry.install("django_cache")
         if backend.green and settings.worker.observe_calls:
             registry.observe_calls()
+        worker.isolation.watch_gevent_use(self._on_gevent_use)
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
         if not self._keeps_context:
@@ -208,6 +209,10 @@ class ChildWorker:
         flush_streams()
         result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
         self.send(ReportKind.DONE, result.flatten(), plain=type(outcome) is Succeeded)
+
+    def _on_gevent_use(self) -> None:
+        if self._current is not None:
+            self._current.report_gevent_use()
 
     def _report_stack(self, thread: int) -> None:
         """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
@@ -303,6 +308,7 @@ class ChildRun:
         self.interrupted: BaseException | None = None
         self._child = child
         self._has_limits = job.has_limits
+        self._has_used_gevent = False
         self._interruptible = False
         self._pid = os.getpid()
 
@@ -341,6 +347,13 @@ class ChildRun:
         if os.getpid() == self._pid:
             with suppress(ConnectionError):  # the worker has died, which must not change the task's call
                 self._child.send(ReportKind.OBSERVED, (self.number, seen))
+
+    def report_gevent_use(self) -> None:
+        """Tell the worker, once, that the task has used gevent or eventlet."""
+        if os.getpid() == self._pid and not self._has_used_gevent:
+            self._has_used_gevent = True
+            with suppress(ConnectionError):  # as in ``observe``
+                self._child.send(ReportKind.USED_GEVENT, self.number)
 
     def start_body(self) -> ChildRun:
         """Have the worker start the time limits."""

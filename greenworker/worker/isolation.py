@@ -13,9 +13,11 @@ from greenworker.app.app import App
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
 from greenworker.base.tree_memory import TreeMemory
+from greenworker.control.vitals import project_line
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Stage
 from greenworker.green.backends import get_backend
+from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.allowance import ChildAllowance
 from greenworker.isolation.fork_server import ForkServer
@@ -28,6 +30,7 @@ from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
+from greenworker.watchdog.loop_monitor import locations
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
@@ -118,7 +121,9 @@ class Isolation:
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
             running=partial(self._ledger.at, Stage.RUNNING),
+            locate=lambda request: project_line(locations(request)),
             leaks=leaks,
+            watch_gevent_use=self.watch_gevent_use,
         )
 
     def _limits(self, pool: Pool) -> ChildLimits:
@@ -141,6 +146,12 @@ class Isolation:
         )
         return limits(allowance.children, cpus, update=allowance.update)
 
+    def watch_gevent_use(self, notify: Callable[[], None]) -> None:
+        """Call ``notify`` whenever the project's code uses gevent or eventlet in this process, if that matters."""
+        if AUTO in self.modes.values():
+            modules = [getattr(task, "celery", task).__module__ for task in self._app.tasks.values()]
+            watch_direct_use(self.settings.worker.pool, modules, notify)
+
     def child_connections(self) -> int:
         """Return how many of ``database_connections`` the children take. Those that ``-c`` adds bring their own."""
         if self._prefork_children:
@@ -154,11 +165,15 @@ class Isolation:
     def info(self) -> dict[str, Any]:
         """See ChildGate.info. If all tasks are green, there are no children."""
         if self._gate is None:
-            return {"children": [], "max_children": 0, "busy": 0, "waiting": 0, "tasks": {}, "cpu_seconds": {}}
+            counts = {"max_children": 0, "busy": 0, "waiting": 0}
+            return {"children": [], **counts, "tasks": {}, "cpu_seconds": {}, "hangs": {}, "use_gevent": []}
         return self._gate.info()
 
     def advice(self, task: str) -> str:
         """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
+        profile = None if self._gate is None else self._gate.placement.profiles.get(task)
+        if profile is not None and profile.uses_gevent:
+            return ". It stays in the worker because it uses gevent or eventlet; isolation = process overrules that"
         if self.modes.get(task) != GREEN:
             return ""
         return ". To run it in a child process, set isolation = process (or auto) in its options or in [task PATTERN]"

@@ -23,6 +23,7 @@ from tests.support.worker import Worker, run
 
 full = pytest.mark.full
 MOVES = r"moves to child processes: it fails in a shared process \(\d+ of \d+ runs failed in the worker, and 0 of \d+"
+MOVES_AT_ONCE = r"moves to child processes: it fails in a shared process \(a run has failed with"
 
 
 class SlowEcho(socketserver.StreamRequestHandler):
@@ -81,7 +82,8 @@ def test_task_with_one_global_socket_moves_after_few_failures(
     ids = scene.send(name, ftp_port, count=500)
     with fragile_shop(scene, *arguments, kind=kind) as worker:
         successes = sum(isinstance(scene.outcome(each), int) for each in ids)
-        worker.wait_for_line(f"Task tests.{name} {MOVES}.*Error")
+        moves = f"{MOVES}.*Error" if name == "warns" else MOVES_AT_ONCE  # of a caught error, only the class is seen
+        worker.wait_for_line(f"Task tests.{name} {moves}")
     runs = len(scene.ids("start"))
     already_running = slots or 2 * cpu_count()
     assert runs - successes <= 10 + already_running
@@ -109,7 +111,7 @@ def test_move_is_reported_survives_a_restart_and_is_tried_again_much_later(
         scene.run("raises", ftp_port)
         worker.wait_for_line("Task tests.raises is tried in the worker again")
         outcomes = run_all(scene, "raises", ftp_port, count=300)
-        worker.wait_for_line(MOVES, count=2)
+        worker.wait_for_line(MOVES_AT_ONCE, count=2)
     assert sum(isinstance(each, Exception) for each in outcomes) <= 10
 
 
@@ -118,6 +120,48 @@ def test_task_with_a_bug_is_tried_once_and_stays(scene: Scene) -> None:
     wait_until(lambda: run_all(scene, "has_bug", count=5) and "it fails there too (KeyError)" in worker.output, 60)
     ids = scene.send("has_bug", count=10)
     assert {note["pid"] for note in scene.wait_notes(10, *ids, timeout=60)} == {worker.pid}
+
+
+def test_trial_takes_two_children_and_leaves_the_rest_green(open_scene: OpenScene, tmp_path: Path) -> None:
+    scene = open_scene("redis", results="redis")
+    with fragile_shop(scene, "-c", "100") as worker:
+        run_all(scene, "checks_input", None, count=3)
+        worker.wait_for_line("trying a sample in children")
+        ids = scene.send("checks_input", str(tmp_path / "gate"), count=40)
+        places = [note["pid"] for note in scene.wait_notes(40, *ids, timeout=60)]
+        (tmp_path / "gate").touch()
+    assert places.count(worker.pid) in (38, 39)
+
+
+def test_one_error_of_sharing_moves_a_name_until_children_have_it_too(scene: Scene) -> None:
+    (worker,) = scene.workers
+    run_all(scene, "awaits_foreign_future", True, count=1)
+    worker.wait_for_line(f"{MOVES_AT_ONCE} .*attached to a different loop")
+    assert scene.run("awaits_foreign_future", False) != worker.pid
+    run_all(scene, "awaits_foreign_future", True, count=2)
+    worker.wait_for_line("awaits_foreign_future moves back from child processes: it fails there too")
+    run_all(scene, "awaits_foreign_future", True, count=1)
+    assert scene.run("awaits_foreign_future", False) == worker.pid
+
+
+@full
+def test_one_hang_is_reported_until_the_run_ends_by_itself(open_scene: OpenScene, tmp_path: Path) -> None:
+    scene = open_scene("redis", results="redis")
+
+    def doctor() -> dict:
+        return json.loads(run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "5").stdout)
+
+    with fragile_shop(scene) as worker:
+        scene.run("checks_input", str(tmp_path))
+        (task_id,) = scene.send("checks_input", str(tmp_path / "gate"))
+        worker.wait_for_line(rf"{task_id}\] may hang.* at \S+shop.py:\d+ \(wait_for_file\)", timeout=60)
+        worker.wait_for_line(r"has failed \(hang\)")
+        report = doctor()
+        assert report["tasks"]["tests.checks_input"]["suits"] == "process"
+        assert "set isolation = process in [task tests.checks_input]" in str(report["findings"])
+        (tmp_path / "gate").touch()
+        assert scene.outcome(task_id) is None
+        assert doctor()["tasks"]["tests.checks_input"]["suits"] == "green"
 
 
 def test_refusals_start_no_trial(scene: Scene) -> None:
@@ -135,7 +179,7 @@ def test_task_that_hangs_beside_others_moves(open_scene: OpenScene) -> None:
     with fragile_shop(scene, "-c", "20") as worker:
         scene.run("hangs")
         scene.send("hangs", count=6)
-        worker.wait_for_line(r"keeps failing \(hang\)", timeout=60)
+        worker.wait_for_line(r"has failed \(hang\)", timeout=60)
         scene.send("hangs", count=10_000)
         worker.wait_for_line(f"{MOVES}.*a run that does not end", timeout=200)
         worker.kill()

@@ -35,6 +35,7 @@ logger = logging.getLogger(__name__)
 
 SAMPLE_WEIGHT = 0.3  # the weight of one sample in a running task's load; one short wait must not give its CPU away
 SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
+SAMPLE_CHILDREN = 2  # that one name takes for Place.SAMPLE
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
 
 
@@ -88,6 +89,8 @@ class ChildGate(Gate, Middleware):
             "waiting": self._count_waiting(CHILD) + self._count_waiting(SPARE_CORE) + len(self._acked),
             "tasks": {name: profile.reason() for name, profile in moved.items()},
             "cpu_seconds": {name: round(each.seconds - each.waited, 4) for name, each in moved.items() if each.seconds},
+            "hangs": {name: each.hang.line for name, each in self._profiles.items() if each.hang is not None},
+            "use_gevent": [name for name, each in self._profiles.items() if each.uses_gevent],
         }
 
     def child_count(self) -> int:
@@ -111,9 +114,8 @@ class ChildGate(Gate, Middleware):
             return LOOP
         needs_child = self._needs_child(profile)
         is_next = not (batch.lacks_child or self._acked)
-        # A task that can do without a child leaves half of them to those that cannot.
-        divisor = 1 if needs_child else 2
-        if is_next and self._has_room(profile, divisor):
+        has_room = self._has_room(profile) if needs_child else self._has_spare_child(profile, place)
+        if is_next and has_room:
             self._loads[request] = profile.load
             return None
         if not needs_child:
@@ -129,7 +131,7 @@ class ChildGate(Gate, Middleware):
         return int(self._has_room(profile))
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
-        self.placement.on_placed(self._profiles[request.message.task], in_child=request in self._loads)
+        self.placement.on_placed(request, self._profiles[request.message.task], in_child=request in self._loads)
 
     def on_wait(self, request: Request) -> None:
         self._loads.pop(request, None)
@@ -160,8 +162,20 @@ class ChildGate(Gate, Middleware):
             return not any(self._profiles[each.name].moved for each in list(self._loads))
         return self.placement.place(profile) is Place.CHILD and not can_do_without
 
-    def _has_room(self, profile: Profile, divisor: int = 1) -> bool:
-        if len(self._loads) >= self._limits.children() // divisor:
+    def _has_spare_child(self, profile: Profile, place: Place) -> bool:
+        """A task that can do without a child leaves half of them to those that cannot."""
+        spare = self._limits.children() // 2
+        if place is Place.SAMPLE:
+            if self._count_children_of(profile) >= SAMPLE_CHILDREN:
+                return False
+            spare = max(1, spare)
+        return len(self._loads) < spare and self._has_room(profile)
+
+    def _count_children_of(self, profile: Profile) -> int:
+        return sum(each.name == profile.name for each in list(self._loads))
+
+    def _has_room(self, profile: Profile) -> bool:
+        if len(self._loads) >= self._limits.children():
             return False
         if time.monotonic() < self._retry_at:
             return False
@@ -179,6 +193,8 @@ class ChildGate(Gate, Middleware):
         profile = self._profiles.get(request.message.task)
         if profile is None or request.stopping is not None:
             return True
+        if profile.uses_gevent:  # which may have been seen since it passed the gate
+            self._loads.pop(request, None)
         if request in self._loads:
             self.placement.review(profile)
             return self._take_child(request, profile)
@@ -201,7 +217,7 @@ class ChildGate(Gate, Middleware):
             while request.stopping is None and self._needs_child(profile):
                 if self._acked[0] is turn and self._has_room(profile):
                     self._loads[request] = profile.load
-                    self.placement.on_placed(profile, in_child=True)
+                    self.placement.on_placed(request, profile, in_child=True)
                     break
                 turn.wait(SAMPLE_INTERVAL)
                 turn.clear()
@@ -244,7 +260,7 @@ class ChildGate(Gate, Middleware):
         spreader = self._spreader
         if profile is None or spreader is None:
             return
-        is_measured = profile.spread or profile.name in spreader.sampled
+        is_measured = profile.spread or profile.needs_sample or profile.name in spreader.sampled
         if not is_measured:
             return
         now = time.monotonic()

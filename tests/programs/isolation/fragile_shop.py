@@ -1,5 +1,6 @@
 """More tasks for ``shop.py``, which work only with a process to themselves, or only seem to."""
 
+import asyncio
 import ftplib
 import functools
 import logging
@@ -8,7 +9,7 @@ import threading
 import time
 import urllib.request
 
-from shop import task
+from shop import begin, task, wait_for_file
 
 from tests.support.journal import note
 
@@ -64,6 +65,25 @@ def hangs(self):
 def has_bug(self):
     note(event="start", id=self.request.id, pid=os.getpid())
     raise KeyError("price")
+
+
+@task
+def checks_input(self, gate):
+    if gate is None:
+        raise ValueError("bad input")
+    begin(self)
+    wait_for_file(gate)
+
+
+@task
+def awaits_foreign_future(self, fails):
+    async def wait(future):
+        await future
+
+    if fails:
+        with asyncio.Runner() as other:
+            asyncio.run(wait(other.get_loop().create_future()))
+    return os.getpid()
 
 
 @task

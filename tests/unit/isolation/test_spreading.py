@@ -75,6 +75,21 @@ def test_task_that_gains_nothing_moves_back_and_is_retried_later(runs: dict[str,
     assert machine.green(1)
 
 
+@pytest.mark.parametrize(("wall", "is_spread"), [(0.018, True), (0.116, False)])
+def test_sample_in_a_child_shows_whether_runs_have_only_waited_for_each_other(wall: float, is_spread: bool) -> None:
+    machine = Machine()
+    assert not machine.green(cpu=0.016, wall=0.116, running=6)
+    assert machine.report.needs_sample
+    assert machine.in_children(3, cpu=0.016, wall=wall) == is_spread
+    assert not machine.report.needs_sample
+
+
+def test_task_that_uses_gevent_is_not_spread() -> None:
+    machine = Machine()
+    machine.report.keep_patched(1.0)
+    assert not machine.green()
+
+
 def test_a_slow_first_run_spreads_nothing() -> None:
     machine = Machine()
     assert not machine.green(INTERVAL, cpu=INTERVAL, wall=INTERVAL)

@@ -1,0 +1,55 @@
+"""Says how a run has gone wrong, and whether its error points to something that concurrent runs share."""
+
+from __future__ import annotations
+
+from greenworker.adaptive.policy import Observed
+from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
+from greenworker.execution.request import Request
+from greenworker.isolation.trial import REFUSAL, Symptom
+from greenworker.limits.verdict import describe, with_causes
+from greenworker.protocol.display import safe_str
+
+# Parts of an exception's class name or message
+SIGNS_OF_SHARING = (
+    "attached to a different loop",  # asyncio, like the next three
+    "bound to a different event loop",
+    "belongs to a different loop",
+    "while another coroutine is already waiting",
+    "ConcurrentObjectUseError",  # gevent's sockets
+    "Second simultaneous",  # eventlet's
+    "reentrant call inside",  # a buffered file or socket
+    "another operation is in progress",  # asyncpg
+    "while an asynchronous query is underway",  # psycopg2
+    "concurrent operations are not permitted",  # SQLAlchemy
+    "can only be used in that same thread",  # sqlite3 and Django
+)
+
+
+def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
+    """Return how a run has gone wrong, even if the task has caught the error, or None if it went well."""
+    observed = getattr(request.run, "observed", None)  # only green pools observe
+    if observed is None and type(outcome) is Succeeded:
+        return None
+    if isinstance(outcome, Failed) and outcome.expected:
+        return None
+    if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
+        return REFUSAL
+    if isinstance(outcome, Failed | Retried | TimedOut):
+        return Symptom(type(outcome.error).__name__, describe(outcome.error), _sign_of(outcome.error))
+    return None if observed is None else _swallowed_symptom(observed)
+
+
+def _swallowed_symptom(observed: Observed) -> Symptom | None:
+    if observed.caught:
+        return Symptom(observed.caught, f"{observed.caught}, which the task caught", _sign_in(observed.caught))
+    if observed.has_logged_error or observed.has_retried:
+        return Symptom("logged error or retry", "the task logged an error or sent its own retry")
+    return None
+
+
+def _sign_of(error: BaseException) -> str:
+    return _sign_in("\n".join(f"{type(each).__name__}: {safe_str(each)}" for each in with_causes(error)))
+
+
+def _sign_in(text: str) -> str:
+    return next((sign for sign in SIGNS_OF_SHARING if sign in text), "")
