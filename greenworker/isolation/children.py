@@ -15,6 +15,7 @@ import posix
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -65,7 +66,9 @@ class ChildProcess:
         """Start a child, and wait until it is ready. Raise OSError."""
         self.crashed = self.retired = self.has_job = False
         self.has_used_gevent = False
+        self.job_started_at = 0.0  # monotonic
         self.index = index
+        self.server_pid = services.server.pid
         self.usage: Usage | None = None
         self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
         self.names: set[str] = set()  # of the tasks that it has run
@@ -131,6 +134,7 @@ class ChildProcess:
             self._services.handoff.export(request, self.pid),
         )
         self._jobs.sendall(frame(pickle.dumps(job.flatten())))
+        self.job_started_at = time.monotonic()
         self.has_job = True
         while True:
             kind, value = self._receiver.receive()
@@ -238,7 +242,9 @@ class ChildPool:
     As in prefork, each child has the lowest index that no other has, by which projects assign GPUs and ports.
     """
 
-    def __init__(self, services: ChildServices, first_index: int) -> None:
+    def __init__(self, services: ChildServices, first_index: int, *, keeps_one: bool = False) -> None:
+        """``keeps_one`` means that the last child stays, however long it is idle."""
+        self.keeps_one = keeps_one
         self.server = services.server
         self._services = services
         self._lock = threading.Lock()
@@ -294,6 +300,8 @@ class ChildPool:
 
     def _expire(self, child: ChildProcess) -> None:
         with self._lock:
+            if self.keeps_one and len(self) == 1:
+                return
             entry = self._idle.pop(child, None)
         if entry is not None:
             self._retire(child)

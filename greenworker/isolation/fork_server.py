@@ -51,7 +51,7 @@ class ForkServer:
         """``start`` calls ``prepare`` first. ``close`` lists the descriptors that only the worker may hold."""
         self.failure: OSError | None = None
         self._lock = threading.Lock()
-        self._pid = 0
+        self.pid = 0
         self._backend, self._prepare, self._serve, self._close = backend, prepare, serve, close
 
     def start(self) -> None:
@@ -61,11 +61,11 @@ class ForkServer:
         ours, theirs = _socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         flush_streams()
         try:
-            self._pid = fork_keeping_hub(self._backend)
+            self.pid = fork_keeping_hub(self._backend)
         except OSError as exc:
             self.failure = exc
         else:
-            if self._pid == 0:
+            if self.pid == 0:
                 _run_and_exit(lambda: _serve_forks(theirs, self._backend, self._serve, (ours.detach(), *self._close)))
         theirs.close()
         self._socket = socket.socket(fileno=ours.detach())
@@ -89,13 +89,13 @@ class ForkServer:
                     socket.send_fds(self._socket, [NUMBER.pack(request)], descriptors)
                     return int(NUMBER.unpack(self._socket.recv(NUMBER.size))[0])
                 except (OSError, struct.error) as exc:  # a late reply would be taken for the next one, so give up
-                    self.failure = OSError(f"the fork server (process {self._pid}) has died or does not reply")
+                    self.failure = OSError(f"the fork server (process {self.pid}) has died or does not reply")
                     self.failure.__cause__ = exc
             raise OSError(*self.failure.args)
 
     def stop(self) -> None:
         """Stop the server, which kills the remaining children. Idempotent."""
-        pid, self._pid = self._pid, 0
+        pid, self.pid = self.pid, 0
         with self._lock:
             self._socket.close()
         if pid:

@@ -22,6 +22,7 @@ from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.profiles import FAILURES, Hang, Profile, ProfileFile
+from greenworker.isolation.sizes import ChildSizes
 from greenworker.isolation.symptoms import symptom_of
 from greenworker.isolation.trial import HANG, ChildTrial, Symptom
 from greenworker.settings.named import AUTO
@@ -56,12 +57,15 @@ class ChildLimits:
     """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
 
     ``may_spread`` means that the worker has more than one CPU. ``update`` refreshes the answer of ``children``.
+    While fewer tasks than ``baseline`` run, none waits because of an estimate. ``sizes`` may allow fewer children.
     """
 
     children: Callable[[], int]
     cpus: int | None
     may_spread: bool
     update: Callable[[], None] | None = None
+    baseline: int = 0
+    sizes: ChildSizes | None = None
 
 
 class Placement(Middleware):
@@ -131,7 +135,7 @@ class Placement(Middleware):
             return Place.CHILD if profile.needs_child(self.limits.children()) else Place.CHILD_IF_FREE
         if trial is not None or profile.needs_sample:
             return Place.SAMPLE
-        if profile.known or profile.started < FIRST_RUNS:
+        if profile.known or profile.started < FIRST_RUNS or profile.green_running < self.limits.baseline:
             return WORKER
         return Place.UNDECIDED
 
@@ -147,7 +151,7 @@ class Placement(Middleware):
         if not profile.known and profile.started == FIRST_RUNS:
             self._timer.call_later(FIRST_RUNS_TIMEOUT, partial(self.review, profile))
         if not self._is_checking:
-            self._start_checking()
+            self.start_checking()
 
     # --- hooks --------------------------------------------------------------------------------------------------
 
@@ -162,7 +166,7 @@ class Placement(Middleware):
         child = request.child
         if self._leaks is not None and child is None:
             self._leaks.after_green_run(request.message.task)
-            self._start_checking()
+            self.start_checking()
         profile = self.profiles.get(request.message.task)
         if profile is None:
             return
@@ -241,7 +245,8 @@ class Placement(Middleware):
 
     # --- in the timer, while tasks run --------------------------------------------------------------------------
 
-    def _start_checking(self) -> None:
+    def start_checking(self) -> None:
+        """Do the periodic checks until no task runs. Idempotent."""
         if not self._is_checking:
             self._is_checking = True
             self._timer.call_later(CHECK_INTERVAL, self._check)
@@ -262,7 +267,7 @@ class Placement(Middleware):
         if self.limits.update is not None:
             self.limits.update()
         if not is_idle:
-            self._start_checking()
+            self.start_checking()
 
     def _scan(self, running: Sequence[Request], now: float) -> None:
         """Count the runs that hang, correct ``green_running`` for tasks that never ran, and let pins expire."""

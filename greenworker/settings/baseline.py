@@ -83,6 +83,12 @@ def _prefetch_multiplier(settings: Settings) -> float:
     return settings.worker.prefetch_multiplier
 
 
+def has_one_slot(settings: Settings) -> bool:
+    """Return whether the operator or the project has asked for ``-c 1``."""
+    worker = settings.worker
+    return has_fixed_concurrency(settings) and worker.slots.maximum == 1 and (worker.processes or 1) == 1
+
+
 def has_fixed_concurrency(settings: Settings) -> bool:
     """Return whether the operator or the project has set a number of slots, or a range for autoscaling."""
     worker = settings.worker

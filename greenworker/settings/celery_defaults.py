@@ -36,7 +36,9 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     # As in Celery: the project's tasks may not be safe to run twice.
     ("task", "acks_late"): CeleryDefault(False),
     # Tasks that were written for prefork may block.
-    ("task", "isolation"): CeleryDefault(AUTO, "{}, unless a pool other than prefork is named"),
+    ("task", "isolation"): CeleryDefault(
+        AUTO, "{}, or process with -c 1 or max_tasks_per_child = 1, unless a pool other than prefork is named"
+    ),
     ("broker", "url"): CeleryDefault(wording="the project's broker_url, or else RabbitMQ on localhost"),
     ("results", "url"): CeleryDefault(wording="the project's result_backend, or else none"),
 }

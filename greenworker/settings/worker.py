@@ -152,9 +152,10 @@ class WorkerSettings:
     children: int | None = optional(
         Integer(1, 1_000),
         "Maximum number of child processes, which run the tasks that [task] isolation takes out of the worker's own "
-        "process. If this is not set, only one child per core may compute at a time, and a concurrency of up to 64 "
-        "allows that many children, as far as the memory budget has room. If it is not set and isolation = process, a "
-        "concurrency that you set is the number of children.",
+        "process. If this is not set, a concurrency of up to 64 allows that many children, as far as the memory "
+        "budget has room. Beyond the number that prefork would start, only one child per core may compute, and a "
+        "Celery project's children must be small. If it is not set and isolation = process, a concurrency that you "
+        "set is the number of children.",
         flags=("--children",),
         default_note="four per core",
     )

@@ -25,7 +25,7 @@ from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
-from greenworker.settings.baseline import Baseline, has_fixed_concurrency
+from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -60,11 +60,14 @@ class Isolation:
     ) -> None:
         """Without ``may_fork``, all tasks run in the worker."""
         self.modes = isolation_modes(app) if may_fork else {}
-        self.in_worker = set(self.modes.values()) != {PROCESS}
+        self.in_worker = set(self.modes.values()) != {PROCESS} or _has_batches(app)
         self.needs_server = bool(set(self.modes.values()) - {GREEN})
         self.server: ForkServer | None = None  # set by the controller
+        self._baseline = baseline
+        self._has_child_per_slot = _has_child_per_slot(settings, baseline)
+        self._prefork_children = _prefork_children(settings, baseline)
         if not self.in_worker and not has_fixed_concurrency(settings):
-            slots = _max_children(settings)
+            slots = self._prefork_children or _max_children(settings)
             if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
                 slots = AutoSlots(slots)
             settings = replace(settings, worker=replace(settings.worker, concurrency=slots))
@@ -72,7 +75,6 @@ class Isolation:
         self._app = app
         self._ledger = ledger
         self._restart = restart
-        self._prefork_children = _prefork_children(settings, baseline)
         self._gate: ChildGate | None = None
 
     def make_gate(
@@ -94,8 +96,9 @@ class Isolation:
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         placement = self._make_placement(pool, timer, key)
+        keeps_one = self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
         self._gate = ChildGate(
-            pool=ChildPool(services, first_index=int(self.in_worker)),
+            pool=ChildPool(services, first_index=int(self.in_worker), keeps_one=keeps_one),
             placement=placement,
             statistics=statistics,
             may_spread=placement.limits.may_spread and get_backend(self.settings.worker.pool).green,
@@ -128,16 +131,20 @@ class Isolation:
 
     def _limits(self, pool: Pool) -> ChildLimits:
         from greenworker.isolation.placement import ChildLimits
+        from greenworker.isolation.sizes import ChildSizes
 
         settings = self.settings
         may_spread = cpu_limit() / (settings.worker.processes or 1) >= MIN_SPREAD_CPUS and AUTO in self.modes.values()
-        limits = partial(ChildLimits, may_spread=may_spread)
+        baseline = _baseline_children(settings, self._baseline)
+        limits = partial(ChildLimits, may_spread=may_spread, baseline=baseline)
         children = _max_children(settings)
         if settings.worker.children is not None:
             return limits(lambda: children, None)
-        if settings.task.isolation == PROCESS and has_fixed_concurrency(settings):
+        if self._has_child_per_slot:
             return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
         cpus = _share(cpu_count(), settings)
+        if self._baseline.is_prefork:
+            limits = partial(limits, sizes=ChildSizes(baseline))
         if not self._prefork_children:
             return limits(lambda: children, cpus)
         memory = TreeMemory(os.getpid())
@@ -188,6 +195,34 @@ class Isolation:
         return f"up to {self._prefork_children or self.info()['max_children']}, for {tasks}"
 
 
+def _has_batches(app: App) -> bool:
+    """Return whether a task uses celery-batches, whose batches always run in the worker."""
+    return any(hasattr(getattr(task, "celery", None), "flush_every") for task in app.tasks.values())
+
+
+def _has_child_per_slot(settings: Settings, baseline: Baseline) -> bool:
+    if settings.task.isolation != PROCESS or not has_fixed_concurrency(settings):
+        return False
+    return baseline.is_prefork_sized or _has_explicit_processes(settings)
+
+
+def _has_explicit_processes(settings: Settings) -> bool:
+    """Return whether ``isolation = process`` has been set, so that even a large concurrency is meant for processes."""
+    is_implied = settings.celery_pool is not None and not settings.origin("task", "isolation").is_set_by_operator
+    return settings.task.isolation == PROCESS and not is_implied
+
+
+def _baseline_children(settings: Settings, baseline: Baseline) -> int:
+    """Return how many children may run at once, however large they are and however much they compute."""
+    if _has_explicit_processes(settings):
+        return baseline.concurrency
+    if baseline.is_prefork:
+        return baseline.processes
+    if baseline.is_prefork_sized and settings.worker.min_concurrency is not None:
+        return baseline.concurrency
+    return _share(cpu_count(), settings)
+
+
 def _max_children(settings: Settings) -> int:
     default = CHILDREN_PER_CPU * cpu_count()
     if uses_django():  # each child may hold a connection
@@ -196,11 +231,11 @@ def _max_children(settings: Settings) -> int:
 
 
 def _prefork_children(settings: Settings, baseline: Baseline) -> int:
-    """Return the number of children that a prefork-sized ``-c`` allows, or 0 if that does not raise the default."""
+    """Return the number of children that the baseline allows, or 0 if that does not raise the default."""
     worker = settings.worker
-    if worker.children is not None or settings.task.isolation == PROCESS or not baseline.is_prefork_sized:
+    if worker.children is not None or _has_child_per_slot(settings, baseline):
         return 0
-    children = baseline.concurrency
+    children = baseline.concurrency if baseline.is_prefork_sized else _baseline_children(settings, baseline)
     if uses_django() and not settings.origin("worker", "database_connections").is_default:
         children = min(children, _share(_connection_share(settings), settings))
     return children if children > _max_children(settings) else 0

@@ -221,10 +221,36 @@ def test_worker_restarts_if_the_leaking_task_cannot_move(open_scene: OpenScene) 
         assert worker.rss_bytes < 200 * MIB
 
 
-@full
-def test_waiting_tasks_get_as_many_children_as_the_concurrency(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_large_children_are_no_more_than_in_prefork(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery", "-c", "20"):
+    with fragile_shop(scene, "--min-concurrency", "2") as worker:
+        assert len(set(run_all(scene, "predicts", count=30))) == 2
+        worker.wait_for_line(r"runs tests.predicts holds 1\d\d MiB, so up to 2 run at once")
+
+
+@full
+def test_small_children_are_more_than_in_prefork(open_scene: OpenScene, tmp_path: Path) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", "-c", "100"):
+        ids = scene.send("pinned_process", str(tmp_path / "gate"), count=cpu_count() + 1)
+        scene.wait_notes(len(ids), *ids, timeout=60)
+        (tmp_path / "gate").touch()
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--min-concurrency 20 --isolation process",
+        pytest.param("--min-concurrency 20", marks=full),
+        pytest.param("--min-concurrency 20 --max-tasks-per-child 1", marks=full),
+        pytest.param("-c 20", marks=full),
+    ],
+)
+def test_waiting_tasks_get_as_many_children_as_the_concurrency(
+    open_scene: OpenScene, tmp_path: Path, flags: str
+) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", *flags.split()):
         ids = scene.send("pinned_process", str(tmp_path / "gate"), count=20)
         assert len({note["pid"] for note in scene.wait_notes(20, *ids, timeout=60)}) == 20
         (tmp_path / "gate").touch()

@@ -18,11 +18,11 @@ from greenworker.base.records import record
 from greenworker.celery_compat.config import conf, servers
 from greenworker.celery_compat.config.queues import with_queues
 from greenworker.errors import SettingsError
-from greenworker.settings.baseline import PREFORK
+from greenworker.settings.baseline import PREFORK, has_one_slot
 from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.kinds import AutoSlots, ValueKind
 from greenworker.settings.model import Origin, Settings
-from greenworker.settings.named import LimitSettings
+from greenworker.settings.named import PROCESS, LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
 from greenworker.settings.worker import PROCESS_POOLS
@@ -262,12 +262,11 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     merged.put_default("task", "acks_late")
     merged.put_default("worker", "max_depth")
     merged.settings = replace(merged.settings, celery_pool=_celery_pool(merged, project))
-    if merged.settings.celery_pool == PREFORK:  # the tasks were written for processes
-        merged.put_default("task", "isolation")
     for mapping in MAPPED:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
             merged.take(mapping, value)
+    _add_isolation(merged)
     if ("worker", "concurrency") not in merged.origins:  # its origin stays the default
         worker = merged.settings.worker
         merged.settings = replace(merged.settings, worker=replace(worker, concurrency=AutoSlots(worker.concurrency)))
@@ -297,6 +296,18 @@ def _celery_pool(merged: _Merged, project: Any) -> str:
         return merged.settings.worker.pool
     name = pool_name(project.get("worker_pool") or PREFORK)
     return PREFORK if name in PROCESS_POOLS else name
+
+
+def _add_isolation(merged: _Merged) -> None:
+    """Choose the default isolation of tasks that were written for prefork."""
+    settings = merged.settings
+    if settings.celery_pool != PREFORK or not merged.is_unset("task", "isolation"):
+        return
+    asks_for_process = settings.worker.max_tasks_per_child == 1 or has_one_slot(settings)
+    if asks_for_process:
+        merged.put("task", "isolation", PROCESS, CELERY_DEFAULT)
+    else:
+        merged.put_default("task", "isolation")
 
 
 def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:

@@ -5,7 +5,8 @@ Rules:
 * The gate only reserves a child. Forking may block, so the task takes it in its slot.
 * A task whose name has moved to children since it passed the gate goes back to the scheduler. If it has been acked
   early by then, it cannot, and waits in its slot.
-* By default no more children compute than there are CPUs. Otherwise tasks would hit time limits that they used to meet.
+* Beyond the baseline, no more children compute than there are CPUs, by default. Otherwise tasks would hit time limits
+  that they used to meet.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from greenworker.execution.request import Request
 from greenworker.isolation.children import ChildPool, ChildProcess
 from greenworker.isolation.placement import WORKER, Place, Placement
 from greenworker.isolation.profiles import Profile
+from greenworker.isolation.sizes import WARM_UP_DELAY
 from greenworker.isolation.spreading import Spreader
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
@@ -73,6 +75,11 @@ class ChildGate(Gate, Middleware):
     def start(self) -> None:
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
         self.placement.start()
+        if self._pool.keeps_one:  # as in prefork, worker_process_init does not wait for the first task
+            try:
+                self._pool.release(self._pool.acquire())
+            except OSError as exc:
+                logger.error("Cannot start a child process: %s. The first task tries again", exc)
 
     def stop(self) -> None:
         """Stop the children, and save the profiles."""
@@ -120,8 +127,9 @@ class ChildGate(Gate, Middleware):
             return None
         if not needs_child:
             return None
-        batch.lacks_child = True
         is_only_spread = profile.spread and not profile.moved
+        if not is_only_spread or len(self._loads) >= self._limits.baseline:
+            batch.lacks_child = True
         return SPARE_CORE if is_only_spread else CHILD
 
     def room(self, stats: TaskStats, now: float) -> int:
@@ -151,6 +159,8 @@ class ChildGate(Gate, Middleware):
                 self._loads[request] = load + SAMPLE_WEIGHT * (child.is_computing() - load)
                 if request.child is None:  # its thread has released it meanwhile
                     self._loads.pop(request, None)
+                elif self._limits.sizes is not None and now >= child.job_started_at + WARM_UP_DELAY:
+                    self._limits.sizes.measure(request.name, child, now)
 
     def _needs_child(self, profile: Profile) -> bool:
         can_do_without = profile.mode == AUTO and time.monotonic() < self._retry_at
@@ -169,22 +179,26 @@ class ChildGate(Gate, Middleware):
             if self._count_children_of(profile) >= SAMPLE_CHILDREN:
                 return False
             spare = max(1, spare)
-        return len(self._loads) < spare and self._has_room(profile)
+        return len(self._loads) < spare and self._has_room(profile, needs_child=False)
 
     def _count_children_of(self, profile: Profile) -> int:
         return sum(each.name == profile.name for each in list(self._loads))
 
-    def _has_room(self, profile: Profile) -> bool:
-        if len(self._loads) >= self._limits.children():
+    def _has_room(self, profile: Profile, *, needs_child: bool = True) -> bool:
+        busy = len(self._loads)
+        if busy >= self._limits.children() or time.monotonic() < self._retry_at:
             return False
-        if time.monotonic() < self._retry_at:
+        sizes = self._limits.sizes
+        if sizes is not None and not sizes.admits(profile.name, busy=busy, own=self._count_children_of(profile)):
             return False
         cpus = self._limits.cpus
         if cpus is None:
             return True
         is_only_spread = profile.spread and not profile.moved
         if is_only_spread:
-            return len(self._loads) <= cpus  # one more than there are CPUs fills the gaps between its short runs
+            return busy <= cpus  # one more than there are CPUs fills the gaps between its short runs
+        if needs_child and busy < self._limits.baseline:
+            return True
         return sum(self._loads.values()) + profile.load <= cpus + 0.5
 
     # --- in the task's slot -----------------------------------------------------------------------------------------
@@ -239,6 +253,7 @@ class ChildGate(Gate, Middleware):
             self._start_failed(exc, profile)
             self._loads.pop(request, None)
             return profile.mode != PROCESS
+        self.placement.start_checking()  # while the child started, the worker may have seemed idle
         return True
 
     def _start_failed(self, exc: OSError, profile: Profile) -> None:
@@ -278,6 +293,8 @@ class ChildGate(Gate, Middleware):
         child = request.child
         request.child = None
         if isinstance(child, ChildProcess):
+            if self._limits.sizes is not None and child.usage is not None:
+                self._limits.sizes.measure(request.name, child, time.monotonic())
             self._pool.release(child)
         self._loads.pop(request, None)
         self._wake_acked()

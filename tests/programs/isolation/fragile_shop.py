@@ -92,6 +92,17 @@ def is_refused(self, port):
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}", timeout=30)
 
 
+@functools.cache
+def model():
+    return b"x" * 120 * 2**20
+
+
+@task(isolation="process")
+def predicts(self):
+    time.sleep(0.2)
+    return len(model()) and os.getpid()
+
+
 def allocate(mebibytes):
     """Yield in between, so that this does not count as blocking."""
     return [time.sleep(0.001) or b"x" * 2**20 for _ in range(mebibytes)]

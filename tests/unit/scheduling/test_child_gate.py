@@ -1,4 +1,4 @@
-"""Who gets the only child process. No child is started."""
+"""Who gets a child process. No child is started."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from greenworker.isolation.placement import ChildLimits, Placement
 from greenworker.isolation.profiles import Profile, ProfileFile
 from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.pacer import Batch
-from greenworker.scheduling.waits import CHILD, SPARE_CORE
+from greenworker.scheduling.waits import CHILD, LOOP, SPARE_CORE
 from tests.support.clocks import FakeClock, FakeTimer
 
 
@@ -27,13 +27,18 @@ class Task:
 
 @pytest.fixture
 def gate(tmp_path: Path) -> ChildGate:
+    return make_gate(tmp_path, ChildLimits(lambda: 1, 1, may_spread=False))
+
+
+def make_gate(tmp_path: Path, limits: ChildLimits) -> ChildGate:
     profiles = {
         "heavy": Profile("heavy", "auto", moved=True, known=True, runs=1, blocked=1, seconds=6),
         "spread": Profile("spread", "auto", spread=True, known=True),
+        "new": Profile("new", "auto"),
         "light": Profile("light", "auto", known=True),
     }
     placement = Placement(
-        limits=ChildLimits(lambda: 1, 1, may_spread=False),
+        limits=limits,
         profiles=profiles,
         file=ProfileFile(tmp_path / "profiles"),
         backend=get_backend("threads"),
@@ -80,3 +85,20 @@ def test_a_task_whose_name_has_moved_since_the_gate_goes_back(gate: ChildGate) -
     assert ask(gate, task) is None
     gate.placement.profiles["light"] = gate.placement.profiles["heavy"]
     assert not gate.may_start(task)
+
+
+@pytest.mark.parametrize(("name", "wait"), [("heavy", CHILD), ("new", LOOP)])
+def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path, name: str, wait: object) -> None:
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, may_spread=False, baseline=6))
+    for _ in range(6):
+        task = Task(name)
+        assert ask(gate, task) is None
+        gate.on_start(task, None, None)
+    assert ask(gate, Task(name)) is wait
+
+
+def test_spread_tasks_that_wait_for_a_core_hold_no_other_below_the_baseline(tmp_path: Path) -> None:
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, may_spread=False, baseline=6))
+    batch = Batch(time.monotonic())
+    assert [ask(gate, Task("spread"), batch) for _ in range(3)] == [None, None, SPARE_CORE]
+    assert ask(gate, Task("heavy"), batch) is None
