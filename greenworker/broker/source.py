@@ -56,6 +56,7 @@ class SourceOptions:
     has_failover: bool = False  # whether there are other brokers to fail over to
 
     # RabbitMQ only
+    has_long_tasks: bool = False  # no queue may have more unsettled messages than the prefetch
     waits_for_queues: bool = False  # wait for a missing queue that we may not declare, instead of raising
     # Called in the consumer loop when the broker requeues all unsettled messages while the connection stays open,
     # before it redelivers them.
@@ -66,9 +67,6 @@ class SourceOptions:
     visibility_timeout: float = 3_600.0
     by_priority: bool = False  # whether a higher priority in any queue comes before the order of the queues
     for_celery: bool = False  # whether the worker serves a Celery project
-
-    # RabbitMQ only
-    has_long_tasks: bool = False  # no queue may have more unsettled messages than the prefetch
 
     # Redis and the embedded broker
     lease_timeout: float = 60.0

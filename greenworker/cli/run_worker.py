@@ -44,7 +44,6 @@ from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
-from greenworker.settings.baseline import baseline_of
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
@@ -150,7 +149,8 @@ def _run(
             controller.isolation.child_connections,
             share=settings.worker.share_database_connections,
             reuse_max=controller.engine.connection_reuse(controller.app),
-            ceiling=_prefork_connections(settings),
+            baseline=controller.baseline,
+            is_explicit=not settings.origin("worker", "database_connections").is_default,
         )
         if controller.execution.database_gate is not None:
             controller.execution.database_gate.guard(database)
@@ -179,14 +179,6 @@ def _check_database_sharing(settings: Settings) -> None:
         from greenworker.integrations.django.connections import check_sharing  # lazy: only Django projects need it
 
         check_sharing(settings.worker.share_database_connections)
-
-
-def _prefork_connections(settings: Settings) -> int:
-    """Return how many connections prefork would open for this process's share of ``-c``, or 0 if that is no guide."""
-    baseline = baseline_of(settings)
-    if not baseline.is_prefork_sized or not settings.origin("worker", "database_connections").is_default:
-        return 0
-    return baseline.concurrency
 
 
 def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:

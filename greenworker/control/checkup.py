@@ -13,6 +13,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.process_use import process_use
 from greenworker.isolation.profiles import isolation_modes
+from greenworker.settings.baseline import baseline_of
 
 MAX_TASKS = 500
 
@@ -49,12 +50,11 @@ def _database_connections(node: Node) -> int | None:
     servers = [each for each in databases if not each.get("ENGINE", "dummy").endswith(("sqlite3", "dummy"))]
     if not servers:
         return None
-    pools = [each.get("OPTIONS", {}).get("pool") for each in servers]
-    limit = max(1, worker.database_connections // (worker.processes or 1))
-    if registry.is_off("django"):
-        limit = worker.slots.maximum
-    if all(pools):  # the defaults are psycopg_pool's
-        limit = max(4 if pool is True else pool.get("max_size") or pool.get("min_size", 4) for pool in pools)
+    from greenworker.integrations.django.database_limits import database_limits  # lazy: only Django projects need it
+
+    size = max(1, worker.database_connections // (worker.processes or 1))
+    is_explicit = not node.settings.origin("worker", "database_connections").is_default
+    limit = database_limits(size, baseline_of(node.settings), is_explicit=is_explicit).usual(size)
     return min(limit, worker.slots.maximum)
 
 

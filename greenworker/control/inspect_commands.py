@@ -39,6 +39,7 @@ from greenworker.execution.request import Request, Stage
 from greenworker.middleware.history import SCHEDULED, PastTask, chord_body, matches
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
+from greenworker.scheduling.waits import LOOP
 from greenworker.settings.model import BrokerSettings
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import mask_url
@@ -440,12 +441,20 @@ def isolation(node: Node) -> Any:
 
 @commands.inspect
 def concurrency(node: Node) -> Any:
-    """Show the concurrency limit of each task name, and its reason.
+    """Show the concurrency limit of each task name, its reason, and what holds its waiting tasks.
 
-    The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that has run. It is empty
-    unless ``[worker] concurrency`` is ``auto``. Celery nodes do not support this command.
+    The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that the worker has received.
+    While some of its tasks wait, ``waits_for`` says for what. Celery nodes do not support this command.
     """
-    return node.scheduler.statistics.limits()
+    rows = node.scheduler.statistics.limits()
+    for name, stats in list(node.scheduler.statistics.by_name.items()):
+        if name not in rows:
+            counts = {"limit": node.pool.size, "running": stats.task.running, "waiting": stats.waiting}
+            rows[name] = {**counts, "cause": "fixed", "reason": "the worker's concurrency, which all task names share"}
+    for backlog in node.scheduler.backlogs():
+        if backlog.waiting and backlog.task in rows:
+            rows[backlog.task]["waits_for"] = (backlog.held_by or LOOP).text
+    return rows
 
 
 @commands.inspect

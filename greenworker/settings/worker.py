@@ -267,8 +267,8 @@ class WorkerSettings:
         20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
         "How many tasks may use connections to Django's databases at once. A task borrows a connection for a query or "
-        "a transaction, and waits if none is free. If this is not set and the concurrency is a number of up to 64, "
-        "that many tasks may keep their connections, as long as the database server has room. See "
+        "a transaction, and waits if none is free. If this is not set, it grows on demand to the tasks that Celery "
+        "would run at once with the same flags, as long as the database server has room. See "
         "docs/how-to/connections.md.",
     )
     share_database_connections: bool | str = setting(

@@ -149,7 +149,8 @@ class Execution:
         self._statistics = make_statistics(worker, self._is_limited)
         self.database_gate: DatabaseGate | None = None
         if worker.capabilities.green:
-            takes_turns = not (worker.baseline.is_prefork_sized and has_fixed_concurrency(worker.settings))
+            is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
+            takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
             self.database_gate = DatabaseGate(
                 self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns
             )

@@ -129,7 +129,7 @@ def test_concurrency_limit_is_reported_per_task(fleet: tuple[Scene, Site, dict[s
         f'task_concurrency_limit{{task="tests.held"}} {task["limit"]}.0', 'tasks_held{task="tests.held"} 0.0'
     )
     replies = scene.client.control.inspect(timeout=DEADLINE, limit=2).concurrency()
-    assert replies.pop(node("far")) == {}
+    assert all(row["cause"] == "fixed" for row in replies.pop(node("far")).values())
     assert [reply["tests.held"] for reply in replies.values()] == [task]
 
 

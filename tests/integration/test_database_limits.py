@@ -1,4 +1,4 @@
-"""How many tasks get a connection to Django's database: with a prefork-sized ``-c``, ``always``, and PgBouncer."""
+"""How many tasks get a connection to Django's database: with Celery's flags, own pools, ``always``, and PgBouncer."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ from tests.support.polling import wait_until
 from tests.support.postgres import Postgres
 from tests.support.scene import OpenScene, Scene
 from tests.support.tiers import quick_only
-from tests.support.worker import run
+from tests.support.worker import Worker, run
 
 __all__ = ["server"]
 
 STALL = "None of the (\\d+) database connections was released"
 ALWAYS = {"share_database_connections": "always"}
+OWN_POOL = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 2}}}
+GEVENT_POOL = "django_db_geventpool.backends.postgresql_psycopg3"
 
 
 def start_waiting(scene: Scene, count: int) -> list[str]:
@@ -51,6 +53,69 @@ def test_a_prefork_sized_concurrency_gives_each_task_a_connection(
     with make_worker(scene, server, "-c", "40", driver=driver):
         wait_until(lambda: queried(scene) == 40, timeout=60)
         finish(scene, ids)
+
+
+def gevent_pool(size: int) -> dict:
+    return {"ENGINE": GEVENT_POOL, "OPTIONS": {"MAX_CONNS": size}}
+
+
+def worker_with(scene: Scene, server: Postgres, flags: str, database: dict) -> Worker:
+    path = "."
+    if database.get("ENGINE") == GEVENT_POOL:
+        path = install("django-db-geventpool", ["--no-deps", "django-db-geventpool"])
+    return make_worker(scene, server, *flags.split(), path=path, DATABASE_SETTINGS=json.dumps(database))
+
+
+def concurrency_of(scene: Scene, task: str) -> dict:
+    (reply,) = scene.client.control.inspect(timeout=20, limit=1).concurrency().values()
+    return reply[f"tests.{task}"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "database", "task", "count"),
+    [
+        ("-c 30", OWN_POOL, "wait_in_transaction", 30),
+        ("-P gevent -c 500", {}, "wait_in_transaction", 40),
+        ("--min-concurrency 40", {}, "query_and_wait", 40),
+        pytest.param("-c 8", OWN_POOL, "query_and_wait", 8, marks=pytest.mark.full),
+        pytest.param("--min-concurrency 8", OWN_POOL, "query_and_wait", 8, marks=pytest.mark.full),
+        pytest.param("-P gevent -c 70", {}, "query_and_wait", 60, marks=pytest.mark.full),
+        pytest.param("-P threads -c 70", {}, "wait_in_transaction", 40, marks=pytest.mark.full),
+        pytest.param("-P gevent -c 100", gevent_pool(80), "query_and_wait", 80, marks=pytest.mark.full),
+        pytest.param("-c 30", gevent_pool(2), "query_and_wait", 30, marks=pytest.mark.full),
+    ],
+)
+def test_as_many_tasks_have_a_connection_as_in_celery(
+    open_scene: OpenScene, server: Postgres, *, flags: str, database: dict, task: str, count: int
+) -> None:
+    scene = open_scene("redis", results="redis")
+    ids = scene.send_each(task, [(number,) for number in range(count)])
+    with worker_with(scene, server, flags, database) as worker:
+        wait_until(lambda: queried(scene) == count, 60, "all tasks", lambda: queried(scene))
+        assert connections_of(server, "shop") <= count + 2  # the worker asks the server on one of its own
+        finish(scene, ids)
+    assert "Cannot ask" not in worker.output
+
+
+def test_with_gevent_djangos_pool_keeps_its_size_and_inspect_names_it(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    ids = start_waiting(scene, 2)
+    with worker_with(scene, server, "-P gevent -c 30", OWN_POOL):
+        wait_until(lambda: queried(scene) == 2, timeout=60)
+        assert "waits_for" not in concurrency_of(scene, "query_and_wait")
+        ids += scene.send("query_and_wait", 2, count=5)
+        expected = {"limit": 30, "running": 2, "waiting": 5, "waits_for": "a database connection"}
+        wait_until(lambda: expected.items() <= concurrency_of(scene, "query_and_wait").items(), timeout=30)
+        finish(scene, ids)
+
+
+@pytest.mark.full
+def test_a_small_gevent_pool_serves_its_waiters_also_after_time_limits(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    with worker_with(scene, server, "-P gevent -c 30", gevent_pool(2)):
+        scene.send_each("wait_in_transaction", [(0,), (1,)], time_limit=3)
+        wait_until(lambda: queried(scene) == 2, timeout=60)
+        assert outcomes(scene, "call_then_hold", 0.01, count=20) == [None] * 20
 
 
 @pytest.mark.full

@@ -145,10 +145,11 @@ class InspectMethods:
         return self.ask("isolation")
 
     def concurrency(self) -> Any:
-        """Show the concurrency limit of each task name, and its reason.
+        """Show the concurrency limit of each task name, its reason, and what holds its waiting tasks.
 
-        The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that has run. It is empty
-        unless ``[worker] concurrency`` is ``auto``. Celery nodes do not support this command.
+        The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that the worker has
+        received. While some of its tasks wait, ``waits_for`` says for what. Celery nodes do not support this
+        command.
         """
         return self.ask("concurrency")
 

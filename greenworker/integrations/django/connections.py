@@ -9,13 +9,14 @@ Rules:
   SQL, the driver's connection, an execute wrapper, a session function, a third-party backend that handles the driver's
   objects, and any SQL from a ``connection_created`` receiver all touch it. When in doubt, it is touched.
 * Nothing is reset: ``DISCARD ALL`` does not restore a new session's state, and backends remember what they have set. A
-  touched session stays with its task, leaves through the public ``close``, and is closed, as in Celery.
+  touched session stays with its task, leaves through the public ``close``, and is closed, as in Celery. Also as
+  there, django-db-geventpool gets its sessions back.
 * ``CELERY_DB_REUSE_MAX`` says that tasks may inherit each other's sessions. Then a PostgreSQL session that only SQL
   has touched returns to the pool when its task ends. Receivers run again for the next task, as with Django's own pool.
 * A soft time limit never replaces a touched session or ends a transaction, unless the task gets an error for it.
 * As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
-* With ``share_database_connections = always``, the operator vouches for the project's SQL. Only a lock on the session
-  and the driver's object touch it then, and ``connection_created`` is sent once for each session.
+* With ``share_database_connections = always``, the operator vouches for the project's SQL. Only a lock on the session,
+  MySQL's switch for foreign keys and the driver's object touch it then. ``connection_created`` is sent once a session.
 """
 
 from __future__ import annotations
@@ -36,6 +37,12 @@ from weakref import WeakSet
 
 from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
+from greenworker.integrations.django.database_limits import (
+    database_limits,
+    grow_own_pool,
+    has_gevent_pool,
+    own_pool_size,
+)
 from greenworker.integrations.django.database_pool import (
     WAIT_TIMEOUT,
     DatabasePool,
@@ -45,6 +52,7 @@ from greenworker.integrations.django.database_pool import (
     warn_from_thread,
 )
 from greenworker.integrations.django.database_servers import Headroom, is_behind_pooler, kept_connections
+from greenworker.settings.baseline import Baseline
 from greenworker.settings.kinds import ALWAYS
 
 if TYPE_CHECKING:
@@ -54,13 +62,12 @@ else:
 
 logger = logging.getLogger("greenworker.middleware.django_connections")  # the released name
 
-DEFAULT_POOL_SIZE = 4  # psycopg_pool's default size for Django's own pool
-OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
 POLL_AFTER = 0.002  # seconds of idleness after which a session's socket is checked for the server's goodbye
 PING_AFTER = 1.0  # seconds of idleness after which a session is tested before it is used
 CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 MIN_STREAK = 10  # sessions in a row that the same code must touch to be reported
 
+POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")
 SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
 IDLE, ACTIVE, IN_TRANSACTION, IN_ERROR = 0, 1, 2, 3  # libpq's transaction statuses
 TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
@@ -93,7 +100,7 @@ SESSION_FUNCTIONS = (
     *("get_lock", "last_insert_id", "found_rows", ":=", "dbms_session"),
 )
 # What ties a task to its session even with ``always``. Only PostgreSQL's drivers tell whether a transaction is open.
-SESSION_LOCKS = ("advisory_lock", "get_lock", "lock tables")
+SESSION_LOCKS = ("advisory_lock", "get_lock", "lock tables", "foreign_key_checks")
 BEGINS_TRANSACTION = re.compile(r"\s*(begin|start\s+transaction)\b")
 # The packages whose backends keep each task's tenant in its session
 STATEFUL_BACKENDS = ("django_tenants.", "tenant_schemas.", "django_pgschemas.")
@@ -157,22 +164,20 @@ def share_connections(
     *,
     share: bool | str = True,
     reuse_max: int = 0,
-    ceiling: int = 0,
+    baseline: Baseline | None = None,
+    is_explicit: bool = False,
 ) -> DatabasePool:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
     the limit applies, but every session counts as touched. It may also be ALWAYS. ``reuse_max`` is
-    CELERY_DB_REUSE_MAX. Up to ``ceiling`` tasks may keep a connection, if the server has room.
+    CELERY_DB_REUSE_MAX. The limit can grow to the ``baseline``, unless ``size`` ``is_explicit``.
     """
     db = sys.modules["django.db"]
-    own_sizes = [_own_pool_size(database["OPTIONS"]) for database in db.connections.settings.values()]
-    count = min(each or size for each in own_sizes)
-    shared = not all(own_sizes)  # a child takes nothing from Django's own pools
-    overflow = 0 if any(own_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
-    pool = DatabasePool(backend, lambda: max(1, count - children() if shared else count), overflow, timeout)
+    limits = database_limits(size, baseline, is_explicit=is_explicit)
+    pool = DatabasePool(backend, lambda: limits.usual(size - children()), limits.overflow, timeout)
     log = db.connections.greenworker_touch_log = TouchLog(pool)
-    headroom = Headroom(pool, 0 if any(own_sizes) else ceiling)
+    headroom = Headroom(pool, limits.ceiling)
     main_thread = threading.get_ident()
     if share == ALWAYS:
         _send_once_per_session()
@@ -186,6 +191,7 @@ def share_connections(
             "shared_pool": pool,
             "touch_log": log,
             "headroom": headroom,
+            "celery_processes": 1 if baseline is None else baseline.processes,
             "reuse_max": reuse_max,
             "trusts_sql": share == ALWAYS,
             "always_touched_by": _always_touched_by(plain, share),
@@ -241,15 +247,6 @@ def _send_once_per_session() -> None:
     signal.send = send_once
 
 
-def _own_pool_size(options: Mapping[str, Any]) -> int | None:
-    """Return the maximum size of Django's own pool, if enabled. It would refuse any permit holders beyond that."""
-    pool = options.get("pool")
-    if not pool:
-        return None
-    sizes = {} if pool is True else pool
-    return sizes.get("max_size") or sizes.get("min_size") or DEFAULT_POOL_SIZE
-
-
 def _always_touched_by(plain: type, share: bool | str) -> str | None:
     """Describe what touches all sessions: the setting, or third-party code that handles the driver's objects."""
     if not share:
@@ -281,6 +278,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     shared_pool: DatabasePool
     touch_log: TouchLog
     headroom: Headroom
+    celery_processes: int
     reuse_max: int
     trusts_sql: bool
     always_touched_by: str | None
@@ -328,7 +326,6 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         lease.touched_by = lease.touched_by or cause
         # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
         lease.is_pinned = lease.is_pinned or not (self._permit.for_logging and in_logging_handler())
-        self.headroom.on_kept()
 
     # --- borrowing
 
@@ -341,6 +338,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             self._permit.holders[self] = server
             self._user = self._user or object()
             try:
+                self.headroom.on_borrowed()
                 while (session := pool.take(server, self.alias)) is not None:
                     if self._reuse(session):
                         return
@@ -413,12 +411,22 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     def open_unshared(self, **options: Any) -> Any:
         """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
-        plain = self.__class__(self.settings_dict, self.alias)
-        return plain.get_new_connection({**plain.get_connection_params(), **options})
+        settings = self.settings_dict
+        unpooled = {name: value for name, value in settings["OPTIONS"].items() if name not in POOL_OPTIONS}
+        plain = self.__class__({**settings, "OPTIONS": unpooled}, self.alias)
+        parameters = {**plain.get_connection_params(), **options}
+        if has_gevent_pool(settings):  # its backend cannot do without the pool
+            return plain.Database.connect(**parameters)
+        return plain.get_new_connection(parameters)
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         lease = self._lease
-        if not lease.is_busy or getattr(self, "pool", None):  # the project wants an extra one, or the backend pools
+        if getattr(self, "pool", None):
+            # Each permit needs one connection. A task's threads have permits too, and in prefork had its whole pool.
+            in_celery = (own_pool_size(self.settings_dict) or 0) * self.celery_processes
+            grow_own_pool(self, min(self.shared_pool.acquired_permits(), in_celery))
+            return super().get_new_connection(conn_params)
+        if not lease.is_busy:  # the project wants an extra one
             return super().get_new_connection(conn_params)
         if lease.session is None:
             address = _address(conn_params)  # first, because some backends remove what they use
@@ -433,19 +441,22 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def init_connection_state(self) -> None:
         """Run once for each session, and once for each connection. With MySQL it costs a round trip."""
         session = self._lease.session
-        if session is not None and session.last_user is None and self.vendor == "postgresql":
-            self._wait_for_server(session)
+        if self.vendor == "postgresql" and self._lease.is_busy and (session is None or session.last_user is None):
+            self._wait_for_server()
         if session is None or session.last_user is None or not self._is_initialized:
             super().init_connection_state()
             self._is_initialized = True
 
-    def _wait_for_server(self, session: Session) -> None:
+    def _wait_for_server(self) -> None:
         """Send a new session's first query, unless it is known that no pooler can make it wait."""
         pool = self.shared_pool
         server = self._permit.holders[self]
-        if pool.is_pooler.get(server, True) and hasattr(session.connection, "info"):  # both psycopgs have it
+        lease = self._lease
+        if lease.session is None and server in pool.is_pooler:
+            return  # the backend's own pool has opened it, perhaps long ago
+        if pool.is_pooler.get(server, True) and hasattr(lease.connection, "info"):  # both psycopgs have it
             with pool.connecting(server):
-                pool.is_pooler[server] = is_behind_pooler(session.connection)
+                pool.is_pooler[server] = is_behind_pooler(lease.connection)
 
     def get_autocommit(self) -> bool:
         if self._lease.connection is None and self.settings_dict["AUTOCOMMIT"]:
@@ -485,15 +496,22 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             cursor.execute = functools.partial(self._execute, cursor.execute)
             cursor.executemany = functools.partial(self._execute, cursor.executemany)
             cursor.close = functools.partial(self._close_cursor, cursor)
+            if self.trusts_sql:
+                cursor.callproc = functools.partial(self._call_procedure, cursor.callproc)
         return cursor
 
     def _close_cursor(self, cursor: Any) -> None:
         del cursor.execute, cursor.executemany, cursor.close  # reference cycles, which would keep the rows in memory
+        if self.trusts_sql:
+            del cursor.callproc
         cursor.close()
         if cursor in self._open_cursors:
             self._open_cursors.remove(cursor)
             if self.shared_pool.permit is self._permit:  # the garbage collector closes abandoned iterators anywhere
                 self._give_back()
+
+    def _call_procedure(self, callproc: Callable[..., Any], procname: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._execute(callproc, procname, *args, **kwargs)
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *args: Any, **kwargs: Any) -> Any:
         if self.execute_wrappers and not self.trusts_sql:
@@ -595,6 +613,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
                 if lease.session is not None:
                     super()._close()
                     lease.session = None
+                elif has_gevent_pool(self.settings_dict) and self._status() == IDLE and not lease.was_interrupted:
+                    super()._close()  # into its pool, as in Celery
             elif lease.session is None:
                 super()._close()  # into the backend's pool
                 lease.connection = None
@@ -619,6 +639,9 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         try:
             if lease.session is not None:
                 lease.session.close()
+            elif connection is not None and has_gevent_pool(self.settings_dict):
+                connection.close()
+                self.pool.put(connection)  # its backend would drop it, and never wake those that wait for one
             elif connection is not None and getattr(self, "pool", None):
                 connection.close()
                 super()._close()  # the backend's pool replaces it

@@ -138,7 +138,7 @@ class DatabasePool:
         self._limit = limit
         self._overflow = overflow
         self.timeout = timeout
-        self.raised_limit = 0  # for tasks that keep their connections; written by ``database_servers.Headroom``
+        self.raised_limit = 0  # written by ``database_servers.Headroom``
         self.is_pooler: dict[Hashable, bool] = {}  # by server, once it is known; written by the first session there
         self._make_poll = backend.original("select", "poll")
         self._local = LocalPermit()
@@ -177,6 +177,10 @@ class DatabasePool:
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
         return self._task_limit() - len(self._borrowers)
+
+    def acquired_permits(self) -> int:
+        """Return the number of permits that tasks and their threads hold."""
+        return len(self._acquired)
 
     @property
     def limit(self) -> int:

@@ -14,6 +14,8 @@ from collections.abc import Hashable
 from contextlib import closing
 from typing import Any
 
+from greenworker.green.block_timer import SATURATED, busy_time
+from greenworker.integrations.django.database_limits import idle_in_own_pool
 from greenworker.integrations.django.database_pool import DatabasePool
 
 logger = logging.getLogger("greenworker.middleware.database_servers")  # the released name
@@ -63,8 +65,19 @@ def kept_connections(pool: DatabasePool) -> list[Any]:
     return kept if 2 * len(kept) >= pool.limit else []
 
 
+def _sleep_and_measure_loop(seconds: float) -> float:
+    """Sleep, and return the share of that time in which other green threads have kept this native thread busy."""
+    began = time.monotonic()
+    busy_before = busy_time()
+    time.sleep(seconds)
+    return (busy_time() - busy_before) / (time.monotonic() - began)
+
+
 class Headroom:
-    """Raises the limit of ``pool`` up to ``ceiling`` while tasks that keep their connections fill it."""
+    """Raises the limit of ``pool`` up to ``ceiling`` while tasks fill it.
+
+    If they only borrow connections and the event loop is saturated, they wait for the loop, and more would not help.
+    """
 
     def __init__(self, pool: DatabasePool, ceiling: int) -> None:
         self._pool = pool
@@ -74,8 +87,8 @@ class Headroom:
         self._has_room = False  # the last answer allowed more than was taken
         self._has_warned = False
 
-    def on_kept(self) -> None:
-        """Note that a task keeps its connection until it ends. Any thread may call this."""
+    def on_borrowed(self) -> None:
+        """Note that a task has got a permit. Any thread may call this."""
         if self._is_watching or self._ceiling <= self._pool.limit or not self._is_nearly_full():
             return
         self._is_watching = True
@@ -89,10 +102,11 @@ class Headroom:
         deadline = time.monotonic() + KEEP_RAISED
         try:
             while time.monotonic() < deadline:
-                if kept_connections(self._pool):
+                loop_share = _sleep_and_measure_loop(GROWTH_INTERVAL)
+                is_in_use = 2 * self._pool.acquired_permits() >= self._pool.limit
+                if kept_connections(self._pool) or (is_in_use and loop_share < SATURATED):
                     deadline = time.monotonic() + KEEP_RAISED
                     self._adjust()
-                time.sleep(GROWTH_INTERVAL)
         finally:
             self._pool.raise_limit(0)
             self._is_watching = False
@@ -105,8 +119,12 @@ class Headroom:
             return
         if time.monotonic() < self._ask_at and not (wants_more and self._has_room):
             return
+        servers = {server: holder for holder, server in pool.holders().items()}
+        is_known = any(server in pool.is_pooler for server in servers)
+        if not (servers and (is_known or pool.raised_limit)):
+            return  # the first connections are still being opened, or this is not PostgreSQL
         allowed = wanted = self._ceiling
-        for server, connection in {server: holder for holder, server in pool.holders().items()}.items():
+        for server, connection in servers.items():
             opened = pool.open_sessions(server)
             allowed = min(allowed, self._allowed(server, connection, opened))
             wanted = min(wanted, max(pool.limit, opened + STEP))
@@ -121,7 +139,7 @@ class Headroom:
         try:
             # On a connection of its own: a task's may be in a transaction, where even a query changes things.
             with closing(connection.open_unshared(connect_timeout=CONNECT_TIMEOUT)) as own:
-                return opened + int(_value_of(own, SPARE_CONNECTIONS))
+                return opened + idle_in_own_pool(connection) + int(_value_of(own, SPARE_CONNECTIONS))
         except Exception as exc:  # a third-party backend may raise anything
             if not self._has_warned:
                 self._has_warned = True

@@ -166,6 +166,17 @@ def wait_for_own_thread():
 def query_and_wait(number):
     """Run raw SQL, and wait until the test creates the file ``go``."""
     run_sql("SELECT 1")
+    wait_for_go(number)
+
+
+@shared_task(name="tests.wait_in_transaction")
+def wait_in_transaction(number):
+    with transaction.atomic():
+        Order.objects.count()
+        wait_for_go(number)
+
+
+def wait_for_go(number):
     Path(f"queried-{number}").touch()
     while not Path("go").exists():
         time.sleep(0.05)

@@ -1,5 +1,6 @@
-"""django-mysql's counter, which lives in the session, and a mysqlclient connection that several tasks use."""
+"""django-mysql's counter, MySQL's switch for foreign keys, and a mysqlclient connection that several tasks use."""
 
+import contextlib
 import sys
 import time
 from types import SimpleNamespace
@@ -60,3 +61,18 @@ concurrently(commit_if_even, 40)
 cursor = shared.cursor()
 cursor.execute("SELECT n FROM numbers ORDER BY n")
 assert [number for (number,) in cursor] == list(range(0, 40, 2))
+
+
+def checks_foreign_keys(number):
+    with connection.constraint_checks_disabled() if number % 2 else contextlib.nullcontext():
+        time.sleep(0.01)
+        with connection.cursor() as own:
+            own.execute("SHOW VARIABLES LIKE 'foreign%checks'")  # its full name would tie the task to the session
+            (_, value) = own.fetchone()
+    connection.close()
+    assert value == ("OFF" if number % 2 else "ON")
+    return value
+
+
+share_connections(get_backend(POOL), 4, share="always")
+assert concurrently(checks_foreign_keys, 40).count("ON") == 20

@@ -385,6 +385,13 @@ def with_an_advisory_lock(pause: Callable[[], None]) -> None:
     assert evaluate("pg_advisory_unlock_shared(2)")
 
 
+def with_a_lock_from_callproc(pause: Callable[[], None]) -> None:
+    with connection.cursor() as cursor:
+        cursor.callproc("pg_advisory_lock_shared", [2])
+    pause()
+    assert evaluate("pg_advisory_unlock_shared(2)")
+
+
 def with_the_drivers_connection(pause: Callable[[], None]) -> None:
     Order.objects.count()
     own = connection.connection
@@ -398,7 +405,7 @@ def always_shares_after_raw_sql() -> None:
     with others(after_raw_sql):
         assert not is_refused()
     kept = in_a_transaction, after_a_raw_begin, with_an_iterator, with_an_advisory_lock, with_the_drivers_connection
-    for body in kept:
+    for body in (*kept, with_a_lock_from_callproc):
         with others(body):
             assert is_refused(), body
 
