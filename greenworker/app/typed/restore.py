@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from pathlib import PosixPath
 from typing import Any
 from uuid import UUID
@@ -30,6 +31,7 @@ class KnownClasses:
 
     def __init__(self, schema: Any) -> None:
         classes = {*STANDARD_CLASSES, *_classes_in(schema, set())}
+        self.has_enums = any(issubclass(each, Enum) for each in classes)
         self._names = {each: f"{each.__module__}:{each.__qualname__}" for each in classes}
         self._classes = {name: each for each, name in self._names.items()}
 

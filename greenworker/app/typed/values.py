@@ -6,7 +6,7 @@ import contextlib
 import json
 import logging
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from functools import cached_property
 from typing import Any
@@ -100,7 +100,7 @@ class TypedValue:
 
     def _has_enums(self, value: Any) -> bool:
         """Members of StrEnum and IntEnum pass for plain JSON, but would lose their class in a union."""
-        return not self._is_untyped and any(isinstance(each, Enum) for _, each in walk(value))
+        return self._classes.has_enums and any(isinstance(each, Enum) for _, each in walk(value))
 
     def _loses_enums(self, value: Any, sent: Any, text: str) -> bool:
         if not self._has_enums(value):
@@ -122,6 +122,10 @@ class TypedValue:
     def _dump_exactly(self, sent: Any) -> tuple[Hinted, Any]:
         """Return the JSON of ``sent`` with the classes that it needs, and what a worker will make of it."""
         data = self._serialize(sent)
+        if any(isinstance(each, Iterator) for _, each in walk(sent)):  # now used up
+            change = f"task {self._task}: {self._name} has an iterator, so it may lose classes and unset fields"
+            self._warn_once("annotate that as a list", change)
+            return Hinted(data, [], {}), self.load(data)
         with contextlib.suppress(ConversionError):  # a serialization alias cannot be read, so try the fields' names
             arrived = self.load(data)
             if not any(differences(sent, arrived)):

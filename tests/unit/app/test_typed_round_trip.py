@@ -1,6 +1,7 @@
 """``pydantic=True``: an argument arrives as it was sent, or the caller learns that it would not."""
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -200,3 +201,9 @@ def test_long_list_has_a_short_header() -> None:
 def test_refund_is_no_duplicate_of_a_charge() -> None:
     wire = Wire(Charge | Refund, unique="by args for 1m")
     assert wire.send(Charge(order=1)).headers[LOCK_HEADER] != wire.send(Refund(order=1)).headers[LOCK_HEADER]
+
+
+def test_iterator_is_read_only_once(caplog: pytest.LogCaptureFixture) -> None:
+    numbers, _ = Wire(tuple[Iterable[int], Charge | Refund]).carry(([1, 2], Refund(order=1)))
+    assert list(numbers) == [1, 2]
+    assert "has an iterator" in caplog.text
