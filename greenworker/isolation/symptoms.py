@@ -5,7 +5,7 @@ from __future__ import annotations
 from greenworker.adaptive.policy import Observed
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.isolation.trial import REFUSAL, Symptom
+from greenworker.isolation.trial import POLLING, REFUSAL, Symptom
 from greenworker.limits.verdict import describe, with_causes
 from greenworker.protocol.display import safe_str
 
@@ -34,9 +34,18 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
         return None
     if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
+    if isinstance(outcome, Retried) and _is_polling(outcome, observed):
+        return POLLING
     if isinstance(outcome, Failed | Retried | TimedOut):
         return Symptom(type(outcome.error).__name__, describe(outcome.error), _sign_of(outcome.error))
     return None if observed is None else _swallowed_symptom(observed)
+
+
+def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
+    retry = outcome.retry
+    has_cause = any(each is not None for each in (retry.exc, retry.__cause__, retry.__context__))
+    has_swallowed = observed is not None and (observed.caught or observed.has_logged_error)
+    return not (has_cause or has_swallowed)
 
 
 def _swallowed_symptom(observed: Observed) -> Symptom | None:

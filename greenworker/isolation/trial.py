@@ -48,6 +48,7 @@ class Symptom(NamedTuple):
 
 
 HANG = Symptom("hang", "a run that does not end")
+POLLING = Symptom("Retry", "a retry without an error")  # starts no trial, but counts in one like any retry
 REFUSAL = Symptom("refusal", "a refusal by a service")
 
 
@@ -240,7 +241,7 @@ class FailureHistory:
 
     def add_failure(self, symptom: Symptom, number: int, now: float) -> ChildTrial | None:
         """Count the failure of the run with this ``number``, and return a new trial if one is due."""
-        if symptom is REFUSAL or now < self._ignored_until.get(symptom.kind, -math.inf):
+        if symptom in (REFUSAL, POLLING) or now < self._ignored_until.get(symptom.kind, -math.inf):
             return None
         self._recent.append((number, symptom.kind))
         kinds = [kind for earlier, kind in self._recent if number - earlier < WINDOW]

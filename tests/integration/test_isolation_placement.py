@@ -254,3 +254,11 @@ def test_waiting_tasks_get_as_many_children_as_the_concurrency(
         ids = scene.send("pinned_process", str(tmp_path / "gate"), count=20)
         assert len({note["pid"] for note in scene.wait_notes(20, *ids, timeout=60)}) == 20
         (tmp_path / "gate").touch()
+
+
+def test_polling_by_retry_is_no_failure(scene: Scene) -> None:
+    worker = scene.workers[0]
+    scene.run("polls", 10)
+    scene.run("retries_quietly", 10)
+    worker.wait_for_line("Task tests.retries_quietly has failed")
+    assert "Task tests.polls has failed" not in worker.output

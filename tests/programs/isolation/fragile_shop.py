@@ -124,3 +124,17 @@ def borrows(self, mebibytes):
     data = allocate(mebibytes)
     time.sleep(0.5)
     return len(data) and os.getpid()
+
+
+@task(max_retries=None)
+def polls(self, times):
+    if self.request.retries < times:
+        raise self.retry(countdown=0)
+
+
+@task(max_retries=None)
+def retries_quietly(self, times):
+    try:
+        return 1 / (self.request.retries >= times)
+    except ZeroDivisionError:
+        raise self.retry(countdown=0) from None
