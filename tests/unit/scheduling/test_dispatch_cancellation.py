@@ -240,10 +240,12 @@ def test_overdue_request_is_settled_and_its_late_outcome_discarded(
     assert f"{request} finished after it was settled; discarding Succeeded" in caplog.text
 
 
-def test_burst_of_revokes_does_not_search_the_requests_for_each(bench: DispatcherBench) -> None:
+def test_burst_of_revokes_does_not_search_the_requests_for_each() -> None:
+    bench = DispatcherBench(deferred_limit=100)
     ids = [str(number) for number in range(100)]
     for task_id in ids:
         bench.receive(task_id=task_id, eta=bench.later(500))
+    assert bench.dispatcher.deferred == len(ids)
     with mock.patch.object(Revocations, "covers", autospec=True, side_effect=Revocations.covers) as covers:
         for task_id in ids:
             bench.dispatcher.revoke([task_id])
