@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from benchmarks import django_tasks, fleet, hazards, memory, mixed, overload, rates, scraping, waiting
+from benchmarks import django_tasks, fleet, hazards, live, memory, mixed, overload, rates, scraping, waiting
 from benchmarks.contenders import CONTENDERS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
-from benchmarks.services import Service
+from benchmarks.services import SPENT, Service
 from benchmarks.trial import Figures, Trial
 
 OURS = "greenworker"
@@ -219,6 +219,14 @@ def hazard_cell(title: str, goals: Sequence[Goal], service: Service, count: int,
     return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS), goals, once=True)
 
 
+def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arrivals, **options: Any) -> Cell:
+    """``options`` are those of ``live.traffic``."""
+    measure = partial(live.traffic, service=service, arrivals=arrivals, **options)
+    figure = live.MEDIAN if "restart_at" in options else live.P95
+    goal = Goal(figure, read(NO_FLAGS, figure), most=most_wait)
+    return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS, "celery (-P gevent -c 500)"), (goal,), once=True)
+
+
 def loses(most: float) -> Goal:
     return Goal(hazards.LOST, read(NO_FLAGS, hazards.LOST), most=most)
 
@@ -356,6 +364,42 @@ CELLS = {
         1_000,
         tasks=["ask"],
         time_limit=60,
+    ),
+    "live-bursts": live_cell(
+        "150 calls of 3 s every 30 s",
+        2,
+        Service(seconds=3),
+        live.burst(150, at=0) + live.burst(150, at=30) + live.burst(150, at=60) + live.burst(150, at=90),
+        counted_from=90,
+    ),
+    "live-blip": live_cell(
+        "Ten calls of 3 s a second; the service is down for 3 s",
+        6,
+        Service(seconds=3, outage=(35, 38)),
+        live.steady(10, until=60),
+        counted_from=30,
+    ),
+    "live-flaky": live_cell(
+        "The same, with 2 % random 503s instead",
+        6,
+        Service(seconds=3, flaky_share=0.02),
+        live.steady(10, until=70),
+        counted_from=40,
+    ),
+    "live-account": live_cell(
+        "Five calls a second; 30 more of one account get 429",
+        2,
+        Service(),
+        live.steady(5, until=30) + live.burst(30, at=10, account=SPENT),
+        counted_from=10,
+    ),
+    "live-deploy": live_cell(
+        "Eight calls of 3 to 9 s a second, after a restart",
+        2,
+        Service(seconds=6, spread=0.5),
+        live.steady(8, until=100),
+        restart_at=55,
+        counted_from=65,
     ),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",

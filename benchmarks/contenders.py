@@ -104,6 +104,9 @@ CONTENDERS = {
     },
     "greenworker (no flags)": Contender("greenworker", f"greenworker {OFFICE}", all_processors=True),
     "celery (no flags)": Contender("celery-django", f"celery {OFFICE}", package="celery", all_processors=True),
+    "celery (-P gevent -c 500)": Contender(
+        "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
+    ),
     "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
     "greenworker": _GREENWORKER,
     "greenworker (Celery project)": replace(

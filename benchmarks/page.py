@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from html import escape
 
-from benchmarks import record
+from benchmarks import live, record
 from benchmarks.cells import (
     ALL_CORES,
     CELLS,
@@ -79,7 +79,7 @@ and 2.7 times Celery's best in the first two rows (medians of five rounds).
 About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
 largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
 rest is Django, requests, psycopg and gevent.
-{kept}{overload}{hazards}
+{kept}{overload}{hazards}{live}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
@@ -141,6 +141,16 @@ Rows that leave the CPUs mostly idle were measured up to four at a time.
 
 {table}
 """
+LIVE = """
+## Live traffic
+
+Here the tasks of that project arrive over time, for twenty accounts. The figures are the seconds from sending a task to
+its start, after a warm-up of 10 to 90 s and without the tasks of a refused account. A task that has not started
+{grace:.0f} s after the last was sent counts with its wait until then. Celery without flags runs one task per core,
+which most of this traffic exceeds. These rounds leave the CPUs mostly idle, and ran side by side.
+
+{table}
+"""
 
 
 def files(cells: Mapping[str, Measured]) -> dict[str, Callable[[], str]]:
@@ -165,11 +175,14 @@ def _page(cells: Mapping[str, Measured]) -> str:
     overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
     others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
     hazards = {name: cell for name, cell in overload.items() if LOST in cell.medians().get(NO_FLAGS, ())}
-    overload = {name: cell for name, cell in overload.items() if name not in hazards}
+    traffic = {name: cell for name, cell in overload.items() if live.P95 in cell.medians().get(NO_FLAGS, ())}
+    overload = {name: cell for name, cell in overload.items() if name not in hazards and name not in traffic}
     kept = {name: cell for name, cell in django.items() if SAME_SLOTS in cell.contenders}
     django = {name: cell for name, cell in django.items() if name not in kept}
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
+    live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
+        live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         django="\n".join(_django_rows(django)),
         most_children=_most_children(django),

@@ -12,6 +12,9 @@ from dataclasses import dataclass
 
 from benchmarks.servers import BACKLOG, HOST, RESPONSE_SECONDS, in_thread
 
+SPENT = "spent"  # the token of an account that has used up its quota
+SPENT_STATUS = "429 Too Many Requests\r\nRetry-After: 30"
+
 
 @dataclass
 class Service:
@@ -26,7 +29,10 @@ class Service:
     quota_period: float = 60.0
     sends_retry_after: bool = False
     flaky_share: float = 0.0  # of the calls get 503, whatever the load
-    hangs: tuple[float, float] = (0.0, 0.0)  # from when until when
+    hangs: tuple[float, float] = (0.0, 0.0)  # from when until when, like the next
+    outage: tuple[float, float] = (0.0, 0.0)
+    spread: float = 0.0  # by which share a call may be quicker or slower than ``seconds``
+    content_type: str = "text/plain"
 
     def __post_init__(self) -> None:
         self.serving = self.peak = self.refused = self.calls = 0
@@ -47,8 +53,11 @@ class Service:
             if self.is_mail:
                 await self._receive_mail(reader, writer)
                 return
-            while await reader.readuntil(b"\r\n\r\n"):
-                writer.write(f"HTTP/1.1 {await self._respond()}\r\nContent-Length: 0\r\n\r\n".encode())
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                status = SPENT_STATUS if f"Bearer {SPENT}".encode() in head else await self._respond()
+                writer.write(
+                    f"HTTP/1.1 {status}\r\nContent-Type: {self.content_type}\r\nContent-Length: 0\r\n\r\n".encode()
+                )
 
     async def _respond(self) -> str:
         self.calls += 1
@@ -58,6 +67,8 @@ class Service:
             self.refused += 1
             return refusal
         seconds = min(20, 1 + self._dice.expovariate(1 / 3)) if self.is_uneven else self.seconds
+        if self.spread:
+            seconds *= self._dice.uniform(1 - self.spread, 1 + self.spread)
         if self.hangs[0] <= age < self.hangs[1]:
             seconds += self.hangs[1] - age
         with self._counted():
@@ -66,7 +77,8 @@ class Service:
         return "200 OK"
 
     def _refusal(self, age: float) -> str:
-        if self.serving >= self.capacity or self._dice.random() < self.flaky_share:
+        is_down = self.outage[0] <= age < self.outage[1]
+        if is_down or self.serving >= self.capacity or self._dice.random() < self.flaky_share:
             return "503 Service Unavailable"
         if age // self.quota_period > self._period:
             self._period = int(age // self.quota_period)

@@ -70,3 +70,13 @@ def convert(task: Any) -> bool:
 def mail(task: Any) -> bool:
     with smtplib.SMTP(next(HOSTS), local_hostname="localhost", timeout=10) as smtp:
         return not smtp.sendmail("shop@example.org", "customer@example.org", "Hello")
+
+
+@shared_task(name="call")
+def call(account: str, sent_at: float | None) -> None:
+    """If it has a ``sent_at``, note that and how long it has waited since."""
+    tally.begin()
+    if sent_at is not None:
+        tally.note(sent_at)
+        tally.note(time.monotonic() - sent_at)
+    requests.post(f"http://{next(HOSTS)}/", headers={"Authorization": f"Bearer {account}"}, timeout=60)

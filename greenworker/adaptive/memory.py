@@ -11,6 +11,7 @@ import math
 TARGET = 0.9  # of the budget; the rest is for tasks that are larger than the recent ones
 MIN_ROOM = 0.05  # of the budget, for tasks, even if the idle worker takes it all
 CAUTIOUS_FACTOR = 1.25  # while tasks may be reusing freed memory, which hides their size
+ASSUMED_TASK_BYTES = 32 << 20
 FIRST_REVIEW_DELAY = 15.0  # seconds at the budget, after which memory that no task releases is written off
 REVIEW_BACKOFF = 4  # each write-off makes room, so a leak must not get many
 
@@ -26,6 +27,10 @@ class MemoryBudget:
         self._review_delay = FIRST_REVIEW_DELAY
         self._began_at = -math.inf  # the period under review, and its lowest and highest measurement
         self._low = self._high = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self.used >= TARGET * self.budget
 
     def on_measured(self, used: int) -> None:
         self.used = used
@@ -45,6 +50,10 @@ class MemoryBudget:
             cautious = math.ceil(running * CAUTIOUS_FACTOR)
             cap = max(cap, min(cautious, int(running * self._factor(used, self._kept))))
         return cap
+
+    def unmeasured_cap(self) -> float:
+        """Return how many tasks of a name may start before any has shown its size."""
+        return (TARGET * self.budget - self.used) / ASSUMED_TASK_BYTES
 
     def review(self, now: float, running: int, measured_end_at: float) -> None:
         """Write off the memory that ``running`` tasks cannot account for. Call while tasks wait for the budget.

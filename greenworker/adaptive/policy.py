@@ -1,7 +1,8 @@
 """Applies the rules of ``concurrency = auto`` to what the pool reports: starts, observations and ends of runs.
 
-A task starts only below its name's limit (``task_limit``), and below that of the service which gets most of that name's
-calls (``service_limit``). With any other concurrency, calls are only counted. Times are monotonic.
+A task starts only below its name's limit (``task_limit``), and below those of the services that most of its runs call
+(``services``). The scheduler ignores these limits below the baseline. With a fixed concurrency, calls are only counted.
+Times are monotonic.
 """
 
 from __future__ import annotations
@@ -13,11 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from greenworker.adaptive.ceiling import Ceiling
 from greenworker.adaptive.memory import MemoryBudget
-from greenworker.adaptive.service_limit import Call
-from greenworker.adaptive.services import Service, TaskState
+from greenworker.adaptive.quotas import CUSTOMER_TIME
+from greenworker.adaptive.services import Call, Service
 from greenworker.adaptive.task_limit import TaskLimit
-from greenworker.base.observations import CallEnded, CallStarted, Caught, MailTime, Observation, Swallowed
+from greenworker.adaptive.task_state import MAX_HOSTS, TaskState
+from greenworker.base.observations import RATE_LIMITS, CallEnded, CallStarted, Caught, MailTime, Observation, Swallowed
+from greenworker.protocol.proofs import Proof
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
@@ -26,6 +30,9 @@ MAX_OPEN_CALLS = 1_000  # of one run, which may abandon any number
 MAIL_SHARE = 0.5  # of its time in smtplib that makes a name a mail sender. It stays one down to half of that
 RUN_WEIGHT = 0.1  # of one run, in a name's averages
 CALLING_SHARE = 0.1  # if more of a name's runs make calls, the others have skipped the work
+SKIPPED_TIME = 0.25  # unless they take this share of the time of a run with calls
+MAX_USUAL_FAILURES = 0.9  # any more is an outage
+WARNING_INTERVAL = 30.0  # seconds between two warnings about a service's quota
 ROUTINE_SHARE = 0.9  # if more of all its runs have logged an error, that means nothing
 MIN_ROUTINE_RUNS = 10
 
@@ -45,10 +52,11 @@ SUCCESS = Verdict.SUCCESS  # looking up a member takes as long as a call, and ea
 class Observed:
     """What has been observed in one run."""
 
-    open_calls: dict[int, tuple[Service, Call, int]] = field(default_factory=dict)  # with the calls at once then
+    open_calls: dict[int, tuple[Service, Call]] = field(default_factory=dict)
     last_refused: dict[Service, bool] = field(default_factory=dict)  # for each host, whether its last call was
     refused_by: set[Service] = field(default_factory=set)
-    has_cut_limit: bool = False
+    has_server_error: bool = False
+    has_streamed: bool = False
     has_logged_error: bool = False
     has_retried: bool = False
     caught: str = ""  # see Caught
@@ -63,37 +71,49 @@ class ConcurrencyPolicy:
         self,
         *,
         floor: int | None,
+        baseline: int = 1,
         memory_budget: int,
         clock_offset: float = 0.0,
         has_max_running: Callable[[str], bool] = lambda name: False,
         log: Callable[[str], object],
+        warn: Callable[[str], object] | None = None,
     ) -> None:
-        """``floor`` is prefork's concurrency, or None to limit nothing. For ``clock_offset`` see RunTimes."""
+        """Each task name may always run ``floor`` tasks, and all together ``baseline``. Without a floor, nothing is
+        limited. ``clock_offset`` is the Unix time minus the monotonic time.
+        """
         self.memory = MemoryBudget(memory_budget)
-        self._floor = floor
+        self.is_limiting = floor is not None
+        self._floor = floor or 1
+        self._baseline = max(baseline, self._floor)
         self._clock_offset = clock_offset
         self._has_max_running = has_max_running
         self._log = log
+        self._warn = warn or log
         self._tasks: dict[str, TaskState] = {}  # no more than there are registered tasks
         self._services: dict[str, Service] = {}  # the least recently called first
-        self._saved_mail_servers: dict[str, str] = {}  # by task name
+        self._saved_mail_servers: dict[str, str] = {}  # by task name, like the next
+        self._saved_proofs: dict[str, Proof] = {}
         self._has_logged_memory = False
 
     def add_task(self, name: str, maximum: int) -> TaskState:
         def log(text: str) -> None:
             self._log(f"Concurrency of task {name} {text}")
 
-        task = self._tasks[name] = TaskState(name, None)
-        if self._floor is not None:
-            task.limit = TaskLimit(self._floor, maximum, self.memory, self._clock_offset, log)
+        task = self._tasks[name] = TaskState(name, None, self._floor)
+        if self.is_limiting:
+            failures = Ceiling(self._floor, self._baseline, MAX_USUAL_FAILURES, log)
+            task.limit = TaskLimit(self._floor, maximum, failures, self.memory, self._clock_offset)
+            if name in self._saved_proofs:
+                task.limit.restore(self._saved_proofs.pop(name))
             if name in self._saved_mail_servers:
                 self._set_mail_server(task, self._service(self._saved_mail_servers.pop(name)))
         return task
 
     def _service(self, host: str) -> Service:
-        service = self._services.pop(host, None)
-        if service is None:
-            service = Service(host, self._floor or 1, lambda text: self._log(f"Service {host} {text}"))
+        def log(text: str) -> None:
+            self._log(f"Concurrency of service {host} {text}")
+
+        service = self._services.pop(host, None) or Service(host, self._floor, self._baseline, log)
         if len(self._services) >= MAX_SERVICES:
             unused = (key for key, each in self._services.items() if not (each.users or each.mail_senders))
             self._services.pop(next(unused, ""), None)
@@ -102,18 +122,18 @@ class ConcurrencyPolicy:
 
     # --- during a run -----------------------------------------------------------------------------------------------
 
-    def on_started(self, task: TaskState, now: float) -> None:
-        """Count a start, which ``task.running`` includes."""
-        if task.limit is not None:
-            task.limit.on_started(now, task.running)
-            for service in task.services:
-                service.limit.on_started(now)
+    def on_started(self, task: TaskState, now: float) -> int:
+        """Count a start, which ``task.running`` includes, and return the run's number."""
+        assert task.limit is not None
+        for service in task.services:
+            service.active_at = now
+        return task.limit.on_started(now, task.running)
 
     def on_observed(self, task: TaskState, run: Observed, seen: Observation, started_at: float, now: float) -> None:
         if isinstance(seen, CallStarted):
             self._on_call_started(task, run, seen, now)
         elif isinstance(seen, CallEnded):
-            self._on_call_ended(task, run, seen, now)
+            self._on_call_ended(task, run, seen, started_at, now)
         elif isinstance(seen, MailTime):
             run.mail_server = self._service(seen.host)
             run.mail_seconds += seen.seconds
@@ -131,38 +151,57 @@ class ConcurrencyPolicy:
         if len(run.open_calls) >= MAX_OPEN_CALLS:
             return
         service = self._service(seen.host)
-        service.count_start(task.name)
-        is_first_to_host = service not in run.last_refused and len(run.last_refused) < MAX_RUN_HOSTS
-        task.hosts.add(seen.host, is_first_of_run=not run.last_refused, is_first_to_host=is_first_to_host)
-        if is_first_to_host:
+        if not run.last_refused:
+            task.calling += 1
+            if task.calls_one_host:  # the end of the run would show a burst to another host too late
+                task.add_run([service])
+        if service not in run.last_refused and len(run.last_refused) < MAX_RUN_HOSTS:
             run.last_refused[service] = False
-        if task.limit is not None:
-            task.update_services(service)
-        run.open_calls[seen.number] = service, Call(service.calls, now, service.tasks), service.open_calls
+            service.runs[task.name] += 1
+        task.refusals.on_call_started()
+        run.open_calls[seen.number] = service, service.count_start(task.name, now)
 
-    def _on_call_ended(self, task: TaskState, run: Observed, seen: CallEnded, now: float) -> None:
+    def _on_call_ended(self, task: TaskState, run: Observed, seen: CallEnded, started_at: float, now: float) -> None:
         if seen.number not in run.open_calls:
             return
-        service, call, open_at_start = run.open_calls.pop(seen.number)
-        service.count_end(now, now - call.began_at, seen.refusal, open_at_start)
+        service, call = run.open_calls.pop(seen.number)
+        service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
+        run.has_server_error |= seen.is_error
         if service in run.last_refused:
             run.last_refused[service] = bool(seen.refusal)
             if seen.refusal:
                 run.refused_by.add(service)
-        if task.limit is None or task not in service.users:
+        if task.limit is None or seen.is_error:
             return
-        if not seen.refusal:
-            service.limit.on_answer(call, now)
-        elif service.limit.on_refusal(call, now, seen.refusal, seen.retry_after):
-            run.has_cut_limit = True
-            task.limit.on_refused(now)
+        if seen.refusal:
+            task.refusals.on_refusal(started_at, now, task.running)
+            service.on_refusal(call, seen, now)
+            if seen.refusal in RATE_LIMITS and service.ceiling.is_down and task in service.users:
+                self._pause(task, service, seen, now)
+            return
+        task.refusals.on_answer()
+        service.on_answer(call, seen.account, now, task.is_experimenting)
+        paused = task.paused_service(now)
+        if paused is not None and task.calls_one_host:
+            paused.quota.on_answer(0, call.began_at, now)  # any accepted call ends it
+        if seen.is_streamed and not run.has_streamed:  # its body may take minutes
+            run.has_streamed = True
+            task.limit.on_stream(started_at, now, min(call.load, task.running), task.is_experimenting)
+
+    def _pause(self, task: TaskState, service: Service, seen: CallEnded, now: float) -> None:
+        has_other_hosts = now < task.changed_hosts_at + CUSTOMER_TIME
+        has_other_accounts = service.refused_account and service.accounts.has_several(now)
+        if has_other_hosts or has_other_accounts:
+            return
+        seconds = service.quota.pause(now, seen.retry_after)
+        if seconds and now >= service.warned_at + WARNING_INTERVAL:
+            service.warned_at = now
+            self._warn(
+                f"This worker has spent the quota of {service.host} ({seen.refusal}), so the tasks that call it pause "
+                f"for up to {math.ceil(seconds)} s. To stay within the quota, set rate_limit in [limit {task.name}]"
+            )
 
     # --- after a run ------------------------------------------------------------------------------------------------
-
-    def on_deferred(self, task: TaskState, now: float) -> None:
-        """Note that middleware has kept a started task from running."""
-        for service in task.services:
-            service.limit.quota.on_deferred(now)
 
     def on_ended(
         self,
@@ -173,39 +212,61 @@ class ConcurrencyPolicy:
         now: float,
         *,
         running_at_start: int,
+        number: int = 0,
     ) -> None:
-        """Count a run, which ``task.running`` still includes."""
+        """Count a run, which ``task.running`` still includes. ``on_started`` has returned its ``number``."""
         task.ended += 1
-        is_typical = True
+        is_proof = True
         if run is not None or task.seconds:
             run = run or Observed()
+            task.refusals.on_ended(started_at)
             self._close_calls(task, run, verdict, now)
-            self._update_averages(task, run, now - started_at)
+            is_proof = self._count_hosts(task, run, now - started_at, now) and not run.has_streamed
+            self._count_mail(task, run, now - started_at)
             verdict = self._judge(task, run, verdict)
-            is_typical = bool(run.last_refused) or task.calling_share < CALLING_SHARE
         limit = task.limit
         if limit is None:
             return
         if verdict is SUCCESS:
-            limit.on_success(started_at, now, task.running, is_typical=is_typical)
+            limit.failures.on_success(running_at_start, started_at, now, task.is_experimenting)
+            if is_proof:
+                limit.on_success(started_at, now, running_at_start, task.is_experimenting)
         elif verdict is Verdict.FAILURE:
-            limit.on_failure(started_at, now, task.running)
+            limit.failed_at = now
+            limit.failures.on_failure(number, running_at_start, started_at, now, "runs failed, retried or timed out")
         limit.on_ended(now, running_at_start)
 
     def _close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
-        for service, call, open_at_start in run.open_calls.values():  # its child has died, for example
-            service.count_end(now, now - call.began_at, "", open_at_start)
-        for service in task.services:
-            service.limit.quota.accepted += not run.last_refused.get(service)
-        if verdict is SUCCESS and not run.has_retried:
-            for service in run.refused_by:
-                if run.last_refused[service] and task.hosts.is_regular(service.host):
-                    service.count_swallowed(task.name, now)
+        for service, call in run.open_calls.values():  # its child has died, for example
+            service.count_end(now, now - call.began_at, "", call.open_calls)
+        task.calling -= bool(run.last_refused)
+        for service, was_refused in run.last_refused.items():
+            service.runs[task.name] -= 1
+            if was_refused and verdict is SUCCESS and not run.has_retried and task in service.users:
+                service.count_swallowed(task.name, now)
 
-    def _update_averages(self, task: TaskState, run: Observed, seconds: float) -> None:
-        task.calling_share += max(RUN_WEIGHT / 10, 1 / task.ended) * (bool(run.last_refused) - task.calling_share)
-        task.refused_share += RUN_WEIGHT * (bool(run.refused_by) - task.refused_share)
-        cold_runs = self._floor or 1  # they also import and connect, so their times say little
+    def _count_hosts(self, task: TaskState, run: Observed, seconds: float, now: float) -> bool:
+        """Count the hosts that a run has called. Return False if it has skipped the work, and so proves nothing."""
+        hosts = list(run.last_refused)
+        task.calling_share += max(RUN_WEIGHT / 10, 1 / task.ended) * (bool(hosts) - task.calling_share)
+        if not hosts:
+            if task.calling_share >= CALLING_SHARE and seconds < SKIPPED_TIME * task.calling_seconds:
+                return False
+            task.add_run(hosts)
+            task.refusals.on_answer()
+            return True
+        weight = max(RUN_WEIGHT, 1 / task.ended)
+        task.calling_seconds += weight * (seconds - task.calling_seconds)
+        task.hosts_per_run += weight * (min(2, len(hosts)) - task.hosts_per_run)
+        if not task.calls_one_host:
+            task.add_run(hosts)
+        if task.last_hosts and task.last_hosts.isdisjoint(hosts):
+            task.changed_hosts_at = now
+        task.last_hosts = set(hosts)
+        return True
+
+    def _count_mail(self, task: TaskState, run: Observed, seconds: float) -> None:
+        cold_runs = self._floor  # they also import and connect, so their times say little
         weight = 1.0 if task.ended <= cold_runs + 1 else RUN_WEIGHT
         task.seconds += weight * (seconds - task.seconds)
         task.mail_seconds += weight * (run.mail_seconds - task.mail_seconds)
@@ -226,18 +287,13 @@ class ConcurrencyPolicy:
         is_routine = task.logged_errors >= max(MIN_ROUTINE_RUNS, ROUTINE_SHARE * task.ended)
         if verdict is SUCCESS and (run.has_retried or (run.has_logged_error and not is_routine)):
             verdict = Verdict.FAILURE
-        if not run.refused_by:
-            return verdict
-        if run.has_cut_limit:  # its service's limit has dealt with it
+        if run.refused_by:  # that is for the service's ceiling to act on
+            has_answer = not all(run.last_refused.values())
+            is_unharmed = verdict is SUCCESS and has_answer and run.refused_by.isdisjoint(task.services)
+            return SUCCESS if is_unharmed else Verdict.NEITHER
+        if verdict is SUCCESS and run.has_server_error and len(run.last_refused) <= MAX_HOSTS:
             return Verdict.NEITHER
-        others = run.refused_by.difference(task.services)
-        is_regular = any(task.hosts.is_regular(each.host) for each in others)
-        is_widespread = task.refused_share > 0.5 and 2 * len(others) > len(run.last_refused)
-        if is_regular or is_widespread:
-            return Verdict.FAILURE
-        # One bad host among many, or one of the usual refusals, must not slow the other runs.
-        has_answer = not all(run.last_refused.values())
-        return SUCCESS if verdict is SUCCESS and has_answer else Verdict.NEITHER
+        return verdict
 
     # --- now and then -----------------------------------------------------------------------------------------------
 
@@ -259,13 +315,16 @@ class ConcurrencyPolicy:
     def on_backlog(self, task: TaskState, now: float, ages: Sequence[float], computing: float = 0.0) -> None:
         """Call a few times a second while tasks of this name wait for a limit: see ``TaskLimit.on_backlog``."""
         assert task.limit is not None
+        task.limit.waited_at = now
         service = task.full_service(now)
-        if service is None:
+        if task.running >= task.refusals.limit:
+            task.refusals.on_backlog(now, ages)
+        elif service is None:
             task.limit.on_backlog(now, ages, computing)
         elif service is task.mail_server and not service.has_logged_mail:
             service.has_logged_mail = True
             self._log(
-                f"Tasks that send mail through {service.host} run {self._floor} at once, as in prefork, because "
+                f"Tasks that send mail through {service.host} run {self._baseline} at once, as in prefork, because "
                 f"finding the server's limit would lose mail. If it takes more, set max_running in [limit {task.name}]"
             )
         is_near_budget = task.limit.is_capped_by_memory and self.memory.used > self.memory.budget / 2
@@ -285,8 +344,14 @@ class ConcurrencyPolicy:
             limit, reason = service.explain(now, for_mail=is_mail)
             if limit is not None:
                 limits.append((limit, "mail" if is_mail else "service", f"{service.host}: {reason}"))
+        if task.refusals.limit < math.inf:
+            limits.append((self._floor, "refusals", "most of its calls are refused"))
         limits.append((task.limit.limit, *task.limit.explain()))
-        return limits[0] if task.full_service(now) else min(limits, key=lambda each: each[0])
+        limit, cause, reason = limits[0] if task.full_service(now) else min(limits, key=lambda each: each[0])
+        if limit and not self.memory.is_full:
+            others = sum(each.running for each in self._tasks.values()) - task.running
+            limit = max(limit, self._baseline - others)
+        return limit, cause, reason
 
     def services(self, now: float) -> dict[str, dict[str, Any]]:
         """Describe the busiest hosts."""
@@ -299,12 +364,17 @@ class ConcurrencyPolicy:
         found = [(host, each.swallowed(now)) for host, each in self._services.items() if each.refusals]
         return dict([(host, row) for host, row in found if row["runs"]][-MAX_LISTED:])
 
+    def outages(self, now: float) -> dict[str, dict[str, Any]]:
+        """Describe the hosts that refuse every call of their users."""
+        found = [(host, each.outage(now)) for host, each in self._services.items() if each.users]
+        return dict([(host, row) for host, row in found if row][-MAX_LISTED:])
+
     def learned(self) -> dict[str, dict[str, Any]]:
         """Return what to remember of each service in use. A ``ceiling`` of 0 means none."""
         return {
             host: {
-                "ceiling": 0 if each.limit.ceiling == math.inf else each.limit.ceiling,
-                "confirmations": each.limit.confirmations,
+                "ceiling": 0 if each.refused_account else each.ceiling.learned,
+                "confirmations": each.ceiling.confirmations,
                 "mail_senders": sorted(task.name for task in each.mail_senders),
             }
             for host, each in self._services.items()
@@ -316,5 +386,23 @@ class ConcurrencyPolicy:
         for host, row in learned.items():
             if row["ceiling"]:
                 cut_at = row["saved_at"] - self._clock_offset
-                self._service(host).limit.restore(row["ceiling"], row["confirmations"], cut_at)
+                self._service(host).ceiling.restore(row["ceiling"], row["confirmations"], cut_at)
             self._saved_mail_servers.update(dict.fromkeys(row["mail_senders"], host))
+
+    def proofs(self) -> dict[str, Proof]:
+        """Return the proven concurrency of each task name, as far as its ceilings allow it."""
+        proofs = dict(self._saved_proofs)
+        for name, task in list(self._tasks.items()):
+            if task.limit is not None:
+                ceilings = (task.limit.failures, *(service.ceiling for service in task.services))
+                if proof := task.limit.proof(min(each.learned or math.inf for each in ceilings)):
+                    proofs[name] = proof
+        return proofs
+
+    def restore_proof(self, name: str, proof: Proof) -> None:
+        """Let a task name begin with another process's proof, unless its runs have already ended here."""
+        task = self._tasks.get(name)
+        if task is None:
+            self._saved_proofs[name] = proof
+        elif task.limit is not None and not task.ended:
+            task.limit.restore(proof)

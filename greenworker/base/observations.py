@@ -28,7 +28,7 @@ class CallEnded(NamedTuple):
     """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503". ``retry_after`` is in seconds.
 
     ``account`` is a salted 64-bit hash of the request's credential, or 0 if it had none. ``is_error`` marks a status of
-    500 or more that is no refusal.
+    500 or more that is no refusal. The body of an answer that ``is_streamed`` is still being produced.
     """
 
     number: int
@@ -36,6 +36,7 @@ class CallEnded(NamedTuple):
     retry_after: float | None = None
     account: int = 0
     is_error: bool = False
+    is_streamed: bool = False
 
 
 class MailTime(NamedTuple):

@@ -551,6 +551,8 @@ def hello(
         extra["checksum"] = node.revocations.checksum()
     else:
         extra["revoked"] = node.revocations.listing()
+    if brief and (proofs := node.scheduler.statistics.policy.proofs()):
+        extra["proven"] = {name: proof._asdict() for name, proof in proofs.items()}
     if node.replaced:
         extra["replaced"] = True
     for command in node.consumer.control_state.known:

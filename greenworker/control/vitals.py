@@ -184,6 +184,7 @@ class Vitals:
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
             "leaks": self._leaks(),
             "swallowed": node.scheduler.statistics.policy.swallowed(now),
+            "outages": node.scheduler.statistics.policy.outages(now),
         }
 
     def _queues(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Finds tasks that succeed although their calls are refused, and so may be losing work without a trace."""
+"""Finds services that are down, and tasks that succeed although their calls are refused, and so may be losing work."""
 
 from __future__ import annotations
 
@@ -11,12 +11,32 @@ HEADROOM = 0.8  # of what the service has accepted
 MAX_TASKS = 5  # for which a section is printed
 
 
-def check_refusals(found: Deployment) -> Iterator[Finding]:
+def _by_host(found: Deployment, key: str) -> dict[str, list[Row]]:
     by_host: dict[str, list[Row]] = {}
     for node in found.vitals.values():
-        for host, row in node.get("swallowed", {}).items():  # an older node has none
+        for host, row in node.get(key, {}).items():  # an older node has none
             by_host.setdefault(host, []).append(row)
-    for host, rows in by_host.items():
+    return by_host
+
+
+def check_outages(found: Deployment) -> Iterator[Finding]:
+    protected = {breaker["name"] for breaker in found.breakers}
+    for host, rows in _by_host(found, "outages").items():
+        tasks = sorted({task for row in rows for task in row["tasks"]} - protected)
+        if not tasks:
+            continue
+        calls = sum(row["calls"] for row in rows)
+        text = f"{host} has refused the last {calls:,} calls ({rows[0]['refusal']}) of {listing(tasks)}"
+        sections = "\n".join(f"[limit {task}]\npause_after = 5 failures in 1m" for task in tasks[:MAX_TASKS])
+        fix = (
+            "repair the service. So that an outage does not use up the backlog, have the task raise or retry, and add "
+            f"a circuit breaker:\n{sections}"
+        )
+        yield Finding(WARNING, "outages", text, fix, "service_down", host)
+
+
+def check_refusals(found: Deployment) -> Iterator[Finding]:
+    for host, rows in _by_host(found, "swallowed").items():
         runs: Counter[str] = Counter()
         for row in rows:
             runs.update(row["runs"])

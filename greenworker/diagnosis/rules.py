@@ -10,7 +10,7 @@ from greenworker.diagnosis.errors import check_breakers, check_failures, check_r
 from greenworker.diagnosis.memory import check_memory
 from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deployment, Finding, Row, span
 from greenworker.diagnosis.queues import check_queues
-from greenworker.diagnosis.refusals import check_refusals
+from greenworker.diagnosis.refusals import check_outages, check_refusals
 from greenworker.diagnosis.schedule import check_schedule
 from greenworker.diagnosis.shutdown import check_shutdown
 from greenworker.diagnosis.stuck import check_stuck
@@ -22,6 +22,7 @@ RULES = (
     check_breakers,
     check_retries,
     check_failures,
+    check_outages,
     check_refusals,
     check_schedule,
     check_shutdown,

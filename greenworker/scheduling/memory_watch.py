@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
-from greenworker.adaptive.services import TaskState
+from greenworker.adaptive.task_state import TaskState
 from greenworker.base.tree_memory import trim_memory
 
 INTERVAL = 0.1  # seconds

@@ -4,6 +4,7 @@ Rules:
 
 * The most urgent request (``queue``) that passes all gates (``gates/``) is next, once a slot is free and the event loop
   has time for it (``pacer``). A request that a gate holds keeps back only the later ones of its own task name.
+* While fewer tasks run than the baseline, no adaptive limit holds a request.
 * A waiting request has no slot, is not acked, and its time limits are not running.
 * A revoked or expired request passes no gates. It still needs a slot, because storing its result may block.
 """
@@ -18,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
-from greenworker.adaptive.services import TaskState
+from greenworker.adaptive.task_state import TaskState
 from greenworker.base.clock import Clock, Timer
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
@@ -70,6 +71,7 @@ class Scheduler:
         gates: Sequence[Gate],
         statistics: Statistics,
         order: QueueOrder,
+        baseline: int = 0,
         make_pacer: Callable[[StartBatch], Pacer],
         reason_to_skip: Callable[[Request], Outcome | None],
         divert: Callable[[Request, Divert], None],
@@ -83,6 +85,7 @@ class Scheduler:
         self._pool = pool
         self._perform = perform
         self._gates = tuple(gates)
+        self._baseline = baseline
         self._pacer = make_pacer(self._start_batch)
         self._reason_to_skip = reason_to_skip
         self._divert = divert
@@ -139,6 +142,14 @@ class Scheduler:
             for request in requests:
                 self.remove(request)
             return requests
+
+    def bring_forward(self, stats: TaskStats, choose: Callable[[list[Request]], Request]) -> Request:
+        """Move one of a task name's waiting requests to the front of its line, and return it."""
+        with self._lock:
+            request = choose([each for line in self._queue.lines() if line.stats is stats for each in line])
+            self._queue.remove(request)
+            self._queue.add(request, stats, is_first=True)
+            return request
 
     def resume(self, request: Request) -> None:
         """End a request's suspension. Does nothing if it has been removed meanwhile."""
@@ -332,7 +343,7 @@ class Scheduler:
         if gates:
             for gate in gates:
                 answer = gate.acquire(request, stats, batch)
-                if answer is not None:
+                if answer is not None and not self._is_overruled(answer):
                     return self._hold(request, stats, answer, batch.now)
             for gate in gates:
                 gate.on_start(request, stats, batch)
@@ -344,6 +355,11 @@ class Scheduler:
         self._pacer.add(stats)
         self._pool.submit_run(run)
         return True
+
+    def _is_overruled(self, answer: Wait | Suspend | Divert) -> bool:
+        """Return whether the baseline lets a request pass a gate that objects."""
+        is_adaptive = isinstance(answer, Wait) and answer.is_adaptive
+        return is_adaptive and self._pool.busy + len(self._claims) < self._baseline
 
     def _gates_for(self, request: Request, stats: TaskStats, batch: Batch) -> list[Gate]:
         """Return the gates that concern a request. Those of first deliveries are kept for the rest of the batch."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from greenworker.adaptive.database import DatabaseLimit
 from greenworker.adaptive.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
-from greenworker.adaptive.services import TaskState
+from greenworker.adaptive.task_state import TaskState
 from greenworker.base.clock import Clock
 from greenworker.base.observations import Observation, ResultAwaited
 from greenworker.execution.middleware import Middleware
@@ -107,6 +107,7 @@ class TaskRun(JobRun):
         "database_since",
         "database_time",
         "database_uses",
+        "number",
         "observed",
         "pool_waits",
         "request",
@@ -120,6 +121,7 @@ class TaskRun(JobRun):
     stats: TaskStats
     statistics: Statistics
     running_at_start: int  # how many tasks of its name were running, including this one
+    number: int  # its position among the runs of its name
     verdict: Verdict
     observed: Observed | None
     pool_waits: int
@@ -160,11 +162,11 @@ class Statistics(Middleware):
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
 
     def add_name(self, name: str) -> TaskStats:
+        if self.policy.is_limiting:
+            self.memory.check(self._now())  # measure the memory before its tasks take any
         task = self.policy.add_task(name, self._max_running)
         stats = TaskStats(task)
         self.by_name[name] = stats
-        if task.limit is not None:
-            self.memory.check(self._now())  # measure the memory before its tasks take any
         return stats
 
     def limits(self) -> dict[str, dict[str, Any]]:
@@ -199,8 +201,9 @@ class Statistics(Middleware):
         run.pool_waits = 0
         run.database_time = 0
         run.database_uses = 0
+        run.number = 0
         if task.limit is not None:
-            self.policy.on_started(task, now)
+            run.number = self.policy.on_started(task, now)
 
     def on_cpu_sample(self, run: object, seconds: float) -> int:
         """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
@@ -275,8 +278,6 @@ class Statistics(Middleware):
                 stats.awaits_results -= 1
             time_outside = now - request.started_at - run.database_time
             stats.outside += RUN_WEIGHT * (time_outside - stats.outside)
-        else:
-            self.policy.on_deferred(task, now)
         task.running -= 1
 
     def _tell_policy(self, run: TaskRun, started_at: float, now: float) -> None:
@@ -286,4 +287,6 @@ class Statistics(Middleware):
         verdict = run.verdict
         if not run.ended:  # it was abandoned
             verdict = Verdict.FAILURE
-        self.policy.on_ended(task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start)
+        self.policy.on_ended(
+            task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start, number=run.number
+        )

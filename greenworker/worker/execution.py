@@ -66,15 +66,15 @@ from greenworker.scheduling.gates.quarantine import PoisonDetector
 from greenworker.scheduling.gates.rate import RateGate
 from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.stats import Statistics
+from greenworker.scheduling.stats import Statistics, TaskStats
 from greenworker.settings import Settings
 from greenworker.settings.baseline import has_fixed_concurrency
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
+from greenworker.worker.learned_limits import LearnedLimits
 from greenworker.worker.limits import WorkerLimits
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
-from greenworker.worker.service_file import ServiceFile
 from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ class Execution:
             lambda: worker.consumer.source,
             on_acked=self._on_acked,
         )
-        self._service_file = _service_file(worker, self._statistics)
+        self._learned_limits = _learned_limits(worker, self._statistics)
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self._settler, self._replacer)
         scheduler = self._make_scheduler(executor)
@@ -212,8 +212,8 @@ class Execution:
             limiter.start()
         if self._children is not None:
             self._children.start()
-        if self._service_file is not None:
-            self._service_file.start()
+        if self._learned_limits is not None:
+            self._learned_limits.start()
         if self._limits.keeper is not None:
             self._limits.keeper.start()
         self.task_limits.apply()
@@ -225,8 +225,8 @@ class Execution:
         """Stop, after the consumer: first the services that still publish or store, then the stores and publishers."""
         if self._children is not None:
             self._children.stop()
-        if self._service_file is not None:
-            self._service_file.save()
+        if self._learned_limits is not None:
+            self._learned_limits.save()
         self._coroutines.stop()
         self.task_controls.stop()
         self._replacer.stop()
@@ -269,7 +269,7 @@ class Execution:
         yield self.task_controls
         yield self._poison_detector  # a quarantined task may wait long, and must hold nothing
         if worker.settings.worker.has_auto_concurrency and worker.capabilities.green:
-            yield ConcurrencyGate(self._statistics, partial(worker.ledger.at, Stage.RUNNING))
+            yield ConcurrencyGate(self._statistics, partial(worker.ledger.at, Stage.RUNNING), self._bring_forward)
         if self.database_gate is not None:
             yield self.database_gate
         yield from self._limits.limiters
@@ -342,6 +342,7 @@ class Execution:
             gates=tuple(self._gates()),
             statistics=self._statistics,
             order=queue_order(worker),
+            baseline=worker.baseline.concurrency if worker.settings.worker.has_auto_concurrency else 0,
             make_pacer=partial(make_pacer, worker, self._early_acks.pending),
             reason_to_skip=executor.reason_to_skip,
             divert=self._divert,
@@ -374,6 +375,9 @@ class Execution:
 
     def _resume(self, request: Request) -> None:
         self.tasks.scheduler.resume(request)
+
+    def _bring_forward(self, stats: TaskStats, choose: Callable[[list[Request]], Request]) -> Request:
+        return self.tasks.scheduler.bring_forward(stats, choose)
 
     def _postpone(self, request: Request) -> None:
         self.tasks.dispatcher.postpone(request)
@@ -444,12 +448,14 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
         )
 
 
-def _service_file(worker: WorkController, statistics: Statistics) -> ServiceFile | None:
-    settings = worker.settings.worker
-    if not (worker.capabilities.green and settings.has_auto_concurrency and settings.observe_calls):
+def _learned_limits(worker: WorkController, statistics: Statistics) -> LearnedLimits | None:
+    if not statistics.policy.is_limiting:
         return None
-    path = state_directory(worker.settings) / f"services-{inflight_key(worker)}.json"
-    return ServiceFile(path, statistics.policy, worker.timer)
+    directory = state_directory(worker.settings)
+    processes = worker.settings.worker.processes or 1
+    return LearnedLimits(
+        directory, inflight_key(worker), statistics.policy, worker.timer, worker.clock, processes=processes
+    )
 
 
 def _prefetch_bytes(settings: Settings) -> int:

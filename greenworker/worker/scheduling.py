@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
-from greenworker.base.resources import default_memory_budget, limited_cgroup_statistics
+from greenworker.base.resources import cpu_count, default_memory_budget, limited_cgroup_statistics
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.broker.drivers import driver_class_for
 from greenworker.scheduling.pacer import LoopPacer, Pacer, StartBatch
@@ -27,16 +27,26 @@ def make_statistics(worker: WorkController, has_max_running: Callable[[str], boo
     settings = worker.settings.worker
     is_green = worker.capabilities.green
 
-    def log(text: str) -> None:  # later, because a handler may yield
-        worker.timer.call_later(0, partial(logger.info, "%s", text))
+    def log(level: int, text: str) -> None:  # later, because a handler may yield
+        worker.timer.call_later(0, partial(logger.log, level, "%s", text))
 
     is_adaptive = is_green and settings.has_auto_concurrency
+    if settings.min_concurrency is not None and not is_adaptive:
+        logger.warning(
+            "[worker] min_concurrency (%s) has no effect, because concurrency, autoscale or children sets the number "
+            "of tasks at once. Remove one of them",
+            worker.settings.origin("worker", "min_concurrency"),
+        )
+    baseline = worker.baseline.concurrency
+    cores = max(1, cpu_count() // (settings.processes or 1))
     policy = ConcurrencyPolicy(
-        floor=worker.baseline.concurrency if is_adaptive else None,
+        floor=min(cores, baseline) if is_adaptive else None,
+        baseline=baseline,
         memory_budget=settings.memory_budget or default_memory_budget(),
         clock_offset=worker.clock.utcnow().timestamp() - worker.clock.monotonic(),
         has_max_running=has_max_running,
-        log=log,
+        log=partial(log, logging.INFO),
+        warn=partial(log, logging.WARNING),
     )
     # A worker with a budget of its own may share its cgroup, whose files in tmpfs are then not all its own.
     cgroup = None if settings.memory_budget else limited_cgroup_statistics()

@@ -1,6 +1,7 @@
 """A worker without flags observes the calls of a Celery project's tasks, and keeps within their services' limits."""
 
 import json
+import math
 import re
 import socket
 import subprocess
@@ -10,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from benchmarks.services import Service
+from benchmarks.services import SPENT, Service
 from greenworker.base.resources import cpu_count
 from greenworker.base.tree_memory import TreeMemory
 from tests.conftest import skip_or_fail
@@ -126,10 +127,84 @@ def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared,
 
 @places
 def test_a_spent_quota_pauses_the_task_and_spares_its_retries(shared, place):
-    service = Service(seconds=0.01, quota=10, quota_period=4, sends_retry_after=True)
+    service = Service(seconds=0.5, quota=30 * cpu_count(), quota_period=3_600)
     with service.running() as host:
-        assert all(shared.run(f"{place}.sync", host, count=20))
-    shared.process.wait_for_line(f"Service {host} answers most calls with 429")
+        results = [shared.client.send_task(f"{place}.sync", [host]) for _ in range(service.quota + 30)]
+        shared.process.wait_for_line(f"This worker has spent the quota of {host}", 60)
+        assert shared.inspect("concurrency")[f"{place}.sync"]["limit"] == 0
+        service.quota = math.inf
+        assert all(each.get(60) for each in results)
+
+
+@places
+def test_one_accounts_refusals_set_no_limit_for_the_others(shared, place):
+    with Service(seconds=0).running() as host:
+        assert all(shared.run(f"{place}.ask", host, "healthy", count=5))
+        assert not any(shared.run(f"{place}.ask", host, SPENT, count=15))
+        assert shared.inspect("services")[host]["limit"] is None
+        assert all(shared.run(f"{place}.ask", host, "healthy", count=5))
+
+
+@places
+def test_a_streamed_answer_earns_concurrency_before_its_run_ends(shared, place, tmp_path):
+    service = Service(seconds=0, content_type="text/event-stream; charset=utf-8")
+    with service.running() as host:
+        arguments = [host, str(tmp_path / "end")]
+        results = [shared.client.send_task(f"{place}.stream", arguments) for _ in range(2 * cpu_count() + 1)]
+        wait_until(lambda: service.calls == len(results), 50)  # without it, that would take a minute
+        (tmp_path / "end").touch()
+        assert [each.get(60) for each in results] == [None] * len(results)
+
+
+def test_doctor_suggests_a_breaker_for_a_service_that_is_down(shared):
+    with Service(capacity=0).running() as host:
+        assert not any(shared.run("green.notify", host, count=25))
+    findings = json.loads(shared.command("doctor", "--json").stdout)["findings"]
+    (finding,) = (each for each in findings if each["subject"] == host and each["kind"] == "service_down")
+    assert finding["fix"].endswith("[limit green.notify]\npause_after = 5 failures in 1m")
+
+
+@pytest.mark.parametrize(
+    ("place", "arguments"),
+    [
+        ("green", []),
+        *(pytest.param(*each, marks=pytest.mark.full) for each in [("child", []), ("green", ["-P", "eventlet"])]),
+    ],
+)
+def test_min_concurrency_runs_without_any_success_and_overrides_the_project(shop, place, arguments):
+    shop.environ["WORKER_CONCURRENCY"] = "1"
+    count = cpu_count() + 9
+    service = Service(seconds=100)
+    with service.running() as host, shop.worker("--min-concurrency", str(count), *arguments):
+        for _ in range(2 * count):
+            shop.client.send_task(f"{place}.notify", [host])
+        wait_until(lambda: service.serving >= count)
+        row = shop.inspect("concurrency")[f"{place}.notify"]
+        assert row["running"] == row["limit"] == count
+
+
+@pytest.mark.parametrize("place", ["green", pytest.param("child", marks=pytest.mark.full)])
+def test_a_proven_concurrency_outlasts_a_restart_and_is_shared_with_a_new_node(shop, place, tmp_path):
+    task = f"{place}.notify"
+
+    def first_limit(name):
+        """Return the limit of a new worker while its first task runs."""
+        service = Service(seconds=100)
+        with service.running() as host:
+            shop.client.send_task(task, [host], queue=name)
+            wait_until(lambda: service.serving)
+            node = f"{name}@{socket.gethostname()}"
+            (reply,) = shop.client.control.broadcast("concurrency", destination=[node], reply=True, timeout=30)
+        return reply[node][task]["limit"]
+
+    with Service(seconds=1.5).running() as host, shop.worker() as worker:
+        assert all(shop.run(task, host, count=11 * cpu_count()))
+        assert worker.stop() == 0
+    with shop.worker("-Q", "restarted", name="restarted"):
+        restarted = first_limit("restarted")
+        with shop.worker("-Q", "new", "-l", "debug", name="new", worker={"state_directory": tmp_path / "new"}) as new:
+            new.wait_for_line("Synced with restarted@")
+            assert cpu_count() < first_limit("new") == restarted // 2
 
 
 @places

@@ -24,7 +24,7 @@ MB = 1 << 20
 class Backlog:
     """``bodies`` are the tasks by name. ``waiting`` has the names that have a backlog, and ``memory`` is in bytes."""
 
-    def __init__(self, seed=0, workers=1, budget=10_000 * MB, limited=(), **bodies):
+    def __init__(self, seed=0, workers=1, budget=10_000 * MB, limited=(), clock_offset=0.0, **bodies):
         self.now = 0.0
         self.dice = random.Random(seed)
         self.memory = self.peak_memory = 100 * MB
@@ -35,6 +35,7 @@ class Backlog:
         self._events = []
         self._order = itertools.count()
         options = {"memory_budget": budget, "has_max_running": limited.__contains__, "log": self.lines.append}
+        options["clock_offset"] = clock_offset
         self.workers = [Worker(self, ConcurrencyPolicy(floor=FLOOR, **options)) for _ in range(workers)]
         self.policy = self.workers[0].policy
         for number, worker in enumerate(self.workers):
@@ -75,6 +76,7 @@ class Worker:
         self.policy = policy
         self.tasks = {}
         self.runs = set()
+        self._started_at = {}
         self._is_busy = False
 
     def start(self):
@@ -94,15 +96,22 @@ class Worker:
         if not self._is_busy:
             self._start_one()
 
+    def _may_start(self, task):
+        now = self.backlog.now
+        paused = task.paused_service(now)
+        if paused is not None:
+            return paused.quota.is_sample_due(self._started_at[task], now)
+        return not task.is_at_limit(now)
+
     def _start_one(self):
         backlog = self.backlog
         waiting = (task for task in self.tasks.values() if task.name in backlog.waiting)
-        task = next((task for task in waiting if not task.is_at_limit(backlog.now)), None)
+        task = next((task for task in waiting if self._may_start(task)), None)
         self._is_busy = task is not None
         if task is not None:
             self.tasks[task.name] = self.tasks.pop(task.name)  # the names take turns
             task.running += 1
-            self.policy.on_started(task, backlog.now)
+            self._started_at[task] = backlog.now
             backlog.later(START_COST, self._start_one)
             Run(self, task).step()
 
@@ -116,6 +125,7 @@ class Run:
         self.verdict = Verdict.SUCCESS
         self._worker = worker
         self._running_at_start = task.running
+        self._number = worker.policy.on_started(task, self.started_at)
         self._observed = None
         self._body = worker.backlog.bodies[task.name](self)
         worker.runs.add(self)
@@ -136,7 +146,7 @@ class Run:
         if self.task.limit.is_capped_by_memory:
             policy.on_memory_measured(self.backlog.memory, now, self.task)
         ending = self.task, self._observed, self.verdict, self.started_at, now
-        policy.on_ended(*ending, running_at_start=self._running_at_start)
+        policy.on_ended(*ending, running_at_start=self._running_at_start, number=self._number)
         self.task.running -= 1
         self.backlog.ended.append((now, self.task.name, is_done))
         self._worker.runs.remove(self)

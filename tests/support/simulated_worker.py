@@ -251,6 +251,8 @@ class InlineClient(LimitClient):
 class Worker:
     """Also stands in for the settler, the consumer and Django's pool. Its tasks are acked early."""
 
+    baseline = 2
+
     def __init__(self, world: World, reasons, *, slots: int = 1_000, rate: str = "2/s", permits: int = 2) -> None:
         self.world, self.reasons = world, reasons
         clock, timer = world.clock, world.timer
@@ -275,6 +277,7 @@ class Worker:
             gates=gates,
             statistics=self.statistics,
             order=QueueOrder(),
+            baseline=self.baseline,
             make_pacer=lambda start: LoopPacer(start, self.pool, clock, self.idle_calls.append, lambda: 0),
             reason_to_skip=executor.reason_to_skip,
             divert=self.divert,
@@ -312,7 +315,7 @@ class Worker:
     def _make_parts(self) -> SimpleNamespace:
         settings = SimpleNamespace(
             worker=SimpleNamespace(
-                disable_prefetch=False, has_auto_concurrency=self.pool.size > 2, prefetch_multiplier=2
+                disable_prefetch=False, has_auto_concurrency=self.pool.size > self.baseline, prefetch_multiplier=2
             ),
             broker=SimpleNamespace(url=["redis://" if self.world.can_release else "amqp://"]),
             origin=lambda section, key: SimpleNamespace(is_default=True),
@@ -353,7 +356,7 @@ class Worker:
         yield PoisonDetector(
             log, world.timer, 3, self.resume, run_in_slot=lambda job: self.pool.submit(lambda _: job())
         )
-        yield ConcurrencyGate(self.statistics, partial(self.ledger.at, Stage.RUNNING))
+        yield ConcurrencyGate(self.statistics, partial(self.ledger.at, Stage.RUNNING), self.bring_forward)
         self.database = DatabaseGate(self.statistics, world.clock, self.wake, takes_turns=False)
         self.database.guard(self)
         yield self.database
@@ -431,6 +434,9 @@ class Worker:
 
     def divert(self, request: Request, answer) -> None:
         self.dispatcher.divert(request, answer)
+
+    def bring_forward(self, stats, choose) -> Request:
+        return self.scheduler.bring_forward(stats, choose)
 
     def wake(self) -> None:
         self.scheduler.wake()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 
@@ -10,28 +11,38 @@ from greenworker.execution.subprocesses import count_computing
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import Statistics, TaskStats
-from greenworker.scheduling.waits import LIMIT, LOOP, MEMORY
+from greenworker.scheduling.waits import EXPECTED_MEMORY, LIMIT, LOOP, MEMORY, QUOTA
 
 BACKLOG_INTERVAL = 0.2  # seconds between looks at the running tasks of a name that is at its limit
 PEAK_DIVISOR = 16  # a batch exceeds a name's highest concurrency so far by one task, plus that part
+SAMPLE_POSITIONS = (1.0, 0.5, 0.0, 1.0, 0.25, 0.75)  # in the line of a paused name, where 1 is its newest request
+
+BringForward = Callable[[TaskStats, Callable[[list[Request]], Request]], Request]  # see Scheduler
 
 
 class ConcurrencyGate(Gate):
     """Holds the tasks of a name that is at one of its limits. ``adaptive/`` has the rules that set those."""
 
-    def __init__(self, statistics: Statistics, running: Callable[[], Sequence[Request]]) -> None:
+    def __init__(
+        self, statistics: Statistics, running: Callable[[], Sequence[Request]], bring_forward: BringForward
+    ) -> None:
         self._statistics = statistics
         self._running = running
+        self._bring_forward = bring_forward
         self._review_at = 0.0  # monotonic
+        self._samples: dict[TaskStats, Request] = {}  # the requests that may start during a pause
+        self._positions = itertools.cycle(SAMPLE_POSITIONS)
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         task = stats.task
         limit = task.limit
         if limit is None:
             return None
-        if task.running + stats.asking >= limit.limit:
-            return MEMORY if limit.is_capped_by_memory else LIMIT
-        if task.full_service(batch.now) is not None:
+        if task.services and task.paused_service(batch.now) and request is not self._samples.get(stats):
+            return QUOTA
+        if task.running + stats.asking >= limit.memory_cap:
+            return MEMORY if self._statistics.policy.memory.is_full else EXPECTED_MEMORY
+        if task.is_at_limit(batch.now, stats.asking):
             return LIMIT
         if task.running > stats.peak + stats.peak // PEAK_DIVISOR:
             return LOOP  # a server that refuses the first of a large batch would refuse the rest too
@@ -45,11 +56,12 @@ class ConcurrencyGate(Gate):
         """Tell the policy about the names that wait for their limits, so that it can raise them."""
         statistics = self._statistics
         wanted = [stats for stats in statistics.by_name.values() if stats.waiting or statistics.is_prefetch_full]
-        held = [stats.task for stats in wanted if stats.task.is_at_limit(now)]
-        if not held:
+        if not wanted:
             return
         statistics.memory.check(now)
-        if now < self._review_at:
+        self._pick_samples([stats for stats in wanted if stats.waiting], now)
+        held = [stats.task for stats in wanted if stats.task.is_at_limit(now)]
+        if not held or now < self._review_at:
             return
         self._review_at = now + BACKLOG_INTERVAL
         running = defaultdict(list)
@@ -58,3 +70,18 @@ class ConcurrencyGate(Gate):
         for task in held:
             ages = [now - request.started_at for request in running[task.name]]
             statistics.policy.on_backlog(task, now, ages, count_computing(running[task.name]))
+
+    def _pick_samples(self, waiting: Sequence[TaskStats], now: float) -> None:
+        """Let one task of each paused name start, if that is due."""
+        self._samples = {stats: each for stats, each in self._samples.items() if each.line or stats.asking}
+        for stats in waiting:
+            service = stats.task.paused_service(now)
+            is_due = service is not None and service.quota.is_sample_due(stats.started_at, now)
+            if is_due and stats not in self._samples:
+                self._samples[stats] = self._bring_forward(stats, self._choose_sample)
+
+    def _choose_sample(self, requests: list[Request]) -> Request:
+        """The oldest may all belong to the refused customer, and one that has been retried may have no retry left."""
+        fewest = min(request.message.retries for request in requests)
+        candidates = [request for request in requests if request.message.retries == fewest]
+        return candidates[round(next(self._positions) * (len(candidates) - 1))]

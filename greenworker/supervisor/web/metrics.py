@@ -156,7 +156,7 @@ METRICS = (
         "gauge",
         "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, growing (steadily, for "
         "a minute or two), behind (it needs over ten minutes to drain) and late (a task has waited over five minutes). "
-        "Others include stuck, failing, refused_calls, overdue, no_beat and memory.",
+        "Others include stuck, failing, refused_calls, service_down, overdue, no_beat and memory.",
         ("kind", "subject"),
         _findings,
     ),
@@ -199,7 +199,7 @@ METRICS = (
         "greenworker_task_concurrency_info",
         "gauge",
         "Always 1. The cause label says what has set the task name's concurrency limit: backlog, maximum, service, "
-        "mail, memory, slower, failures, probe, unrelated_failures or subprocesses.",
+        "refusals, mail, memory, slower, failures, probe, unrelated_failures or subprocesses.",
         ("task", "cause"),
         lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
     ),

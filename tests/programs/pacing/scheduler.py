@@ -59,7 +59,10 @@ class Bench:
         self.scheduler = Scheduler(
             pool=self.pool,
             perform=self.perform,
-            gates=[ConcurrencyGate(self.statistics, lambda: [run.subject for run in self.pool.runs()]), self.database],
+            gates=[
+                ConcurrencyGate(self.statistics, lambda: [run.subject for run in self.pool.runs()], None),
+                self.database,
+            ],
             statistics=self.statistics,
             order=QueueOrder(),
             make_pacer=partial(

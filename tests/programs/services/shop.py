@@ -11,6 +11,7 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 import requests
 from celery import Celery
@@ -21,6 +22,7 @@ if dsn := os.environ.get("SINK_DSN"):
     sentry_sdk.init(dsn, traces_sample_rate=1.0, send_client_reports=False, server_name="test")
 
 app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+app.conf.worker_concurrency = int(os.environ.get("WORKER_CONCURRENCY", "0")) or None
 logger = logging.getLogger("shop")
 logger.propagate = False
 logger.addHandler(logging.NullHandler())
@@ -79,6 +81,17 @@ def notify(self, host):
     return requests.post(f"http://{host}/", timeout=20).ok
 
 
+def ask(self, host, token):
+    return requests.post(f"http://{host}/", headers={"Authorization": f"Bearer {token}"}, timeout=20).ok
+
+
+def stream(self, host, until):
+    """Take until the file ``until`` exists to read an answer."""
+    notify(self, host)
+    while not Path(until).exists():
+        time.sleep(0.05)
+
+
 def sync(self, host):
     if not notify(self, host):
         raise self.retry(countdown=0.5, max_retries=3)
@@ -109,6 +122,8 @@ def convert(self):
 
 
 ALIASES = {"newsletter": mail, "alert": notify, **{f"swallow_{how}": swallow for how in ("log", "retry", "cancel")}}
-for name, body in ({each.__name__: each for each in (fetch, notify, sync, mail, convert)} | ALIASES).items():
+for name, body in (
+    {each.__name__: each for each in (fetch, notify, ask, stream, sync, mail, convert)} | ALIASES
+).items():
     for place in "green", "child":
         app.task(name=f"{place}.{name}", bind=True)(body)

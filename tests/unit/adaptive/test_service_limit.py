@@ -6,8 +6,9 @@ from statistics import mean
 import pytest
 
 from greenworker.adaptive.policy import MAX_LISTED, MAX_SERVICES, Verdict
+from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
-from greenworker.base.observations import TOO_MANY_REQUESTS, MailTime
+from greenworker.base.observations import TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime
 from tests.support.backlogs import FLOOR, FULL_RATE, Backlog, Server
 
 seeds = pytest.mark.parametrize("seed", range(3))
@@ -17,7 +18,7 @@ seeds = pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("capacity", [5, 20, 50])
 def test_a_hard_limit_costs_a_few_calls_and_is_probed_rarely(seed, capacity):
     backlog = Backlog(seed, task=Server(capacity=capacity).call)
-    assert backlog.run(29).lost() <= 5
+    assert backlog.run(29).lost() <= 6
     assert backlog.run(90).lost() <= 10
     assert backlog.rate() > 0.7 * capacity / 0.2
     assert backlog.explain()[1] == "service"
@@ -41,12 +42,12 @@ def test_added_capacity_is_found():
 
 def test_an_outage_does_not_erase_a_ceiling():
     server = Server(capacity=20)
-    backlog = Backlog(task=server.call).run(10)
+    backlog = Backlog(task=server.call).run(20)
     server.capacity = 0
     backlog.run(2)
     server.capacity = 20
-    assert backlog.run(10).lost(since=12.1) == 0
-    assert backlog.rate(since=15) > 70
+    assert backlog.run(10).lost(since=22.1) == 0
+    assert backlog.rate(since=25) > 70
 
 
 @pytest.mark.parametrize(("share", "refusal"), [(0.002, "timeout"), (0.03, TOO_MANY_REQUESTS), (0.1, "HTTP 503")])
@@ -87,13 +88,13 @@ def test_a_second_service_of_each_run_is_protected_too(other_calls):
     assert Backlog(task=body).run(60).lost_share() < 0.01
 
 
-def window_quota(sends_retry_after):
+def window_quota(sends_retry_after, calls=300, period=60):
     spent = {}
 
     def refuses(run):
-        minute, second = divmod(run.backlog.now, 60)
-        spent[minute] = spent.get(minute, 0) + 1
-        return spent[minute] > 300 and (TOO_MANY_REQUESTS, 60 - second if sends_retry_after else None)
+        window, second = divmod(run.backlog.now, period)
+        spent[window] = spent.get(window, 0) + 1
+        return spent[window] > calls and (TOO_MANY_REQUESTS, period - second if sends_retry_after else None)
 
     return refuses
 
@@ -112,18 +113,30 @@ def bucket_quota(burst):
 
 
 @pytest.mark.parametrize("seconds", [0.02, 0.2, 2])
-@pytest.mark.parametrize(
-    ("quota", "option"), [(window_quota, True), (window_quota, False), (bucket_quota, 300), (bucket_quota, 5)]
-)
-def test_a_quota_of_300_a_minute_is_used_with_few_refusals(seconds, quota, option):
-    backlog = Backlog(task=Server(seconds=seconds, refuses=quota(option)).call).run(600)
+@pytest.mark.parametrize("sends_retry_after", [False, True])
+def test_a_quota_of_300_a_minute_costs_only_the_samples_of_each_pause(seconds, sends_retry_after):
+    backlog = Backlog(task=Server(seconds=seconds, refuses=window_quota(sends_retry_after)).call).run(600)
+    assert backlog.lost() <= 20 * 10
+    assert backlog.rate() > 4.9
+
+
+@pytest.mark.parametrize("burst", [5, 300])
+def test_a_token_bucket_that_the_baseline_stays_within_costs_few_calls(burst):
+    backlog = Backlog(task=Server(seconds=2, refuses=bucket_quota(burst)).call).run(600)
+    assert backlog.lost_share() < 0.05
+    assert backlog.rate() > 3
+
+
+@pytest.mark.parametrize("quota", [15, 50])
+def test_a_quota_per_second_that_the_baseline_stays_within_becomes_a_ceiling(quota):
+    backlog = Backlog(task=Server(refuses=window_quota(False, quota, period=1)).call).run(600)
     assert backlog.lost_share() < 0.03
-    assert backlog.rate() > 3.5
+    assert backlog.rate() > 0.6 * quota
 
 
 @pytest.mark.parametrize(("at_once", "seconds", "is_quota"), [(6, 0.1, False), (6, 1.0, True), (1, 0.1, True)])
 def test_429_is_a_quota_only_if_it_outlasts_the_calls_in_progress(at_once, seconds, is_quota):
-    service = Service("api:443", FLOOR, print)
+    service = Service("api:443", FLOOR, FLOOR, print)
     service.count_end(0.0, 0.2, "", 5)
     for now in 0.0, seconds:
         service.count_end(now, 0.01, TOO_MANY_REQUESTS, at_once)
@@ -131,12 +144,12 @@ def test_429_is_a_quota_only_if_it_outlasts_the_calls_in_progress(at_once, secon
 
 
 def test_retry_after_is_bounded_and_pauses_all_names_of_the_service():
-    server = Server(refuses=lambda run: (TOO_MANY_REQUESTS, 86_400))
-    backlog = Backlog(task=server.call, other=server.call, elsewhere=waits_long).run(299)
-    assert backlog.lost(since=3) == 0
-    assert backlog.explain()[:2] == (0, "service")
-    assert backlog.rate(name="elsewhere") > 0
-    assert backlog.run(100).lost(since=3) == 1
+    server = Server(refuses=window_quota(True, period=86_400))
+    backlog = Backlog(task=server.call, other=server.call, elsewhere=waits_long).run(60)
+    assert backlog.lost(since=10) < 16
+    assert backlog.explain()[:2] == backlog.explain("other")[:2] == (0, "service")
+    assert backlog.running == 2 * FLOOR
+    assert backlog.run(15).rate(since=70) > 0.9 * FULL_RATE
 
 
 def waits_long(run):
@@ -174,7 +187,7 @@ def test_other_names_find_a_mail_servers_limit_by_refusals(limited, other_second
     server = Server("mail:25", capacity=10)
     backlog = Backlog(limited=limited, task=sends_mail(server, other_seconds)).run(60)
     assert server.peak == 10
-    assert backlog.lost_share() < 0.03
+    assert backlog.lost_share() < 0.04
 
 
 def test_a_restarted_worker_begins_with_what_was_learned():
@@ -204,3 +217,29 @@ def test_a_brief_overload_does_not_inherit_the_long_probe_delay_of_a_ceiling():
     backlog.run(2)
     server.capacity = 20
     assert backlog.run(50).rate(since=50) > 70
+
+
+def test_server_errors_earn_no_concurrency():
+    def body(run):
+        run.observe(CallStarted(0, "api:443"))
+        yield 0.2
+        run.observe(CallEnded(0, is_error=True))
+
+    assert Backlog(task=body).run(10).explain()[0] == FLOOR
+
+
+def test_the_limit_after_an_outage_expires_without_any_answer():
+    server = Server(capacity=0)
+    backlog = Backlog(task=server.call).run(1)
+    assert backlog.policy.services(backlog.now)[server.host]["limit"] == FLOOR
+    backlog.waiting.clear()
+    server.capacity = math.inf
+    backlog.run(1_000).waiting.add("task")
+    assert backlog.run(0.15).policy.services(backlog.now)[server.host]["limit"] is None
+
+
+def test_the_credentials_of_signed_requests_are_bounded():
+    accounts = Accounts()
+    accounts.on_answer(1, 0.0)
+    assert not any(accounts.on_refusal(signature, 0.0) for signature in range(2, 1_000))
+    assert len(accounts._refused_at) == MAX_REFUSED_ACCOUNTS

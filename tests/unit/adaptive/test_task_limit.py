@@ -51,7 +51,7 @@ def test_overdue_runs_admit_only_one_more_every_30_seconds():
     assert backlog.run(120).running in {hung + 3, hung + 4}
 
 
-def test_an_unused_limit_falls_back():
+def test_short_runs_wait_for_one_success_after_a_lull():
     backlog = Backlog(task=waits(0.2)).run(5)
     backlog.waiting.clear()
     backlog.run(20).waiting.add("task")
@@ -119,7 +119,7 @@ def test_failures_keep_the_limit_below_an_unobserved_capacity(seed, capacity):
     backlog = Backlog(seed, task=Server(capacity=capacity).call_unobserved).run(90)
     assert backlog.lost_share() < 0.01
     assert backlog.rate() > 0.6 * capacity / 0.2
-    assert ["lowered" in line for line in backlog.lines[:3]] == [True, False, True]
+    assert ["lowered" in line for line in backlog.lines] == [True]
 
 
 def fails(chance, seconds=0.2, swallowed=None):
@@ -193,3 +193,32 @@ def test_memory_that_python_keeps_does_not_throttle_for_ever():
     backlog.memory = 900 * MB
     assert backlog.run(10).running < 40
     assert backlog.run(40).rate(since=48) > 0.9 * FULL_RATE
+
+
+@pytest.mark.parametrize("body", [holds(30), holds(30, after=1)], ids=["at once", "late"])
+def test_a_proven_concurrency_obeys_the_budget_when_a_deploy_has_made_tasks_larger(body):
+    proof = Backlog(task=waits(2)).run(20).policy.proofs()["task"]
+    backlog = Backlog(budget=700 * MB, task=body)
+    backlog.policy.on_memory_measured(backlog.memory, 0.0)
+    backlog.policy.restore_proof("task", proof)
+    assert FLOOR < backlog.run(0.5).running < proof.concurrency
+    assert backlog.run(60).peak_memory < 770 * MB
+
+
+def test_names_that_have_each_filled_the_budget_alone_share_it_after_a_lull():
+    body = holds(30, after=1)
+    backlog = Backlog(budget=700 * MB, task=body, other=body)
+    for names in ["task"], [], ["other"], [], ["task", "other"]:
+        backlog.waiting = set(names)
+        backlog.run(40)
+    assert backlog.peak_memory < 770 * MB
+
+
+def test_memory_that_is_kept_from_a_burst_does_not_slow_the_next_one():
+    backlog = Backlog(budget=700 * MB, task=waits(2)).run(15)
+    backlog.memory += 100 * MB
+    for _ in range(5):  # a trickle
+        backlog.waiting.clear()
+        backlog.run(5).waiting.add("task")
+        backlog.workers[0].wake()
+    assert backlog.run(1).running > 100

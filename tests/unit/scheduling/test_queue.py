@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.adaptive.services import TaskState
+from greenworker.adaptive.task_state import TaskState
 from greenworker.scheduling.queue import QueueOrder, WaitingQueue
 from greenworker.scheduling.stats import TaskStats
 from tests.support.execution import make_app, make_request
