@@ -2,7 +2,7 @@
 
 rate_limit  = 100/s | 10/m | 1/h | 10/m per argument account (with a key only in [limit PATTERN])
 pause_after = 20 failures in 1m | 20 failures in 1m per header host
-max_running = 5 | 2 per header tenant | 2 per argument customer
+max_running = 5 | 2 per header tenant | 2 per argument customer | 2 per argument order.customer
 unique      = by args for 1h | by argument order for 10m
 """
 
@@ -37,8 +37,8 @@ _DIGEST_LENGTH = 20  # hex digits: 80 bits, so that keys never collide by chance
 class LimitKey:
     """Calls of a task share a limit if their key is equal: a header, an argument, all arguments, or just the task.
 
-    ``kind`` is "header", "argument", "args" or "task". ``name`` is the header's or argument's name. ``signature`` is
-    the signature of the task's function.
+    ``kind`` is "header", "argument", "args" or "task". ``name`` is the header's or argument's name, the latter
+    perhaps with fields, as in ``order.customer``. ``signature`` is the signature of the task's function.
     """
 
     kind: str
@@ -51,7 +51,10 @@ class LimitKey:
         All calls that lack the header or argument share one digest. Raises EncodeError for values that are not
         JSON-serializable.
         """
-        value = self.value(args, kwargs, headers)
+        return self.digest(task, self.value(args, kwargs, headers))
+
+    def digest(self, task: str, value: Any) -> str:
+        """Like ``of``, for the calls whose key has this value."""
         try:
             text = dumps([task, self.name, value], sort_keys=True, cls=AdvisingEncoder)  # type: ignore[no-untyped-call]
         except (TypeError, ValueError) as exc:
@@ -68,7 +71,7 @@ class LimitKey:
             case "header":
                 return headers.get(self.name)
             case "argument":
-                return self._arguments(args, kwargs).get(self.name)
+                return _field(self._arguments(args, kwargs), self.name)
             case "args":
                 return self._arguments(args, kwargs)
         return None
@@ -158,10 +161,23 @@ def check_scope(where: str, scope: str) -> None:
         raise ValueError(f'{where}: expected "worker" or "cluster", got {scope!r}')
 
 
+def _field(value: Any, path: str) -> Any:
+    """Follow a dotted path through dicts and objects. Return None if a part of it is missing."""
+    for name in path.split("."):
+        if isinstance(value, Mapping):
+            value = value.get(name)
+        else:
+            value = getattr(value, name, None)
+    return value
+
+
 def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> LimitKey:
     signature = signature_of(function) if kind in {"argument", "args"} else inspect.Signature()
-    if kind == "argument" and name not in signature.parameters:
-        near = close_matches(name, signature.parameters)
+    argument, *fields = name.split(".")
+    if kind == "argument" and not all(fields):
+        raise ValueError(f"{where}: expected an argument or its field, such as order.customer, got {name!r}")
+    if kind == "argument" and argument not in signature.parameters:
+        near = close_matches(argument, signature.parameters)
         hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(signature.parameters) or 'none'}"
-        raise ValueError(f"{where}: the function has no argument {name!r}; {hint}")
+        raise ValueError(f"{where}: the function has no argument {argument!r}; {hint}")
     return LimitKey(kind, name, signature)

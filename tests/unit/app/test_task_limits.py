@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -142,3 +143,13 @@ def test_invalid_limit_section_is_reported_with_location(line: str, tmp_path: Pa
     file.write_text(f"[limit shop.*]\n{line}\n")
     with pytest.raises(SettingsError, match=r"shop\.ini:2: bad value .* for \[limit shop\.\*\] .*: expected"):
         load_settings(config_files=[file], environ={})
+
+
+def test_key_may_be_a_field_of_an_argument() -> None:
+    found = parse_max_running("task shop.ship", "2 per argument order.customer.id", ship).key
+    orders = [{"customer": {"id": 7}}, SimpleNamespace(customer={"id": 8}), {"customer": None}, {}, 5]
+    assert [found.value([order], {}, {}) for order in orders] == [7, 8, None, None, None]
+    with pytest.raises(ValueError, match="no argument 'ordre'; did you mean 'order'"):
+        parse_max_running("task shop.ship", "2 per argument ordre.customer", ship)
+    with pytest.raises(ValueError, match="expected an argument or its field"):
+        parse_max_running("task shop.ship", "2 per argument order.", ship)
