@@ -136,7 +136,7 @@ _ROWS = (
         installer="mysql:install",
         change="mysqlclient's queries wait in native threads.",
         loss=BLOCKS,
-        tested=Versions("mysqlclient", "2.2", "2.2"),
+        tested=Versions("mysqlclient", "2.1", "2.2"),
     ),
     Integration(
         name="sqlite",
@@ -153,7 +153,7 @@ _ROWS = (
         installer="grpc:install",
         change="grpcio's gevent mode is turned on, and `grpc.aio` raises an error instead of hanging.",
         loss=BLOCKS,
-        tested=Versions("grpcio", "1.62", "1"),
+        tested=Versions("grpcio", "1.62", "1.86"),
         private_names=("grpc._cython.cygrpc:AioChannel", "grpc._cython.cygrpc:AioServer"),
     ),
     Integration(

@@ -77,7 +77,7 @@ class Project:
                 "Traceback",
                 "Incompatible with green threads",
                 "NOT LOOPBACK",
-                "not observed",
+                "Cannot adapt",
                 "Cannot observe",
             ):
                 assert complaint not in worker.output

@@ -8,10 +8,13 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import redis
 
+from greenworker.integrations.catalog import INTEGRATIONS
 from tests.conftest import skip_or_fail
 from tests.support.celery_versions import install
 from tests.support.greenproc import ROOT, green_pools, run_patched
@@ -49,12 +52,14 @@ def test_sqlite3_waits_for_a_lock_in_the_hub(pool: str, more: str, tmp_path: Pat
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 def test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once(pool: str, redis_url: str) -> None:
     warnings = run_patched(pool, load_program("libraries/with_pools"), redis_url).splitlines()
-    assert [re.findall(r"(\w+Pool) of 2 .* raise .*(pool_size|max_connections)", line) for line in warnings] == [
+    expected = [
         [("QueuePool", "pool_size")],
         [("ConnectionPool", "max_connections")],
         [("BlockingConnectionPool", "max_connections")],
-        [("ConnectionPool", "max_connections")],
     ]
+    if redis.VERSION >= (5, 1):  # the asyncio pool of older versions has no method for the warning to wrap
+        expected.append([("ConnectionPool", "max_connections")])
+    assert [re.findall(r"(\w+Pool) of 2 .* raise .*(pool_size|max_connections)", line) for line in warnings] == expected
 
 
 def test_unrelated_module_with_driver_name_still_imports(tmp_path: Path) -> None:
@@ -66,8 +71,16 @@ def test_unrelated_module_with_driver_name_still_imports(tmp_path: Path) -> None
 @pytest.mark.full
 @pytest.mark.parametrize("more", ["", "again"])
 def test_grpcio(more: str) -> None:
-    folder = install("grpcio", ["grpcio"], timeout=300.0)
-    run_patched("gevent", load_program("libraries/with_grpcio"), more, env={"PYTHONPATH": str(folder)})
+    env = {}
+    if find_spec("grpc") is None:  # test_library_versions.py brings its own
+        env["PYTHONPATH"] = str(install("grpcio", ["grpcio"], timeout=300.0))
+    run_patched("gevent", load_program("libraries/with_grpcio"), more, env=env)
+
+
+def conda_install(prefix: Path, *packages: str) -> None:
+    if not (prefix / "conda-meta").exists():
+        create = ["micromamba", "create", "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]
+        subprocess.run([*create, *packages], check=True, timeout=600)
 
 
 @pytest.fixture(scope="module")
@@ -77,9 +90,7 @@ def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path
         pytest.skip("needs micromamba")
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     prefix, folder = ROOT / ".cache" / f"mysql-{version}", tmp_path_factory.mktemp("mysql")
-    if not (prefix / "conda-meta").exists():
-        create = ["micromamba", "create", "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]
-        subprocess.run([*create, f"python={version}", "mysqlclient", "mysql-server"], check=True, timeout=600)
+    conda_install(prefix, f"python={version}", "mysqlclient", "mysql-server")
     command = [str(prefix / "bin/mysqld"), "--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/data"]
     subprocess.run([*command, "--initialize-insecure"], check=True, timeout=120)
     with subprocess.Popen([*command, "--skip-networking", "--mysqlx=0", f"--socket={folder}/socket"]) as process:
@@ -97,3 +108,14 @@ def test_mysqlclient(mysql: tuple[Path, Path], pool: str, program: str) -> None:
     env = {"LD_PRELOAD": str(mysql[0].parents[1] / "libstdc++.so.6")}  # greenlet would load the system's older one
     env["PYTHONPATH"] = str(install("django-mysql", ["--no-deps", "django-mysql"]))
     run_patched(pool, load_program(f"libraries/{program}"), *map(str, mysql), env=env)
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="old releases support only the oldest Python")
+def test_oldest_mysqlclient(mysql: tuple[Path, Path]) -> None:
+    oldest = INTEGRATIONS["mysql"].tested.oldest
+    prefix = ROOT / ".cache" / f"mysqlclient-{oldest}"
+    conda_install(prefix, "python=3.11", f"mysqlclient={oldest}")
+    env = {"LD_PRELOAD": str(prefix / "lib/libstdc++.so.6")}
+    packages = prefix / "lib/python3.11/site-packages"
+    run_patched("gevent", load_program("libraries/with_mysqlclient"), str(packages), str(mysql[1]), env=env)

@@ -85,13 +85,10 @@ def test_answers_are_classified_and_accounts_told_apart(run, client, url):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("packages", "clients"), [(SDKS, SDKS), (["urllib3==1.26.*"], ["requests"])], ids=["sdks", "old"]
-)
-def test_other_packages(open_scene, url, packages, clients):
-    folder = install(f"callers-{clients[0]}", ["--no-compile", *packages], timeout=300.0)
+def test_sdks(open_scene, url):
+    folder = install("sdks", ["--no-compile", *SDKS], timeout=300.0)
     with callers(open_scene, PYTHONPATH=os.fspath(folder)) as run:
-        for client in clients:
+        for client in SDKS:
             check_client(run, client, url)
 
 

@@ -3,7 +3,7 @@ import logging
 import sys
 import time
 
-import redis
+import redis.asyncio
 import sqlalchemy
 
 from greenworker.integrations import pools
@@ -22,7 +22,8 @@ def sql_pool(timeout):
 
 def redis_pool(kind, **options):
     pool = kind.from_url(URL, max_connections=2, **options)
-    return lambda: pool.get_connection(), pool.release
+    command = ["PING"] if redis.VERSION < (5, 3) else []
+    return lambda: pool.get_connection(*command), pool.release
 
 
 def all_pools(timeout):
@@ -57,7 +58,7 @@ for take, _ in all_pools(0.01):
 async def too_many():
     client = redis.asyncio.Redis.from_url(URL, max_connections=2)
     await asyncio.gather(*(client.ping() for _ in range(5)), return_exceptions=True)
-    await client.aclose()
+    await client.connection_pool.disconnect()
 
 
 asyncio.run(too_many())

@@ -1,0 +1,81 @@
+"""Runs the tests of each integration on the oldest supported version of its library, and on its newest release."""
+
+import site
+import subprocess
+import sys
+import venv
+
+import pytest
+
+from greenworker.integrations.catalog import INTEGRATIONS
+from tests.support.celery_versions import install
+from tests.support.worker import REPOSITORY
+
+CALLS = "integration/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
+REFUSALS = "integration/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
+DRIVERS = "integration/test_database_drivers.py"
+POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once[gevent]"
+HABITS = "integration/test_prefork_habits.py"
+LOOPS = "unit/green/aio/test_event_loops.py"
+SESSIONS = "integration/test_database_sessions.py"
+TESTS = {
+    "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
+    "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
+    "django": [
+        f"{SESSIONS}::test_threads_do_not_deadlock_with_their_task[psycopg]",
+        f"{SESSIONS}::test_a_soft_limit_commits_the_transaction_or_raises[psycopg]",
+        f"{SESSIONS}::test_tasks_wait_when_the_server_refuses_connections",
+        "integration/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
+    ],
+    "grpcio": [f"{DRIVERS}::test_grpcio[]"],
+    "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],
+    "httpx2": [f"{CALLS}[httpx2]"],
+    "psycopg[binary]": [f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]"],
+    "psycopg2-binary": [f"{DRIVERS}::test_psycopg2[features-gevent]", f"{DRIVERS}::test_psycopg2[timeouts-gevent]"],
+    "redis": [POOLS],
+    "sqlalchemy": [
+        POOLS,
+        f"{HABITS}::test_no_green_task_fails",
+        "unit/green/test_process_globals.py::test_extra_connections_for_nested_sessions_are_bounded[gevent]",
+    ],
+    "trio": [f"{LOOPS}::test_trio_run_raises_and_suggests_threads_pool[gevent]"],
+    "urllib3": [f"{CALLS}[requests]", f"{REFUSALS}[requests-green]"],
+    "uvloop": [f"{LOOPS}::test_uvloop_run_yields_to_other_green_threads[gevent]"],
+}
+# test_database_drivers.py has both versions of mysqlclient, which has no wheels. test_agents.py has one of each agent.
+TESTED_ELSEWHERE = {"mysqlclient", "ddtrace", "newrelic", "opentelemetry-instrumentation"}
+
+
+def test_every_library_has_tests():
+    assert {row.tested.package for row in INTEGRATIONS.values() if row.tested} == TESTS.keys() | TESTED_ELSEWHERE
+
+
+def python_with(packages, folder):
+    """Return an interpreter that prefers ``packages`` to those installed here. Tests replace a worker's PYTHONPATH."""
+    venv.create(folder, symlinks=True)
+    (own,) = folder.glob("lib/*/site-packages")
+    (own / "packages.pth").write_text(f"{packages}\nimport site; site.addsitedir({site.getsitepackages()[0]!r})\n")
+    return folder / "bin/python"
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("age", ["oldest", "newest"])
+@pytest.mark.parametrize("package", TESTS)
+def test_integration(package, age, tmp_path):
+    rows = [row for row in INTEGRATIONS.values() if row.tested and row.tested.package == package]
+    requirement = package
+    if age == "oldest":
+        if sys.version_info >= (3, 12):
+            pytest.skip("old releases support only the oldest Python")
+        requirement += f"=={rows[0].tested.oldest}.*"
+    packages = install(f"{rows[0].name}-{age}", ["--no-compile", requirement], timeout=300.0)
+    python = python_with(packages, tmp_path / "venv")
+    locate = f"import {rows[0].module} as module; print(module.__file__)"
+    assert subprocess.check_output([python, "-c", locate], text=True, timeout=60).startswith(str(packages))
+
+    names = [f"unit/integrations/test_catalog.py::test_names_resolve[{row.name}]" for row in rows]
+    tests = [f"tests/{each}" for each in names + TESTS[package]]
+    command = [python, "-m", "pytest", "-qx", "--tb=short", "-p", "no:cacheprovider", "-m", "full or not full", *tests]
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=550, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
