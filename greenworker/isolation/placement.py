@@ -133,11 +133,15 @@ class Placement(Middleware):
             return _place_in_trial(trial)
         if profile.moved:
             return Place.CHILD if profile.needs_child(self.limits.children()) else Place.CHILD_IF_FREE
+        if trial is None:
+            awaits_first_runs = not profile.known and profile.started >= FIRST_RUNS
+        else:
+            awaits_first_runs = time.monotonic() < trial.hold_until
+        if awaits_first_runs and profile.green_running >= self.limits.baseline:
+            return Place.UNDECIDED
         if trial is not None or profile.needs_sample:
             return Place.SAMPLE
-        if profile.known or profile.started < FIRST_RUNS or profile.green_running < self.limits.baseline:
-            return WORKER
-        return Place.UNDECIDED
+        return WORKER
 
     def on_placed(self, request: Request, profile: Profile, *, in_child: bool) -> None:
         """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
@@ -147,7 +151,7 @@ class Placement(Middleware):
         else:
             profile.green_running += 1
             if (trial := profile.trial) is not None:
-                trial.start_green_run(request)
+                trial.start_green_run(request, time.monotonic())
         if not profile.known and profile.started == FIRST_RUNS:
             self._timer.call_later(FIRST_RUNS_TIMEOUT, partial(self.review, profile))
         if not self._is_checking:

@@ -7,7 +7,7 @@ Rules:
 
 * A move needs failures in a batch. The sample is not random: a customer's bad input may always miss the children.
 * Batches lie between runs in children, so that an outage that begins or ends is seen on both sides.
-* A batch starts only once all earlier green runs have ended, so that failures from their load do not count.
+* A batch starts only once the earlier green runs have ended, so that failures from their load do not count.
 * A kind of failure that children have too says nothing about the worker, and is ignored for hours.
 """
 
@@ -24,6 +24,7 @@ SUSPICIOUS_FAILURES = 3  # among WINDOW runs start a trial
 WINDOW = 50
 BATCH = 3  # green runs that overlap. A batch without a failure doubles that, since a global pool serves several
 CHILD_RUNS_PER_BATCH = 4
+HEAD_START = 0.25  # seconds in which a trial's first green runs can fail, before a whole backlog follows them
 ENOUGH_FAILURES = BATCH + 1  # in at least two batches, so one bad moment is not enough. No batch starts after that
 SHARED_FAILURES = 2  # of one kind in children, which show that they have it too
 RUNS_PER_FAILURE = 15  # green runs that fail less often end the trial
@@ -80,6 +81,7 @@ class ChildTrial:
         self.green: Counter[str] = Counter()  # in batches
         self.children: Counter[str] = Counter()
         self.green_to_start = 0
+        self.hold_until = 0.0  # see HEAD_START
         self.lacks_children = False  # other names keep them busy, perhaps while they wait for this one
         self._suspected = suspected
         self._ignored = {"", REFUSAL.kind, *ignored}
@@ -92,12 +94,14 @@ class ChildTrial:
         self._hangs = hangs
         self._may_relax = not is_strict  # only once, since a global pool serves a small batch without a failure
 
-    def start_green_run(self, run: Hashable) -> None:
+    def start_green_run(self, run: Hashable, now: float) -> None:
         if self.green_to_start > 0:
             self.green_to_start -= 1
             self._in_batch.add(run)
         else:
             self._traffic.start(run)
+            if self._traffic.started == BATCH:
+                self.hold_until = now + HEAD_START
 
     def add_green_run(self, run: Hashable, symptom: Symptom | None) -> None:
         """Count the end of a run. Of one that started before the trial, only a hang counts."""
@@ -150,15 +154,17 @@ class ChildTrial:
         if not self.is_strict and self._sample_does_better():
             self.is_strict = True
             self._may_relax = False
-        return self._judge_batches(green_running)
+        # With few tasks at once, the sample leaves too few green ones to clash. Only a batch can show that they do.
+        is_sparse = green_running < BATCH and not (self.is_strict or self._in_batch)
+        return self._judge_batches(is_quiet=is_sparse or not green_running)
 
-    def _judge_batches(self, green_running: int) -> bool | None:
+    def _judge_batches(self, *, is_quiet: bool) -> bool | None:
         """Return the verdict, or else start the next batch if that is due."""
         failures = self._unexplained(self.green).total()
         has_enough = failures >= ENOUGH_FAILURES and 0 < self._earlier_failures < failures
         if has_enough and self._children_do_better():
             return True
-        if green_running or self.green_to_start > 0:
+        if not is_quiet or self.green_to_start > 0:
             return None
         is_rare = _is_rare(failures, self.green.total())
         if is_rare or (has_enough and self.children.total() >= MAX_CHILD_RUNS):

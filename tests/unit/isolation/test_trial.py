@@ -34,10 +34,10 @@ def simulate(run: Callable[[int, bool], Symptom | None], count: int = 500, sampl
             trial = symptom and history.add_failure(symptom, number, number / 10)
             result.trials += trial is not None
         elif is_green:
-            trial.start_green_run(number)
+            trial.start_green_run(number, 0.0)
             trial.add_green_run(number, symptom)
         elif (
-            must_move := trial.add_child_run(symptom, green_running=int(sample > 1 and not trial.is_strict))
+            must_move := trial.add_child_run(symptom, green_running=0 if trial.is_strict else sample - 1)
         ) is not None:
             if must_move:
                 result.moved = True
@@ -129,7 +129,7 @@ def test_bad_input_that_always_misses_the_sample_moves_nothing() -> None:
 def test_quick_failures_among_slow_healthy_runs_are_not_the_majority() -> None:
     trial = ChildTrial({DOWN.kind}, set())
     for number in range(100):
-        trial.start_green_run(number)
+        trial.start_green_run(number, 0.0)
     for number in range(0, 100, 5):
         trial.add_green_run(number, DOWN)
     assert not trial.is_strict
@@ -140,7 +140,7 @@ def test_healthy_batch_lets_the_other_tasks_run_green_again() -> None:
 
     def run_green(symptom: Symptom | None) -> None:
         for number in range(BATCH):
-            trial.start_green_run(number)
+            trial.start_green_run(number, 0.0)
             trial.add_green_run(number, symptom)
 
     run_green(DOWN)
@@ -160,3 +160,17 @@ def test_one_hang_starts_a_trial_once_the_usual_time_is_known_and_three_make_it_
         assert not trial.is_strict
         trial.add_green_run(number, HANG)
     assert trial.is_strict
+
+
+def test_name_moves_although_the_sample_leaves_only_one_green_run_at_a_time() -> None:
+    was_green = False
+
+    def run(number: int, is_green: bool) -> Symptom | None:
+        nonlocal was_green
+        overlaps = was_green and is_green
+        was_green = is_green
+        return CLASH if overlaps else None
+
+    result = simulate(run, sample=2)
+    assert result.moved
+    assert result.trials == 1
