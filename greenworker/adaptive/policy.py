@@ -56,6 +56,7 @@ class Observed:
     last_refused: dict[Service, bool] = field(default_factory=dict)  # for each host, whether its last call was
     refused_by: set[Service] = field(default_factory=set)
     has_server_error: bool = False
+    has_customer_error: bool = False  # its last call has failed for one account, or at one host among many
     has_streamed: bool = False
     has_logged_error: bool = False
     has_retried: bool = False
@@ -167,6 +168,7 @@ class ConcurrencyPolicy:
         service, call = run.open_calls.pop(seen.number)
         service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
         run.has_server_error |= seen.is_error
+        run.has_customer_error = seen.is_client_error or (seen.is_error and task not in service.users)
         if service in run.last_refused:
             run.last_refused[service] = bool(seen.refusal)
             if seen.refusal:
@@ -291,6 +293,8 @@ class ConcurrencyPolicy:
             has_answer = not all(run.last_refused.values())
             is_unharmed = verdict is SUCCESS and has_answer and run.refused_by.isdisjoint(task.services)
             return SUCCESS if is_unharmed else Verdict.NEITHER
+        if verdict is Verdict.FAILURE and run.has_customer_error:
+            return Verdict.NEITHER
         if verdict is SUCCESS and run.has_server_error and len(run.last_refused) <= MAX_HOSTS:
             return Verdict.NEITHER
         return verdict

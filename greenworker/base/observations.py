@@ -37,6 +37,7 @@ class CallEnded(NamedTuple):
     account: int = 0
     is_error: bool = False
     is_streamed: bool = False
+    is_client_error: bool = False  # such as a revoked key or a deleted webhook, which no load causes
 
 
 class MailTime(NamedTuple):

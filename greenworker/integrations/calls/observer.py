@@ -29,6 +29,7 @@ from greenworker.base.retry_after import parse_retry_after
 logger = logging.getLogger("greenworker.execution.observer")  # the released name
 
 STREAMED_TYPES = ("text/event-stream", "application/x-ndjson", "application/vnd.amazon.eventstream")
+CLIENT_ERRORS = frozenset({401, 402, 404, 405, 410})  # not 400 or 403, with which AWS and Google also throttle
 REFUSING_STATUSES = frozenset({429, 502, 503, 504, 529})  # the last is Anthropic's "overloaded"
 REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
 MAX_HOST_CHARS = 253  # the longest name in DNS
@@ -101,8 +102,14 @@ def report_answer(call: OpenCall | None, response: Any) -> None:
         retry_after = parse_retry_after(headers.get("Retry-After"), time.time())
         call.report(CallEnded(call.number, f"HTTP {status}", retry_after, call.account))
     else:
-        is_streamed = status < 300 and headers.get("Content-Type", "").startswith(STREAMED_TYPES)
-        call.report(CallEnded(call.number, account=call.account, is_error=status >= 500, is_streamed=is_streamed))
+        answer = CallEnded(
+            call.number,
+            account=call.account,
+            is_error=status >= 500,
+            is_streamed=status < 300 and headers.get("Content-Type", "").startswith(STREAMED_TYPES),
+            is_client_error=status in CLIENT_ERRORS,
+        )
+        call.report(answer)
 
 
 def _shows_rate_limit(headers: Any) -> bool:

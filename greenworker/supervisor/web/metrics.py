@@ -234,7 +234,7 @@ METRICS = (
     MetricRow(
         "greenworker_service_refusals_per_minute",
         "gauge",
-        "Calls per minute that this host refused: HTTP 429 and 502 to 504, SMTP 4xx, timeouts and refused connections.",
+        "Calls per minute that this host refused: rate limits, overload, SMTP 4xx, timeouts and refused connections.",
         ("host",),
         _services("refusals_per_minute"),
     ),

@@ -1,5 +1,6 @@
 """What refusals, quotas and mail servers do to the tasks that use a service."""
 
+import itertools
 import math
 from statistics import mean
 
@@ -243,3 +244,19 @@ def test_the_credentials_of_signed_requests_are_bounded():
     accounts.on_answer(1, 0.0)
     assert not any(accounts.on_refusal(signature, 0.0) for signature in range(2, 1_000))
     assert len(accounts._refused_at) == MAX_REFUSED_ACCOUNTS
+
+
+@pytest.mark.parametrize(
+    ("host", "error"),
+    [("api:443", {"is_client_error": True}), ("customer:443", {"is_error": True})],
+    ids=["401", "500"],
+)
+def test_runs_that_raise_one_customers_error_lower_no_limit(host, error):
+    def broken(run):
+        run.observe(CallStarted(0, host))
+        yield 0.01
+        run.observe(CallEnded(0, **error))
+        run.verdict = Verdict.FAILURE
+
+    bodies = itertools.cycle([Server().call] * 200 + [broken] * 6)
+    assert Backlog(task=lambda run: next(bodies)(run)).run(5).lines == []
