@@ -234,7 +234,7 @@ class Ceiling:
             self._work = 0.0
         if self.state is OPEN:
             self.chance.take_share()
-            self._log(f"lowered to {limit} at once: {self.reason}")
+            self._log(f"is limited to {max(limit, self._baseline)} at once: {self.reason}")
         self._failed_with = load
         self._enter(BACKING_OFF, limit, now)
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from greenworker.adaptive.ceiling import Ceiling
+from greenworker.adaptive.ceiling import BACKING_OFF, Ceiling
 from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.quotas import CUSTOMER_TIME
 from greenworker.adaptive.services import Call, Service
@@ -178,6 +178,8 @@ class ConcurrencyPolicy:
         if seen.refusal:
             task.refusals.on_refusal(started_at, now, task.running)
             service.on_refusal(call, seen, now)
+            if seen.refusal == "timeout" and service.ceiling.state is BACKING_OFF and task in service.users:
+                task.limit.on_timeout(started_at, now, call.load)
             if seen.refusal in RATE_LIMITS and service.ceiling.is_down and task in service.users:
                 self._pause(task, service, seen, now)
             return

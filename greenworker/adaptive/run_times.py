@@ -35,6 +35,7 @@ class RunTimes:
     def __init__(self) -> None:
         self.usual = math.inf
         self.quickest = math.inf  # of the latest slow runs
+        self.last = 0.0
         self.slow_streak = 0
         self._samples: list[float] = []
         self._needed = FIRST_SAMPLES
@@ -47,6 +48,7 @@ class RunTimes:
 
     def add(self, seconds: float) -> None:
         """Count a run that has ended well."""
+        self.last = seconds
         is_slow = seconds > SLOWER * self.usual + JITTER
         self._samples.append(seconds)
         if len(self._samples) >= self._needed:

@@ -160,6 +160,12 @@ class TaskLimit:
             self._grow(load, now)
             self._update()
 
+    def on_timeout(self, started_at: float, now: float, load: int) -> None:
+        """Count one of many timeouts. If answers have taken almost as long, it is a queue and no outage."""
+        if started_at >= self._lowered_at and now - started_at < 2 * self._times.last:
+            self._lower(load // 2, now)
+            self._times.usual = min(self._times.usual, self._times.last / MEASURE_DIVISOR)  # it included the queue
+
     def _grow(self, load: int, now: float) -> None:
         if 2 * load >= self._proven:
             self._proof_used_at = now

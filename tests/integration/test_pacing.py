@@ -41,7 +41,7 @@ def backlog(scene: Scene, task: str, count: int) -> list[Any]:
 def test_low_capacity_service_is_not_flooded(scene: Scene, worker: Worker) -> None:
     """If all tasks started at once, nearly all would fail."""
     assert backlog(scene, "call_partner", 300).count(None) > 250
-    worker.wait_for_line(r"Concurrency of task tests.call_partner lowered to \d+ at once: \d+ of \d+ runs failed")
+    worker.wait_for_line(r"Concurrency of task tests.call_partner is limited to \d+ at once: runs failed")
     assert "(concurrency = auto)" in worker.output
 
 

@@ -167,13 +167,18 @@ class Source:
             heapq.heappush(self.world.queues[stored.queue], stored)
 
     def pump(self) -> None:
-        while True:
-            room = capacity_by_queue(QUEUES, self.prefetch, self.counts, Counter(), strict=False, limits=self.limits)
-            ready = [name for name in QUEUES if room[name] and self.world.queues[name]]
-            if not ready:
-                return
+        while self.deliver_next():
+            pass
+
+    def deliver_next(self) -> bool:
+        if not any(self.world.queues[name] for name in QUEUES):
+            return False
+        room = capacity_by_queue(QUEUES, self.prefetch, self.counts, Counter(), strict=False, limits=self.limits)
+        ready = [name for name in QUEUES if room[name] and self.world.queues[name]]
+        if ready:
             name = next(each for each in self.turn if each in ready)
             self.deliver(name, name)
+        return bool(ready)
 
     def deliver(self, queue: str, origin: str) -> None:
         stored = heapq.heappop(self.world.queues[queue])

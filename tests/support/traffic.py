@@ -72,8 +72,13 @@ class Traffic(World):
 
     def play(self, until):
         while self.now < until:
-            self.workers.append(self.workers.pop(0))  # they take turns at the queue
-            self.run(STEP)
+            self.clock.advance(STEP)
+            self.timer.run_due()
+            self.workers.append(self.workers.pop(0))
+            while sum(worker.source.deliver_next() for worker in self.workers):  # in turns, as a broker does
+                pass
+            for worker in self.workers:
+                worker.step()
         return self
 
     def skip(self, until):

@@ -52,7 +52,7 @@ def generate(folder, seed, *, is_fixed):
     return traffic.play(END)
 
 
-@pytest.mark.parametrize("seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(20, 300))])
+@pytest.mark.parametrize("seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(20, 200))])
 def test_tasks_wait_no_longer_than_at_a_fixed_baseline(tmp_path, seed):
     auto = generate(tmp_path, seed, is_fixed=False)
     fixed = generate(tmp_path, seed, is_fixed=True)

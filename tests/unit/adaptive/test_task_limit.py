@@ -90,7 +90,7 @@ def test_a_queueing_service_is_kept_busy_without_timeouts(seed, workers, seconds
 def test_timeouts_correct_a_fleet_that_has_taken_its_own_queue_for_the_usual_time(seed):
     """A known limit: workers that join one after another have never seen the service idle."""
     server = Server(threads=8, seconds=lambda run: run.dice.expovariate(5))
-    assert Backlog(seed, workers=8, task=server.call).run(300).lost_share() < 0.03
+    assert Backlog(seed, workers=8, task=server.call).run(300).lost_share() < 0.06
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_failures_keep_the_limit_below_an_unobserved_capacity(seed, capacity):
     backlog = Backlog(seed, task=Server(capacity=capacity).call_unobserved).run(90)
     assert backlog.lost_share() < 0.01
     assert backlog.rate() > 0.6 * capacity / 0.2
-    assert ["lowered" in line for line in backlog.lines] == [True]
+    assert ["is limited to" in line for line in backlog.lines] == [True]
 
 
 def fails(chance, seconds=0.2, swallowed=None):

@@ -36,7 +36,7 @@ def work(folder, server):
 
 @pytest.mark.parametrize(
     ("age", "processes", "at_first", "after_a_success"),
-    [(60, 1, 20, 40), (60, 2, 10, 20), (HOUR, 1, FLOOR, 21), (2 * DAY, 1, FLOOR, 2 * FLOOR)],
+    [(60, 1, 20, 40), (60, 2, 10, 20), (HOUR, 1, FLOOR, 20), (2 * DAY, 1, FLOOR, 2 * FLOOR)],
 )
 def test_a_restarted_worker_begins_with_the_proven_concurrency(tmp_path, age, processes, at_first, after_a_success):
     server = Server(seconds=lambda run: 2.2)
