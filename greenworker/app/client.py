@@ -46,6 +46,7 @@ from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import BrokerError, Retry
 from greenworker.limits.store import LimitStore
 from greenworker.protocol.claims import CLAIM_HEADER
+from greenworker.protocol.debounce import CALLED_BY
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
 from greenworker.protocol.signing import sign
 from greenworker.results.groups import GroupStore
@@ -68,6 +69,8 @@ class Client(ABC):
     """The base class of App, which documents it."""
 
     tasks: Registry[Any]  # holds Tasks; that class imports this module, so it cannot be named here
+
+    debounced: frozenset[str] = frozenset()  # in a worker, the names of the tasks that have ``debounce``
 
     def __init__(
         self,
@@ -443,7 +446,7 @@ class Client(ABC):
         reply_to: str | None = None,
     ) -> TaskMessage:
         """Build the message for a new call. If a worker is running a task in this context, that task is the parent."""
-        return new_message(
+        message = new_message(
             name,
             args,
             kwargs,
@@ -453,6 +456,9 @@ class Client(ABC):
             reply_to=reply_to or self.reply_address(),
             parent=worker_context(),
         )
+        if name in self.debounced and message.parent_id and "parent_id" not in options:  # links name their parent
+            message.headers[CALLED_BY] = message.parent_id
+        return message
 
     def outgoing(
         self,

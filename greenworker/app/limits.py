@@ -5,7 +5,7 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from greenworker.app.options import HasSettings
 from greenworker.app.send.routes import find_pattern
@@ -27,8 +27,11 @@ from greenworker.limits.notation import (
 from greenworker.settings.model import Settings
 from greenworker.settings.named import LimitSettings
 
+if TYPE_CHECKING:
+    from greenworker.limits.debounce import Debounce
+
 BUILTIN_PREFIX = "celery."  # of the tasks that Celery itself defines
-OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique")
+OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique", "debounce", "debounce_max_wait")
 
 
 class LimitedTask(Protocol):
@@ -65,6 +68,7 @@ class LimitOptions:
     rate_budget: str = ""
     burst: int = 1
     keyed: tuple[KeyedLimit, ...] = ()
+    debounce: Debounce | None = None
 
     @property
     def needing_store(self) -> list[str]:
@@ -72,6 +76,7 @@ class LimitOptions:
         needed = {
             "max_running": self.max_running,
             "unique": self.unique,
+            "debounce": self.debounce,
             "rate_limit": any(each.rate for each in self.keyed),
             "pause_after": any(each.breaker for each in self.keyed),
         }
@@ -93,7 +98,19 @@ def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., An
         max_running=None if max_running is None else parse_max_running(where, max_running, function),
         shared_running=given["running_scope"] == "cluster",
         unique=None if unique is None else parse_unique(where, unique, function),
+        debounce=_read_debounce(where, given, function),
     )
+
+
+def _read_debounce(where: str, given: Mapping[str, Any], function: Callable[..., Any]) -> Debounce | None:
+    if given["debounce"] is None and given["debounce_max_wait"] is None:
+        return None
+    from greenworker.limits.debounce import parse_debounce  # imported lazily: most projects have no such task
+
+    debounce = parse_debounce(where, given["debounce"], given["debounce_max_wait"], function)
+    if debounce is not None and given["unique"] is not None:
+        raise ValueError(f"{where}: expected debounce or unique, got both; remove unique, which drops the latest call")
+    return debounce
 
 
 def own_options(task: object) -> dict[str, Any]:
@@ -109,6 +126,8 @@ def limit_section(task: LimitedTask) -> tuple[str, LimitSettings | None]:
         return "", None
     section = sections[pattern]
     is_builtin = task.name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)
+    if is_builtin and section.debounce:
+        return "", None
     needs_argument = any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
     if is_builtin and (needs_argument or section.shared or section.pause_after or " " in (section.rate_limit or "")):
         return "", None

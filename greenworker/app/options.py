@@ -43,6 +43,8 @@ class UnboundOptions(TypedDict, total=False):
     max_running: str | int | None
     running_scope: str
     unique: str | None
+    debounce: str | float | None
+    debounce_max_wait: str | float | None
     time_limit: float | None
     soft_time_limit: float | None
     acks_late: bool

@@ -398,7 +398,8 @@ def no_limit_store(settings: Settings) -> AppError:
     broker, results = mask_url(settings.broker.url[0]), settings.results.url
     results = NO_RESULTS if results in {None, NO_RESULTS} else mask_url(str(results))
     return AppError(
-        "unique, max_running, pause_after and rates per key need a store that all processes can reach, but neither "
+        "debounce, unique, max_running, pause_after and rates per key need a store that all processes can reach, "
+        "but neither "
         f"[broker] url ({broker}) nor [results] url ({results}) provides one: set [results] url to a Redis server, "
         "such as redis://host:6379/0, or use Redis or the embedded broker"
     )

@@ -128,6 +128,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         self.max_running: str | int | None = options.get("max_running")
         self.running_scope: str = options.get("running_scope", "worker")
         self.unique: str | None = options.get("unique")
+        self.debounce: str | float | None = options.get("debounce")
+        self.debounce_max_wait: str | float | None = options.get("debounce_max_wait")
         self.throws = exception_classes(f"{where}, throws", options.get("throws", ()))
         self.autoretry_for = exception_classes(f"{where}, autoretry_for", options.get("autoretry_for", ()))
         self.dont_autoretry_for = exception_classes(

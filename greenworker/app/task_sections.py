@@ -90,7 +90,10 @@ def _apply_section(app: App, task: Task) -> None:
 
 
 def _check_limits(app: App, task: Task) -> None:
-    needing = limits_of(task).needing_store
+    limits = limits_of(task)
+    if limits.debounce is not None:
+        app.debounced |= {task.name}
+    needing = limits.needing_store
     if not needing:
         return
     store = limit_store(app.settings)

@@ -25,6 +25,7 @@ from kombu.entity import Queue
 from kombu.exceptions import OperationalError
 
 from greenworker.app.context import CURRENT
+from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.app.send import outages
 from greenworker.base.observations import report_swallowed
 from greenworker.celery_compat.broker_pools import share_broker_pools
@@ -32,7 +33,9 @@ from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_tas
 from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, own_request
 from greenworker.errors import BrokerError
 from greenworker.execution.links import Link
+from greenworker.execution.request import current_request
 from greenworker.protocol import events
+from greenworker.protocol.debounce import CALLED_BY
 from greenworker.settings.urls import broker_of
 
 _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
@@ -121,6 +124,8 @@ class ProducerProxy:
         """See kombu.Producer.publish. Raise kombu's OperationalError if the broker does not confirm a task."""
         if _is_own_retry(options):  # with throw=False, the task still ends as a success
             report_swallowed(is_retry=True)
+        if self._app.debounced:
+            _mark_call_by_task(self._app.debounced, options)
         if self._producers.use_publisher:
             if CURRENT.get() is not None and _is_event(body, options):
                 self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})
@@ -164,6 +169,17 @@ def _is_own_retry(options: Mapping[str, Any]) -> bool:
     request = own_request(options.get("correlation_id"))
     headers = options.get("headers") or {}
     return request is not None and headers.get("retries") == request.message.retries + 1
+
+
+def _mark_call_by_task(debounced: frozenset[str], options: dict[str, Any]) -> None:
+    """Mark a debounced call from the body of a project's task. Celery sends the steps of workflows outside of that."""
+    headers = options.get("headers") or {}
+    request = current_request()
+    if request is None or headers.get("task") not in debounced:
+        return
+    is_in_body = request.run is not None and request.run.interruptible
+    if is_in_body and not request.name.startswith(BUILTIN_PREFIX):
+        options["headers"] = {**headers, CALLED_BY: request.id}
 
 
 def _is_event(body: Any, options: Mapping[str, Any]) -> bool:

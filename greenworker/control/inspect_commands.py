@@ -170,6 +170,8 @@ def _held(node: Node, request: Request, now: float) -> PastTask:
 
 
 def _waits_for(node: Node, request: Request) -> str | None:
+    if request.stage is Stage.DEFERRED and request.message.eta is None:
+        return "the quiet time of its debounce"
     wait = node.scheduler.waits_for(request)
     return None if wait is None else wait.text
 
@@ -228,7 +230,7 @@ def _state_of(request: Request) -> str:
     """Return ``active`` (running), ``scheduled`` (waiting for its ETA) or ``reserved`` (due, but not started)."""
     if request.stage is Stage.RUNNING:
         return "active"
-    if request.stage is Stage.DEFERRED:
+    if request.stage is Stage.DEFERRED and request.message.eta is not None:
         return "scheduled"
     return "reserved" if request.stage in HELD_STAGES else "ready"
 

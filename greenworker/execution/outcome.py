@@ -134,7 +134,7 @@ class Ignored(Outcome):
 
 @record
 class Revoked(Outcome):
-    """The task was skipped or terminated. ``reason`` is "expired", "revoked" or "terminated"."""
+    """The task was skipped or terminated. ``reason`` is "expired", "revoked", "terminated" or "superseded by ID"."""
 
     reason: str
 

@@ -33,7 +33,7 @@ class Stage(enum.Enum):
     __hash__ = object.__hash__  # Enum's own is written in Python, and every move hashes two members
 
     RECEIVED = "received"
-    DEFERRED = "deferred"  # waiting in memory for its ETA
+    DEFERRED = "deferred"  # waiting in memory for its ETA, or for the quiet time of ``debounce``
     WAITING = "waiting"  # due, and with the scheduler
     RUNNING = "running"  # in a slot, where its body runs unless it is skipped
     FINISHED = "finished"  # has an outcome that is being settled

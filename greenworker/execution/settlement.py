@@ -56,6 +56,7 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import FINISHED, SETTLE, Request
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
+from greenworker.protocol.debounce import DEBOUNCED
 from greenworker.protocol.message import TaskMessage, as_sent
 from greenworker.protocol.redelivery import as_first_delivery
 from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
@@ -393,7 +394,8 @@ class Settler:
         while True:
             if moves:
                 self._notify_moved(outgoing)
-            replacement = Replacement(request.delivery, outgoing, moves)
+            is_unchanged = moves and not (outgoing.delay and DEBOUNCED in outgoing.envelope.headers)
+            replacement = Replacement(request.delivery, outgoing, is_unchanged)
             fate = yield partial(self._replacer.put, replacement)
             if fate is Fate.PUBLISHED:
                 return replacement

@@ -1,12 +1,13 @@
 """The limit store interface, and the arithmetic of a rate limit that many processes share.
 
-A store holds five things:
+A store holds these things:
 
 * Permits. A name has a fixed number of permits. Each is held by one holder until its lease expires, so a killed
   process does not keep it forever. ``max_running`` uses permits, and so does ``unique``: a task's lock is the only
   permit of its name.
 * For each rate limit, the time of the next free start.
 * The state of each circuit breaker, as a text that only limits/breaker.py reads.
+* The recent calls of each key of ``debounce``, as a text that only limits/debounce.py reads.
 * A list of side queues: broker queues for messages that must wait for a permit. Each has a mark that changes whenever
   a message is added. A holder that releases a permit passes the mark that the queue had when it was found empty. If
   the mark has changed since, the store refuses: the holder keeps the permit and checks the queue again. So no message
@@ -149,6 +150,16 @@ class StartsClaim:
     burst: int = 1
 
 
+@record
+class BurstSwap:
+    """Replaces the burst ``name`` with ``new``, for ``ttl`` seconds, if it is still ``old``. A missing one is empty."""
+
+    name: str
+    old: str
+    new: str
+    ttl: float
+
+
 class LimitStore(Protocol):
     """Safe to call from any greenlet or thread. Calls block, and raise LimitStoreError if there is no reply."""
 
@@ -198,6 +209,9 @@ class LimitStore(Protocol):
 
     def swap_breaker(self, name: str, old: str, new: str, ttl: float, *, is_open: bool) -> str:
         """Replace a breaker's state, for ``ttl`` seconds, if it is still ``old``. Return the state that it has now."""
+
+    def swap_bursts(self, swaps: Sequence[BurstSwap]) -> list[str]:
+        """Try each swap, and return the texts that are stored now."""
 
     def open_breakers(self) -> dict[str, str]:
         """Return the states that were stored with ``is_open``, by name: at most MAX_BREAKERS."""

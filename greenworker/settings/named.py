@@ -276,6 +276,22 @@ class LimitSettings:
         "The longest time that the circuit breaker waits before it lets a task try again.",
         default_note="45s",
     )
+    debounce: str | None = optional(
+        Text(
+            "DURATION [per ...]",
+            "a quiet time, optionally per key, such as 5s or 5s per argument product",
+            r"(\d{1,9}(\.\d{1,9})?(ms|[smhd])?){1,3}" + _PER_KEY,
+        ),
+        "Of a burst of calls with the same arguments or key, run only the latest, once none has come for this time. "
+        "0s turns it off. See docs/how-to/debounce.md.",
+        default_note="the task's own",
+    )
+    debounce_max_wait: float | None = optional(
+        Duration(),
+        "The longest time after the first call of a burst until one runs, even if calls keep coming. 0s means no "
+        "limit.",
+        default_note="the task's own",
+    )
     unique: str | None = optional(
         Text(
             "by ... for DURATION",

@@ -192,7 +192,7 @@ class Execution:
             dead_letters=dead_letters,
             middleware=self._middleware,
             clock=worker.clock,
-            set_aside=self._limits.set_aside,
+            set_aside=self._make_set_aside(),
             crash_count=lambda: self._poison_detector.deaths,
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
@@ -354,7 +354,14 @@ class Execution:
 
     def _make_dispatcher(self, executor: TaskExecutor, scheduler: Scheduler) -> Dispatcher:
         worker = self._worker
-        return Dispatcher(
+        make: Callable[..., Dispatcher] = Dispatcher
+        if self._app.debounced:
+            from greenworker.scheduling.debounce import DebouncingDispatcher  # most workers never need it
+
+            assert self._limit_calls is not None
+            rules = {task.name: rule for task in self._app.tasks.values() if (rule := limits_of(task).debounce)}
+            make = partial(DebouncingDispatcher, rules, self._limit_calls)
+        return make(
             pool=worker.pool,
             scheduler=scheduler,
             executor=executor,
@@ -372,6 +379,14 @@ class Execution:
             can_park=self._app.publisher.can_park,
             queues=worker.queues,
         )
+
+    def _make_set_aside(self) -> Callable[[Delivery], bool] | None:
+        set_aside = self._limits.set_aside
+        if set_aside is None or not self._app.debounced:
+            return set_aside
+        from greenworker.scheduling.debounce import unless_debounced
+
+        return partial(unless_debounced, self._app.debounced, set_aside)
 
     def _resume(self, request: Request) -> None:
         self.tasks.scheduler.resume(request)

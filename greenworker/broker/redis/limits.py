@@ -5,6 +5,7 @@ Keys, after the prefix ``greenworker:``:
 * ``places:NAME``, a sorted set of permits: holder -> expiry of its lease (milliseconds)
 * ``rate:NAME``, a string: the time of the next free start (microseconds)
 * ``breaker:NAME``, a string: a circuit breaker's state; ``breakers``, a sorted set: name of an open one -> its expiry
+* ``burst:NAME``, a string: the recent calls of one key of ``debounce``
 * ``side_queues``, a sorted set: entry of a side queue -> its mark (the time of its last change, in microseconds)
 * ``work:NAME``, a hash: the TaskLocation of a unique lock's holder, when it was reported, and from when it applies
 * ``emptied`` and ``given_up``, sorted sets: purged queue, or id of a revoked task -> time of the report (microseconds)
@@ -33,6 +34,7 @@ from greenworker.limits.store import (
     MAX_BREAKERS,
     MAX_REMEMBERED,
     SIDE_QUEUE_PAGE_SIZE,
+    BurstSwap,
     ClaimResult,
     PermitClaim,
     SideQueue,
@@ -211,6 +213,14 @@ return ARGV[3]
 """
 )
 
+# KEYS: burst. ARGV: the old text, the new one, TTL (ms).
+SWAP_BURST = Script("""
+local found = redis.call('GET', KEYS[1]) or ''
+if found ~= ARGV[1] then return found end
+redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
+return ARGV[2]
+""")
+
 # KEYS: open breakers. ARGV: limit.
 OPEN_BREAKERS = Script(_CLOCK + "return redis.call('ZREVRANGEBYSCORE', KEYS[1], '+inf', now, 'LIMIT', 0, ARGV[1])")
 
@@ -337,6 +347,13 @@ class RedisLimits:
         keys = [self._breaker_key(name), self._our_key(BREAKERS)]
         state: bytes = self._call([SWAP_BREAKER(keys, name, old, new, _milliseconds(ttl), int(is_open))])[0]
         return state.decode()
+
+    def swap_bursts(self, swaps: Sequence[BurstSwap]) -> list[str]:
+        calls = [
+            SWAP_BURST([self._our_key(f"{OWN_PREFIX}burst:{each.name}")], each.old, each.new, _milliseconds(each.ttl))
+            for each in swaps
+        ]
+        return [text.decode() for text in self._call(calls)]
 
     def open_breakers(self) -> dict[str, str]:
         names = [name.decode() for name in self._call([OPEN_BREAKERS([self._our_key(BREAKERS)], MAX_BREAKERS)])[0]]

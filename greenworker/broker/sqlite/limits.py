@@ -24,6 +24,7 @@ from greenworker.limits.store import (
     MAX_REMEMBERED,
     NO_MARK,
     SIDE_QUEUE_PAGE_SIZE,
+    BurstSwap,
     ClaimResult,
     LimitStoreOptions,
     PermitClaim,
@@ -77,6 +78,8 @@ LEASES = (
         ends_at REAL NOT NULL              -- Unix time
     )""",
     "CREATE INDEX IF NOT EXISTS breakers_end ON breakers (ends_at)",
+    "CREATE TABLE IF NOT EXISTS bursts (name TEXT PRIMARY KEY, state TEXT NOT NULL, ends_at REAL NOT NULL)",
+    "CREATE INDEX IF NOT EXISTS bursts_end ON bursts (ends_at)",
 )
 
 
@@ -198,6 +201,12 @@ class SqliteLimits:
             tx.execute("INSERT OR REPLACE INTO breakers VALUES (?, ?, ?, ?)", (name, new, is_open, now + ttl))
             return new
 
+    def swap_bursts(self, swaps: Sequence[BurstSwap]) -> list[str]:
+        with self._opened().transaction() as tx:
+            now = time.time()
+            tx.execute("DELETE FROM bursts WHERE ends_at <= ?", (now,))
+            return [_swap_burst(tx, swap, now) for swap in swaps]
+
     def open_breakers(self) -> dict[str, str]:
         query = "SELECT name, state FROM breakers WHERE is_open AND ends_at > ? ORDER BY ends_at DESC LIMIT ?"
         return dict(self._opened().read(query, (time.time(), MAX_BREAKERS)))
@@ -236,6 +245,14 @@ def _reserve(tx: sqlite3.Connection, claim: StartsClaim, now: float) -> Starts:
     if starts.count:
         tx.execute("INSERT OR REPLACE INTO rates VALUES (?, ?)", (claim.name, free_at))
     return starts
+
+
+def _swap_burst(tx: sqlite3.Connection, swap: BurstSwap, now: float) -> str:
+    (found,) = tx.execute("SELECT state FROM bursts WHERE name = ?", (swap.name,)).fetchone() or ("",)
+    if found != swap.old:
+        return str(found)
+    tx.execute("INSERT OR REPLACE INTO bursts VALUES (?, ?, ?)", (swap.name, swap.new, now + swap.ttl))
+    return swap.new
 
 
 def _convert_leases(tx: sqlite3.Connection) -> None:
