@@ -224,7 +224,7 @@ class ConcurrencyPolicy:
         if run is not None or task.seconds:
             run = run or Observed()
             task.refusals.on_ended(started_at)
-            self._close_calls(task, run, verdict, now)
+            self.close_calls(task, run, verdict, now)
             is_proof = self._count_hosts(task, run, now - started_at, now) and not run.has_streamed
             self._count_mail(task, run, now - started_at)
             verdict = self._judge(task, run, verdict)
@@ -240,7 +240,8 @@ class ConcurrencyPolicy:
             limit.failures.on_failure(number, running_at_start, started_at, now, "runs failed, retried or timed out")
         limit.on_ended(now, running_at_start)
 
-    def _close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
+    def close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
+        """Take a run off the load of its services."""
         for service, call in run.open_calls.values():  # its child has died, for example
             service.count_end(now, now - call.began_at, "", call.open_calls)
         task.calling -= bool(run.last_refused)

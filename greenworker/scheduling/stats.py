@@ -278,6 +278,8 @@ class Statistics(Middleware):
                 stats.awaits_results -= 1
             time_outside = now - request.started_at - run.database_time
             stats.outside += RUN_WEIGHT * (time_outside - stats.outside)
+        elif run.observed is not None:  # its middleware has made calls
+            self.policy.close_calls(task, run.observed, Verdict.NEITHER, now)
         task.running -= 1
 
     def _tell_policy(self, run: TaskRun, started_at: float, now: float) -> None:

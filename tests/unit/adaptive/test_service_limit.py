@@ -258,5 +258,8 @@ def test_runs_that_raise_one_customers_error_lower_no_limit(host, error):
         run.observe(CallEnded(0, **error))
         run.verdict = Verdict.FAILURE
 
+    def body(run):
+        return next(bodies)(run)
+
     bodies = itertools.cycle([Server().call] * 200 + [broken] * 6)
-    assert Backlog(task=lambda run: next(bodies)(run)).run(5).lines == []
+    assert Backlog(task=body).run(5).lines == []
