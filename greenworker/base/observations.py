@@ -1,4 +1,4 @@
-"""What is observed inside a run, and how it reaches the pool. ``integrations/calls/observer`` has the hooks.
+"""What is observed inside a run, and how it reaches the pool. ``integrations/calls`` has the hooks.
 
 A child process sends each observation to its worker. A host is ``name:port``. No URL or credential is kept.
 """

@@ -5,6 +5,8 @@ import sys
 from contextvars import copy_context
 from types import SimpleNamespace
 
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.dispatch import Signal
 
 from greenworker.base.current import CURRENT
@@ -62,3 +64,18 @@ def test_a_failing_receiver_of_a_celery_signal_is_no_failure_of_the_task(monkeyp
     copy_context().run(task)
     assert "ZeroDivisionError" in caplog.text
     assert set(seen) == {Swallowed(is_retry=False)}
+
+
+def test_an_error_while_reporting_fails_no_task_but_a_time_limit_reaches_it(monkeypatch):
+    monkeypatch.setattr(logging.Logger, "filter", hooks._wrap(logging.Logger.filter, logs._filter_record))
+
+    def task(error):
+        def observe(seen):
+            raise error
+
+        CURRENT.set(SimpleNamespace(run=SimpleNamespace(ended=False, observe=observe)))
+        logging.getLogger("shop").error("Out of stock")
+
+    copy_context().run(task, ZeroDivisionError)
+    with pytest.raises(SoftTimeLimitExceeded):
+        copy_context().run(task, SoftTimeLimitExceeded)
