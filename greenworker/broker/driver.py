@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import field
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -153,6 +154,16 @@ class Driver:
             return BrokerCounts({name: QueueCounts(queue_depth(connection, name), delayed=0) for name in queues}, 0)
         finally:
             connection.release()
+
+    def peek(self, queues: Sequence[str], options: PublisherOptions) -> dict[str, Envelope]:
+        """Return the first message of each queue that has any, and leave it there. Requires ``can_browse``."""
+        found = {}
+        for name in queues if self.can_browse else ():
+            with closing(self.dead_queue(name, options)) as queue:
+                first = next(queue.browse(), None)
+            if first is not None:
+                found[name] = first.envelope
+        return found
 
     def sample_tasks(self, queue: str, size: int) -> list[str]:
         """Return the task names of up to ``size`` random messages, or none if reading would count as a delivery."""

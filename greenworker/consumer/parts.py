@@ -21,6 +21,7 @@ from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.base import LoopWaiter
 from greenworker.middleware.history import TaskHistory
+from greenworker.middleware.task_keys import KeyCounts
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.results.store import PendingResults
@@ -55,6 +56,7 @@ class WorkerParts:
     services: TaskServices
     results: PendingResults
     history: TaskHistory
+    key_counts: KeyCounts
 
     # State that operators change by remote control
     revocations: Revocations

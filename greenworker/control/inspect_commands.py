@@ -337,10 +337,17 @@ def queue_overview(node: Node) -> Any:
         "known_queues": node.app.known_queues(),
         "delayed": dict(delayed),
         "demand": dict(node.dispatcher.demand()),
+        "key_rates": node.key_counts.rates,
         "worker_limits": node.task_controls.worker_limits,
         "max_running": node.task_controls.max_running,
         "time": time.time(),
     }
+
+
+@commands.command("inspect", internal=True)
+def key_counts(node: Node, side_queues: list[str] | None = None) -> Any:
+    """Report the running and waiting tasks by key, for app/remote/backlog_by_key."""
+    return node.key_counts.report(node.ledger.at(Stage.RUNNING, Stage.WAITING), side_queues or ())
 
 
 def _queue(queue: QueueSpec) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.middleware.history import TaskHistory
+from greenworker.middleware.task_keys import KeyCounts
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.protocol.control_state import PersistedCommand
@@ -92,6 +93,7 @@ class Node(Protocol):
     events: EventDispatcher
     ledger: Ledger
     history: TaskHistory
+    key_counts: KeyCounts
     dispatcher: Dispatcher
     scheduler: Scheduler
     pool: Pool

@@ -42,6 +42,7 @@ class Deployment:
       ``history`` of pairs of seconds ago and depth, latest first.
     * ``nodes``: the queues of each known node. ``vitals``: the replies of those that have any (``control/vitals``).
     * ``samples``: queue -> task -> messages in a sample. ``limited``: queue -> task -> messages that wait for a limit.
+    * ``rate_delays``: like ``limited``, the seconds that a rate per key needs for the longest backlog of one key.
     * ``breakers`` and ``errors``: see BreakerReport and ``task_failures``. ``schedule``: see ``beat/report``.
     * ``runs``: task -> how many have ``ended``, ``failed`` and ``retried`` on one worker in the last minute.
     * ``paused_tasks`` and ``max_running``: see Survey.
@@ -60,6 +61,7 @@ class Deployment:
     runs: Mapping[str, Row] = field(default_factory=dict)
     paused_tasks: Sequence[Row] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)
+    rate_delays: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     def task(self, name: str) -> Iterator[Row]:
         """Yield what each node has reported about a task name."""

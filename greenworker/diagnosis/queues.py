@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from itertools import pairwise, takewhile
 
 from greenworker.base.units import MINUTE
@@ -16,6 +18,10 @@ MIN_GROWTH = 1.05
 LONG_WAIT, LONG_DRAIN = 5 * MINUTE, 10 * MINUTE
 PATIENT_RUNS = 5  # a task is not late before this many of its queue's could have run in a row
 CPU_BOUND = 0.8  # of one CPU
+
+# What the side queues of timed limits and of ``fair`` add to a task's name
+IN_TURNS = " in turns"
+LIMIT_SUFFIX = re.compile(rf"({IN_TURNS})? per (task|(header|argument) \S+)$")
 
 History = Sequence[Sequence[float]]  # seconds ago and a depth, latest first
 
@@ -96,13 +102,36 @@ def _check_backlog(found: Deployment, queue: Row) -> Iterator[Finding]:
 
 
 def _check_limits(found: Deployment, queue: str) -> Iterator[Finding]:
-    """Check the tasks that have left ``queue`` to wait for a cluster-wide limit."""
-    for name, count in found.limited.get(queue, {}).items():
-        rate = sum(task["running"] / task["usual"] for task in found.task(name) if task["usual"])
-        if count >= MIN_BACKLOG and rate and count / rate > LONG_DRAIN:
-            text = f"{count:,} task(s) of {name} need up to {span(count / rate)}. The bottleneck is their limit"
-            fix = f"raise max_running or the rate of {name}; more workers will not help"
-            yield Finding(WARNING, "backlog", text, fix, "behind", f"{name} in {queue}")
+    """Check the tasks that have left ``queue`` to wait for a limit or for their key's turn."""
+    by_name: dict[str, Counter[str]] = {}  # a task name or a shared pattern -> its limits -> parked tasks
+    for limit, count in found.limited.get(queue, {}).items():
+        if count:
+            by_name.setdefault(LIMIT_SUFFIX.sub("", limit), Counter())[limit] = count
+    for name, limits in by_name.items():
+        count = limits.total()
+        delay = max(found.rate_delays.get(queue, {}).get(limit, 0.0) for limit in limits)
+        rate = _start_rate(found, queue, name)
+        drain = max(delay, count / rate if rate else 0.0)
+        if count < MIN_BACKLOG or drain <= LONG_DRAIN:
+            continue
+        if all(IN_TURNS in limit for limit in limits):
+            cause, fix = _bottleneck(found, queue, {name: count})
+        else:
+            cause = ". The bottleneck is their limit"
+            fix = f"raise max_running or the rate of {name}"
+        text = f"{count:,} task(s) of {name} need about {span(drain)}{cause}"
+        fix += "; greenworker queues --by-key shows whose they are"
+        yield Finding(WARNING, "backlog", text, fix, "behind", f"{name} in {queue}")
+
+
+def _start_rate(found: Deployment, queue: str, pattern: str) -> float:
+    """Estimate the starts per second of the tasks that match, or return 0 if it is unknown."""
+    tasks = [
+        task for node in found.vitals.values() for name, task in node["tasks"].items() if fnmatchcase(name, pattern)
+    ]
+    if any(task["held_by"] == "rate" for task in tasks):  # at most moments, none of them runs
+        return (_taken(found, queue, MIN_PERIOD) or 0.0) / MIN_PERIOD
+    return float(sum(task["running"] / task["usual"] for task in tasks if task["usual"]))
 
 
 def age_of(found: Deployment, queue: Row) -> float | None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from json.encoder import encode_basestring as json_string
 from pathlib import Path
 from types import FunctionType
-from typing import Any, TextIO, cast
+from typing import Any, ClassVar, TextIO, cast
 
 from greenworker.green.base import Backend
 from greenworker.protocol.display import bounded_repr, shorten
@@ -227,6 +227,9 @@ class TextFormatter(_Formatter):
 class JsonFormatter(_Formatter):
     """One JSON object per line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception, extras."""
 
+    # Returns the field task_keys for a task id, in a process that logs any (middleware/task_keys)
+    keys_of: ClassVar[Callable[[str], Mapping[str, str] | None] | None] = None
+
     def format(self, record: logging.LogRecord) -> str:
         # Built by hand, which takes a third of the time of json.dumps.
         line = (
@@ -240,6 +243,8 @@ class JsonFormatter(_Formatter):
             task, extras = _task_and_extras(record)
         if task is not None:
             line += f', "task_name": {json_string(str(task[0]))}, "task_id": {json_string(str(task[1]))}'
+            if JsonFormatter.keys_of is not None and (keys := JsonFormatter.keys_of(str(task[1]))):
+                extras.setdefault("task_keys", keys)
         if record.exc_info:
             line += f', "exception": {json_string(self.formatException(record.exc_info))}'
         for key, value in extras.items():

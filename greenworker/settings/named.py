@@ -292,6 +292,12 @@ class LimitSettings:
         "limit.",
         default_note="the task's own",
     )
+    log_keys: bool | None = optional(
+        Boolean(),
+        "Whether the JSON log lines of these tasks have the field task_keys, with the headers and arguments that their "
+        "limits are counted per. See docs/how-to/one-customer.md.",
+        default_note="no",
+    )
     unique: str | None = optional(
         Text(
             "by ... for DURATION",

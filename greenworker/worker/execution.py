@@ -53,6 +53,7 @@ from greenworker.middleware.release import Releases, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
+from greenworker.middleware.task_keys import KeyCounts, KeysInLog
 from greenworker.middleware.time_limits import FixedTimeLimits
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import PoolClosedError, Run
@@ -118,6 +119,7 @@ class Execution:
 
         self._has_max_running: dict[str, bool] = {}  # by task name, without remote control
         self.history = TaskHistory()
+        self.key_counts = KeyCounts(app, worker.clock)
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
@@ -298,6 +300,7 @@ class Execution:
             yield self._statistics
         yield TaskEvents(self.events)
         yield self.history
+        yield self.key_counts
         if worker.measures is not None:
             yield worker.measures
         yield StartedResults(app.tasks, app.result_store, worker.hostname)
@@ -437,6 +440,7 @@ def ordered_middleware(
 ) -> Iterator[Middleware]:
     """Yield all middleware of a worker or, without ``worker_only``, of a child process, outermost first."""
     yield context  # all other middleware may call the project's code
+    yield KeysInLog(worker.app)  # before anything logs
     yield from worker_only
     for each in project_middleware(worker.app):  # around the signals, which Celery's tracer sends itself
         yield ProjectMiddleware(each, runner)

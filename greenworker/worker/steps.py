@@ -236,6 +236,7 @@ def _worker_parts(worker: WorkController, state: StateDB, execution: Execution) 
         services=execution.tasks,
         results=execution.results,
         history=execution.history,
+        key_counts=execution.key_counts,
         revocations=state.revocations,
         paused_queues=state.paused_queues,
         changed_at=state.changed_at,

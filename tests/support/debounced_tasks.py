@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from tests.support.polling import wait_until
 def refresh(self: Any, product: str | None, version: int = 0, retries: int = 0) -> str | None:
     """Note the run, which lasts for as long as the file ``hold-PRODUCT`` exists."""
     note(id=self.request.id, product=product, version=version)
+    logging.getLogger("shop").warning("Refreshing")
     hold = Path(os.environ[VARIABLE]).with_name(f"hold-{product}")
     wait_until(lambda: not hold.exists(), 60)
     if self.request.retries < retries:

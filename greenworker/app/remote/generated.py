@@ -105,6 +105,10 @@ class InspectMethods:
         """Report the app's queues, and the tasks that wait here for their ETA or rate limit, for app/remote/survey."""
         return self.ask("queue_overview")
 
+    def key_counts(self) -> Any:
+        """Report the running and waiting tasks by key, for app/remote/backlog_by_key."""
+        return self.ask("key_counts")
+
     def registered(self, *taskinfoitems: str | Sequence[str]) -> Any:
         """List the registered tasks, with the given options of each, such as rate_limit."""
         return self.ask("registered", taskinfoitems=_flat(taskinfoitems))
@@ -421,9 +425,9 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
-queue_overview registered conf report clock hub isolation concurrency services deployment_facts vitals memsample memdump
-objgraph hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task max_running unrevoke
-rate_limit time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume pool_grow pool_shrink
-pool_restart autoscale enable_events disable_events heartbeat shutdown election
+queue_overview key_counts registered conf report clock hub isolation concurrency services deployment_facts vitals
+memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task
+max_running unrevoke rate_limit time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume
+pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

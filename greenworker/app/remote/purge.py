@@ -12,7 +12,7 @@ from __future__ import annotations
 import fnmatch
 import time
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from greenworker.app.remote.broadcast import Broadcast, ask, by_node, node_queue
@@ -26,7 +26,7 @@ from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.health import MEMORY
 from greenworker.broker.listener import can_broadcast
 from greenworker.errors import BrokerError, LimitStoreError, MalformedMessage, StateFolderError
-from greenworker.limits.store import MAX_REMEMBERED, all_side_queues, paused_queue
+from greenworker.limits.store import MAX_REMEMBERED, SideQueue, all_side_queues, paused_queue
 from greenworker.protocol.control_state import pause_patterns
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings import Settings
@@ -59,8 +59,18 @@ class Purge:
     handler may, makes ``run`` raise KeyboardInterrupt at the next point where that cannot duplicate a message.
     """
 
-    def __init__(self, settings: Settings, queues: Sequence[QueueSpec], task: str | None = None) -> None:
-        """Connect and count the messages on the queues. With ``task``, only tasks that match it will be deleted."""
+    def __init__(
+        self,
+        settings: Settings,
+        queues: Sequence[QueueSpec],
+        task: str | None = None,
+        only: Callable[[SideQueue], bool] | None = None,
+    ) -> None:
+        """Connect and count the messages on the queues. With ``task``, only tasks that match it will be deleted.
+
+        With ``only``, just the side queues that it selects are purged.
+        """
+        self._only = only
         self.interrupted = False
         self._task = task
         self._unique_ids: deque[str] = deque(maxlen=MAX_REMEMBERED)
@@ -70,7 +80,9 @@ class Purge:
         self._queues = [queue.name for queue in queues]
         self._purger = driver_for(settings).purger(publisher_options(settings))
         try:
-            names = [*self._queues, *self._side_queues(), *self._paused_queues()]
+            names = self._side_queues()
+            if only is None:
+                names = [*self._queues, *names, *self._paused_queues()]
             self.waiting = dict(zip(names, self._purger.count(names), strict=True))
         except BaseException:
             self._purger.close()
@@ -91,6 +103,8 @@ class Purge:
                 "memory or disk space, or purge the whole queue"
             )
         deleted = self.purge_broker()  # first: a Redis that is out of memory carries no replies
+        if self._only is not None:
+            return deleted
         connection = connect(self._settings)
         try:
             nodes = self._find_nodes(connection)
@@ -131,7 +145,9 @@ class Purge:
     def purge_broker(self) -> Counter[PurgeLocation]:
         """Delete the messages on the broker, but not those that workers hold. Return the same as ``run``."""
         matches = None if self._task is None else self._matches
-        delayed = self._purger.purge_delayed(self._specs, matches)  # first, because these move to the queues
+        whole_queues = self._queues if self._only is None else []
+        # These come first, because they move to the queues.
+        delayed = self._purger.purge_delayed(self._specs, matches) if whole_queues else Counter()
         deleted = Counter({PurgeLocation(queue, "delayed on the broker"): count for queue, count in delayed.items()})
         names = [name for name, count in self.waiting.items() if count is not None]
         if matches is not None:
@@ -143,7 +159,7 @@ class Purge:
             return +deleted
         for name, count in zip(names, self._purger.purge(names), strict=True):
             deleted[PurgeLocation(name)] += count
-        record_purged(self._settings, list(dict.fromkeys([*self._queues, *(each.queue for each in +deleted)])))
+        record_purged(self._settings, list(dict.fromkeys([*whole_queues, *(each.queue for each in +deleted)])))
         return +deleted
 
     def _matches(self, envelope: Envelope) -> bool:
@@ -185,7 +201,7 @@ class Purge:
             self.notes.append(f"cannot list the side queues of limits, so they may not have been purged: {exc}")
         finally:
             store.close()
-        return [side.name for side in dict.fromkeys(sides) if side.origin in self._queues]
+        return [side.name for side in filter(self._only, dict.fromkeys(sides)) if side.origin in self._queues]
 
 
 class _Nodes:

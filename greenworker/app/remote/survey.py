@@ -46,6 +46,7 @@ class NodeReport:
     Celery's nodes do not tell how many tasks are ``running``, how many wait in memory for their ETA or rate limit
     (``delayed``, by queue), their app's ``known_queues``, or how far their clock is ahead of ours. Nor
     do they tell their ``demand`` (Dispatcher.demand), or the ``worker_limits``, which are not cluster-wide.
+    ``key_rates`` has, for each limit with a rate per key, the starts per second and whether all nodes share them.
     """
 
     kind: str
@@ -62,6 +63,7 @@ class NodeReport:
     demand: Mapping[str, int] = field(default_factory=dict)
     worker_limits: Sequence[str] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)
+    key_rates: Mapping[str, tuple[float, bool]] = field(default_factory=dict)
 
 
 @record
@@ -113,6 +115,7 @@ class Survey:
     limited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # waiting for a limit, by queue and task
     paused_tasks: Sequence[PausedTasks] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
+    parked: Mapping[str, int] = field(default_factory=dict)  # the depths of the limits' side queues, by their names
 
 
 def survey(
@@ -185,6 +188,7 @@ def survey(
             if since
         ],
         {task: count for node in reported.values() for task, count in node.max_running.items()},
+        {side.name: depth for side in sides if (depth := counts.queues[side.name].depth)},
     )
 
 
@@ -330,4 +334,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("demand", {}),
         overview.get("worker_limits", ()),
         overview.get("max_running", {}),
+        overview.get("key_rates", {}),
     )

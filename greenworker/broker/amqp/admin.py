@@ -286,6 +286,15 @@ class AmqpDeadQueue:
             self._browser.connection.close()
 
 
+def peek(urls: Sequence[str], connecting: ConnectionOptions, queues: Sequence[str]) -> dict[str, Envelope]:
+    """See Driver.peek. It takes only one message of each queue, because RabbitMQ marks those as redelivered."""
+    with _translate_errors("reading the first message of side queues"):
+        browser = Browser(urls, connecting)
+        with contextlib.closing(browser.connection):  # which requeues them
+            filled = [queue for queue in queues if browser.count(queue)]
+            return {queue: message.content.read() for queue in filled for message in browser.take(queue, 1)}
+
+
 def _identity(envelope: Envelope) -> tuple[str | bytes, str]:
     """Return a key that stays the same across redeliveries, although RabbitMQ sorts the headers and adds some."""
     headers = {name: value for name, value in envelope.headers.items() if name not in BROKER_HEADERS}

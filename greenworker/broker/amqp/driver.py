@@ -12,7 +12,7 @@ from greenworker.broker.driver import Driver, KombuAddress
 if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
-    from greenworker.broker.delivery import Delivery, QueueSpec
+    from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
@@ -97,6 +97,11 @@ class AmqpDriver(Driver):
         from greenworker.broker.amqp.admin import AmqpDeadQueue
 
         return AmqpDeadQueue(self.urls, name, self.connecting, options)
+
+    def peek(self, queues: Sequence[str], options: PublisherOptions) -> dict[str, Envelope]:
+        from greenworker.broker.amqp.admin import peek
+
+        return peek(self.urls, self.connecting, queues)
 
     def health(self) -> ServerHealth:
         from greenworker.broker.amqp.health import read_health

@@ -6,7 +6,9 @@ import argparse
 import signal
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import closing
 
+from greenworker.app.remote.backlog_by_key import ParkingKeys
 from greenworker.app.remote.purge import Purge, PurgeLocation
 from greenworker.app.remote.survey import queues_to_search
 from greenworker.cli.output import confirm_delete, warn
@@ -15,7 +17,7 @@ from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
 
-SUMMARY = "Delete the waiting messages of the queues, or those of one task."
+SUMMARY = "Delete the waiting messages of the queues, or those of one task or key."
 MAX_LISTED = 20  # side queues listed by name; there may be thousands
 
 DESCRIPTION = """\
@@ -24,7 +26,10 @@ for an ETA, a rate limit, a max_running permit, resume_task or a slot, whether o
 tasks are not affected. This cannot be undone, so it asks for confirmation.
 
 With --task, the default is all queues that "greenworker queues" shows. The other messages keep their order, except on
-RabbitMQ, where they are republished with confirms."""
+RabbitMQ, where they are republished with confirms.
+
+With --key, only the tasks that limits have parked for that key are deleted, also from all queues. "greenworker queues
+--by-key" lists the keys. Pass the app and the INI file of the workers."""
 
 EPILOG = """\
 exit codes: 0 success, or you declined; 64 usage error; 69 broker unavailable; 78 invalid settings
@@ -33,17 +38,21 @@ examples:
   greenworker purge -C shop.ini
   greenworker purge -C shop.ini -Q mail,mail.dead --force
   greenworker purge -C shop.ini --task 'shop.newsletter.*'
+  greenworker purge -A shop -C shop.ini --key customer=acme
 """
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation")
     parser.add_argument("--task", metavar="PATTERN", help="delete only tasks with this name; * matches any text")
+    parser.add_argument("--key", metavar="NAME=VALUE", help="delete only the parked tasks of this key")
     add_arguments(parser, shown=SHOWN_WITH_QUEUES)
 
 
 def run(namespace: argparse.Namespace) -> int:
     """Ask for confirmation, delete the messages and print the counts."""
+    if namespace.key is not None:
+        return _purge_key(namespace)
     app = client_app("purge", namespace)
     queues = app.settings.worker.consumed_queues if namespace.task is None else queues_to_search(app)
     purge = Purge(app.settings, [app.queue_spec(name) for name in queues], namespace.task)
@@ -66,6 +75,26 @@ def run(namespace: argparse.Namespace) -> int:
         warn("purge", note)
     for line in _lines([name for name in queues if name in existing], deleted):
         print(line)
+    return EXIT_OK
+
+
+def _purge_key(namespace: argparse.Namespace) -> int:
+    app = client_app("purge", namespace, always_import=True)
+    only = ParkingKeys(app).selector(namespace.key)
+    queues = [app.queue_spec(name) for name in queues_to_search(app)]
+    with closing(Purge(app.settings, queues, namespace.task, only)) as purge:
+        if purge.order_notice:
+            warn("purge", purge.order_notice)
+        count = sum(filter(None, purge.waiting.values()))
+        what = f"the {count} parked task(s) of {namespace.key} on {mask(app.settings.broker.url)}"
+        if namespace.task is not None:
+            what = f"the tasks {namespace.task} among {what}"
+        if not namespace.force and not confirm_delete(what):
+            return EXIT_OK
+        deleted = _run_to_safe_point(purge) if purge.order_notice else purge.run()
+    for note in purge.notes:
+        warn("purge", note)
+    print(f"{namespace.key}: {_messages(deleted.total())} deleted. Its tasks that are not parked will still run")
     return EXIT_OK
 
 

@@ -9,7 +9,9 @@ from dataclasses import asdict
 from rich.table import Table
 from rich.text import Text
 
-from greenworker.app.remote.survey import QueueReport
+from greenworker.app.app import App
+from greenworker.app.remote.backlog_by_key import KeyBacklog, ParkingKeys, backlog_by_key
+from greenworker.app.remote.survey import QueueReport, Survey, reply_timeout
 from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, warn
 from greenworker.cli.project import client_app
@@ -22,7 +24,10 @@ SUMMARY = "List the queues, with their waiting, delayed and dead tasks."
 DESCRIPTION = """\
 List the queues that the app or a running worker declares or routes to. Add others, such as those that a router function
 chooses, with -Q. Delayed tasks wait for an ETA, a retry or a limit. ? means that the broker does not tell.
---json adds each queue's demand, for autoscalers."""
+--json adds each queue's demand, for autoscalers.
+
+--by-key lists the keys of limits, such as customers, that have the most waiting tasks. Pass the app and the INI file of
+the workers."""
 
 EPILOG = """\
 exit codes: 0 success; 64 usage error; 69 broker unavailable; 78 invalid settings
@@ -30,10 +35,12 @@ exit codes: 0 success; 64 usage error; 69 broker unavailable; 78 invalid setting
 examples:
   greenworker queues -A shop.tasks
   greenworker queues -C shop.ini -Q tenant-7 --json
+  greenworker queues -A shop.tasks -C shop.ini --by-key
 """
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--by-key", action="store_true", help="list the keys with the most waiting tasks instead")
     deployment.add_flags(parser)
 
 
@@ -41,7 +48,9 @@ def run(namespace: argparse.Namespace) -> int:
     """Print a row for each queue."""
     app = client_app("queues", namespace, always_import=True)
     found = deployment.take_survey(app, namespace)
-    if namespace.json:
+    if namespace.by_key:
+        _print_by_key(app, found, namespace)
+    elif namespace.json:
         queues = {queue.name: {**asdict(queue), "unconsumed": queue.unconsumed} for queue in found.queues}
         paused = [asdict(each) for each in found.paused_tasks]
         print_json({"queues": queues, "delayed": found.delayed, "paused_tasks": paused, "broker": asdict(found.broker)})
@@ -56,6 +65,36 @@ def run(namespace: argparse.Namespace) -> int:
     if not found.nodes:
         warn("queues", deployment.no_workers(app, found, namespace.timeout))
     return EXIT_OK
+
+
+def _print_by_key(app: App, found: Survey, namespace: argparse.Namespace) -> None:
+    backlog = backlog_by_key(app, found, reply_timeout(namespace.timeout))
+    if not ParkingKeys(app).names:
+        warn("queues", "No task has a limit per key; pass the workers' app with -A, and their INI file with -C")
+    if namespace.json:
+        print_json(asdict(backlog))
+        return
+    if backlog.keys:
+        make_console().print(_key_table(backlog.keys))
+    else:
+        print("No key has waiting or running tasks")
+    if backlog.other_parked:
+        print(f"{backlog.other_parked:,} parked task(s) have other keys, or none that is known")
+    if unsorted := sum(queue.depth or 0 for queue in found.queues):
+        print(f"{unsorted:,} task(s) in the queues have not reached a worker, so their keys are unknown")
+
+
+def _key_table(keys: Iterable[KeyBacklog]) -> Table:
+    table = make_table("Key", "Waiting", "Parked", "Running", "Oldest", "Tasks")
+    for column in table.columns[1:-1]:
+        column.justify = "right"
+        column.no_wrap = True
+    for each in keys:
+        oldest = "?" if each.oldest is None else format_elapsed(each.oldest)
+        counts = [f"{count:,}" for count in (each.waiting, each.parked, each.running)]
+        tasks = Text(escape_control_chars(", ".join(each.tasks)))
+        table.add_row(Text(escape_control_chars(each.key)), *counts, oldest if each.waiting else "", tasks)
+    return table
 
 
 def queue_table(queues: Iterable[QueueReport]) -> Table:

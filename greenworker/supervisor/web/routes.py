@@ -97,6 +97,7 @@ class HttpRoutes:
             "/fleet": self._fleet,
             "/tasks": self._tasks,
             "/delayed": self._delayed,
+            "/keys": self._keys,
             "/traceback": self._traceback,
             "/running": self._running,
             "/stack": self._stack,
@@ -114,6 +115,7 @@ class HttpRoutes:
             "/max_running": self._max_running,
             "/terminate_task": self._terminate_task,
             "/purge_task": self._purge_task,
+            "/purge_key": self._purge_key,
             "/dead/retry": self._retry,
             "/dead/drop": self._drop,
             "/failed/retry": self._change_failed,
@@ -171,6 +173,10 @@ class HttpRoutes:
 
     async def _delayed(self, request: HttpRequest, trusted: bool) -> Any:
         return await self._list_tasks(trusted, "delayed")
+
+    async def _keys(self, request: HttpRequest, trusted: bool) -> Any:
+        self._require_token(trusted)
+        return await self._ask_one("keys")
 
     async def _list_tasks(self, trusted: bool, command: str, **arguments: Any) -> Any:
         try:
@@ -292,6 +298,10 @@ class HttpRoutes:
 
     async def _purge_task(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("purge_task", pattern=_task(request))
+        return {"ok": "; ".join([_counted(answer["count"], "deleted")["ok"], *answer["notes"]])}
+
+    async def _purge_key(self, request: HttpRequest, trusted: bool) -> Any:
+        answer = await self._ask_one("purge_key", key=_field(request, "key", str))
         return {"ok": "; ".join([_counted(answer["count"], "deleted")["ok"], *answer["notes"]])}
 
     async def _retry(self, request: HttpRequest, trusted: bool) -> Any:

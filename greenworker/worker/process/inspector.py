@@ -132,6 +132,8 @@ class WorkerInspector:
             "fleet": self._surveyor.fleet,
             "tasks": self._surveyor.tasks,
             "delayed": self._surveyor.delayed,
+            "keys": self._surveyor.keys,
+            "purge_key": self._surveyor.purge_key,
             "node": self._surveyor.node,
             "purge_task": self._surveyor.purge_task,
             "dead": self._dead,

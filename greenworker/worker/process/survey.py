@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from greenworker.app.remote.backlog_by_key import ParkingKeys, backlog_by_key
 from greenworker.app.remote.history import find_tasks
 from greenworker.app.remote.purge import Purge
 from greenworker.app.remote.survey import GREENWORKER, NodeReport, Survey, ask_nodes, ask_some, survey
@@ -95,6 +96,20 @@ class Surveyor(Backlog):
                     due = task.eta and task.eta.timestamp()  # None if it waits for a rate limit
                     found[task.id] = {"id": task.id, "name": task.task, "queue": queue, "state": SCHEDULED, "due": due}
         return {"tasks": sorted(found.values(), key=lambda task: task["due"] or 0.0)[:limit]}
+
+    def keys(self) -> dict[str, Any]:
+        """Return the keys with the most waiting tasks. Unlike a poll, this counts all side queues."""
+        asks = self._app.settings.cluster.control
+        known = self.consumer.control_state.known
+        found = survey(self._app, self._queues(), nodes=asks, timeout=REPLY_TIMEOUT, commands=known)
+        return asdict(backlog_by_key(self._app, found, KNOWN_NODE_TIMEOUT))
+
+    def purge_key(self, key: str) -> dict[str, Any]:
+        """Delete the parked tasks of ``NAME=VALUE`` from all known queues."""
+        queues = [self._app.queue_spec(name) for name in self.all_queues()]
+        only = ParkingKeys(self._app).selector(key)
+        with contextlib.closing(Purge(self._app.settings, queues, only=only)) as purge:
+            return {"count": purge.run().total(), "notes": purge.notes}
 
     def node(self, node: str, command: str, arguments: Mapping[str, Any]) -> Any:
         """Return one node's reply to a remote-control command."""

@@ -192,6 +192,14 @@ def test_tasks_that_wait_long_for_max_running_are_behind():
     assert kinds(deployment(vitals, limited={"q": {"a": 5_000}})) == ["behind"]
 
 
+@pytest.mark.parametrize("limit", ["a per argument customer", "a per task", "*", "a in turns per header tenant"])
+def test_tasks_in_any_kind_of_side_queue_are_behind(limit):
+    vitals = node({"a": task(usual=2.0)}, slots=1_000)
+    [found] = [each for each in check_deployment(deployment(vitals, limited={"q": {limit: 5_000}})) if each.kind]
+    assert found.kind == "behind"
+    assert ("their limit" in found.text) == ("turns" not in limit)
+
+
 def test_the_age_of_messages_without_timestamps_follows_from_what_all_nodes_have_taken():
     found = deployment(*[node({}, lambda ago: 4_000, rate=10.0)] * 2, depth=4_000)
     assert 200 - 15 <= age_of(found, found.queues[0]) <= 200
