@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from itertools import pairwise, takewhile
 
 from greenworker.base.units import MINUTE
-from greenworker.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Row, span
+from greenworker.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Row, listing, span
 from greenworker.diagnosis.stuck import level_of
 
 MIN_BACKLOG = 100  # tasks; fewer are no finding unless they are late
@@ -22,6 +22,7 @@ CPU_BOUND = 0.8  # of one CPU
 # What the side queues of timed limits and of ``fair`` add to a task's name
 IN_TURNS = " in turns"
 LIMIT_SUFFIX = re.compile(rf"({IN_TURNS})? per (task|(header|argument) \S+)$")
+BY_KEY = "greenworker queues --by-key shows whose they are"
 
 History = Sequence[Sequence[float]]  # seconds ago and a depth, latest first
 
@@ -107,31 +108,45 @@ def _check_limits(found: Deployment, queue: str) -> Iterator[Finding]:
     for limit, count in found.limited.get(queue, {}).items():
         if count:
             by_name.setdefault(LIMIT_SUFFIX.sub("", limit), Counter())[limit] = count
+    in_turns: Counter[str] = Counter()
     for name, limits in by_name.items():
         count = limits.total()
         delay = max(found.rate_delays.get(queue, {}).get(limit, 0.0) for limit in limits)
-        rate = _start_rate(found, queue, name)
-        drain = max(delay, count / rate if rate else 0.0)
-        if count < MIN_BACKLOG or drain <= LONG_DRAIN:
+        if delay <= LONG_DRAIN and all(IN_TURNS in limit for limit in limits):
+            in_turns[name] = count
             continue
-        if all(IN_TURNS in limit for limit in limits):
-            cause, fix = _bottleneck(found, queue, {name: count})
-        else:
-            cause = ". The bottleneck is their limit"
-            fix = f"raise max_running or the rate of {name}"
-        text = f"{count:,} task(s) of {name} need about {span(drain)}{cause}"
-        fix += "; greenworker queues --by-key shows whose they are"
-        yield Finding(WARNING, "backlog", text, fix, "behind", f"{name} in {queue}")
+        drain = max(delay, _drain_time(found, queue, {name: count}))
+        if count >= MIN_BACKLOG and drain > LONG_DRAIN:
+            text = f"{count:,} task(s) of {name} need about {span(drain)}. The bottleneck is their limit"
+            fix = f"raise max_running or the rate of {name}; {BY_KEY}"
+            yield Finding(WARNING, "backlog", text, fix, "behind", f"{name} in {queue}")
+    yield from _check_turns(found, queue, in_turns)
 
 
-def _start_rate(found: Deployment, queue: str, pattern: str) -> float:
-    """Estimate the starts per second of the tasks that match, or return 0 if it is unknown."""
-    tasks = [
-        task for node in found.vitals.values() for name, task in node["tasks"].items() if fnmatchcase(name, pattern)
-    ]
-    if any(task["held_by"] == "rate" for task in tasks):  # at most moments, none of them runs
-        return (_taken(found, queue, MIN_PERIOD) or 0.0) / MIN_PERIOD
-    return float(sum(task["running"] / task["usual"] for task in tasks if task["usual"]))
+def _check_turns(found: Deployment, queue: str, parked: Counter[str]) -> Iterator[Finding]:
+    """Check the task names that take turns together, since at any moment some of them have no run."""
+    drain = _drain_time(found, queue, parked)
+    if parked.total() >= MIN_BACKLOG and drain > LONG_DRAIN:
+        cause, fix = _bottleneck(found, queue, parked)
+        text = f"{parked.total():,} task(s) of {listing(parked)} take turns, and need up to {span(drain)}{cause}"
+        yield Finding(WARNING, "backlog", text, f"{fix}; {BY_KEY}", "behind", f"turns in {queue}")
+
+
+def _drain_time(found: Deployment, queue: str, parked: Mapping[str, int]) -> float:
+    """Estimate the seconds that these tasks need, which are counted by name or pattern. Return 0 if it is unknown."""
+    reported = [item for node in found.vitals.values() for item in node["tasks"].items()]
+    work = 0.0
+    running = 0
+    is_rate_limited = False
+    for pattern, count in parked.items():
+        tasks = [task for name, task in reported if fnmatchcase(name, pattern)]
+        work += count * min((task["usual"] for task in tasks if task["usual"]), default=0.0)
+        running += sum(task["running"] for task in tasks)
+        is_rate_limited |= any(task["held_by"] == "rate" for task in tasks)
+    if running and not is_rate_limited:
+        return work / running
+    taken = _taken(found, queue, MIN_PERIOD)
+    return sum(parked.values()) / taken * MIN_PERIOD if taken else 0.0
 
 
 def age_of(found: Deployment, queue: Row) -> float | None:

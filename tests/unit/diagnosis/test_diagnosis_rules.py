@@ -200,6 +200,12 @@ def test_tasks_in_any_kind_of_side_queue_are_behind(limit):
     assert ("their limit" in found.text) == ("turns" not in limit)
 
 
+def test_backlog_in_turns_is_behind_while_another_name_has_the_turn():
+    vitals = node({"a": task(usual=2.0, running=0), "b": task(usual=2.0)}, slots=1_000)
+    limited = {"a in turns per header tenant": 5_000, "b in turns per header tenant": 10}
+    assert kinds(deployment(vitals, limited={"q": limited})) == ["behind"]
+
+
 def test_the_age_of_messages_without_timestamps_follows_from_what_all_nodes_have_taken():
     found = deployment(*[node({}, lambda ago: 4_000, rate=10.0)] * 2, depth=4_000)
     assert 200 - 15 <= age_of(found, found.queues[0]) <= 200
