@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from benchmarks import django_tasks, fleet, hazards, live, memory, mixed, overload, rates, scraping, waiting
+from benchmarks import django_tasks, fairness, fleet, hazards, live, memory, mixed, overload, rates, scraping, waiting
 from benchmarks.contenders import CONTENDERS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
@@ -88,6 +88,35 @@ class Cell:
     conda: bool = False
     shown: Sequence[str] = ()
     note: str = ""
+
+
+def fair_cells() -> dict[str, Cell]:
+    """The cells of ``fair``, on each broker."""
+    who = "greenworker (fair)"
+
+    def goal(figure: str, **bounds: Any) -> Goal:
+        return Goal(figure, read(who, figure), **bounds)
+
+    behind = [goal(fairness.SORTED, least=2_000), goal(fairness.LATE, most=2)]
+    rows: dict[str, tuple[str, Callable[..., Figures], list[Goal]]] = {
+        "one": ("behind 20,000 tasks of one customer", partial(fairness.behind_backlog, customers=1), behind),
+        "ten": ("behind 20,000 tasks of ten customers", partial(fairness.behind_backlog, customers=10), behind),
+        "lone": ("a lone customer's 200 ms tasks", fairness.lone_customer, [goal(fairness.LONE, least=0.9)]),
+        "many": ("10,000 customers with two tasks each", fairness.many_customers, [goal(fairness.QUEUES, most=100)]),
+        "huge": ("200,000 tasks of one customer", fairness.huge_backlog, [goal(fairness.GROWTH, most=20)]),
+    }
+    cells = {}
+    for title, broker in BROKERS.items():
+        for name, (text, measure, goals) in rows.items():
+            cells[f"fair-{name}-{broker}"] = Cell(
+                f"`fair` on {title}: {text}",
+                partial(measure, broker=broker),
+                (who,),
+                goals,
+                once=True,
+                shown=[each.text for each in goals],
+            )
+    return cells
 
 
 def beats(other: str, name: str, least: float, floor: str) -> tuple[Goal, Goal]:
@@ -506,6 +535,7 @@ CELLS = {
         "processors with Redis and the client. On a slow machine this rate saturates prefork, whose delay then is "
         "mostly time in the queue.",
     ),
+    **fair_cells(),
     "events": Cell(
         "Empty tasks on RabbitMQ, with task events (-E)",
         rates.tasks_with_events,

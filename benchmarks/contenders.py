@@ -112,6 +112,9 @@ CONTENDERS = {
     "greenworker (Celery project)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"
     ),
+    "greenworker (fair)": replace(
+        _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery_customers")
+    ),
     "greenworker (default)": Contender(environment="greenworker", command=MIXED, all_processors=True),
     "greenworker (green)": Contender(
         environment="greenworker", command=f"{MIXED} --isolation green", all_processors=True

@@ -13,12 +13,14 @@ from greenworker.base.records import record
 from greenworker.base.units import parse_duration
 from greenworker.errors import SettingsError
 from greenworker.limits.breaker import MAX_PAUSE, BreakerRule
+from greenworker.limits.fair import Fairness
 from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import (
     LimitKey,
     MaxRunning,
     Unique,
     check_scope,
+    parse_fair,
     parse_max_running,
     parse_rate,
     parse_unique,
@@ -39,6 +41,7 @@ class LimitedTask(Protocol):
 
     name: str
     unique: str | None
+    fair: str | None
 
     @property
     def declared_function(self) -> Callable[..., Any]:
@@ -69,6 +72,7 @@ class LimitOptions:
     burst: int = 1
     keyed: tuple[KeyedLimit, ...] = ()
     debounce: Debounce | None = None
+    fair: Fairness | None = None
 
     @property
     def needing_store(self) -> list[str]:
@@ -77,6 +81,7 @@ class LimitOptions:
             "max_running": self.max_running,
             "unique": self.unique,
             "debounce": self.debounce,
+            "fair": self.fair and not self.fair.is_implied,
             "rate_limit": any(each.rate for each in self.keyed),
             "pause_after": any(each.breaker for each in self.keyed),
         }
@@ -91,6 +96,8 @@ def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., An
         parse_rate(given["rate_limit"])
     except ValueError as exc:
         raise ValueError(f"{where}, rate_limit: {exc}") from None
+    if given.get("fair") is not None:
+        parse_fair(where, given["fair"], function)
     max_running, unique = given["max_running"], given["unique"]
     return LimitOptions(
         rate_limit=given["rate_limit"],
@@ -115,7 +122,7 @@ def _read_debounce(where: str, given: Mapping[str, Any], function: Callable[...,
 
 def own_options(task: object) -> dict[str, Any]:
     """Return the task's own limit options."""
-    return {name: getattr(task, name) for name in OPTIONS}
+    return {name: getattr(task, name) for name in (*OPTIONS, "fair")}
 
 
 def limit_section(task: LimitedTask) -> tuple[str, LimitSettings | None]:
@@ -144,7 +151,7 @@ def limits_of(task: LimitedTask) -> LimitOptions:
     options, (name, section) = own_options(task), limit_section(task)
     limits = read_limits(f"task {task.name}", options, task.declared_function)
     if section is None:
-        return replace(limits, keyed=_keyed_limits(task.name, "", limits, {}))
+        return replace(limits, keyed=_keyed_limits(task.name, "", limits, {}), fair=_fairness(task, limits))
     timed: dict[str, tuple[LimitKey, dict[str, Any]]] = {}
     for key in (*OPTIONS, "pause_after"):
         if (value := getattr(section, key)) is None:  # one at a time, so that an error has the right line
@@ -169,7 +176,25 @@ def limits_of(task: LimitedTask) -> LimitOptions:
         rate_budget=pattern if section.rate_limit else "",
         burst=section.burst or 1,
         keyed=_keyed_limits(task.name, pattern, limits, timed, own_running=section.max_running is None),
+        fair=_fairness(task, limits),
     )
+
+
+def fair_pattern(task: LimitedTask) -> str | None:
+    """Return the pattern of the most specific section that sets ``fair`` for a task. Other sections do not hide it."""
+    sections = {pattern: each for pattern, each in task.app.settings.limits.items() if each.fair is not None}
+    return None if task.name.startswith(BUILTIN_PREFIX) else find_pattern(sections, task.name)
+
+
+def _fairness(task: LimitedTask, limits: LimitOptions) -> Fairness | None:
+    pattern = fair_pattern(task)
+    given = task.fair if pattern is None else task.app.settings.limits[pattern].fair
+    if given is not None:
+        key = parse_fair(f"task {task.name}", given, task.declared_function, is_strict=False)
+        return None if key is None else Fairness(task.name, key)
+    if limits.max_running is not None and limits.max_running.key.kind != "task":
+        return Fairness(task.name, limits.max_running.key, is_implied=True)
+    return None
 
 
 def unique_of(task: LimitedTask) -> Unique | None:

@@ -42,6 +42,7 @@ class UnboundOptions(TypedDict, total=False):
     rate_scope: str
     max_running: str | int | None
     running_scope: str
+    fair: str | None
     unique: str | None
     debounce: str | float | None
     debounce_max_wait: str | float | None

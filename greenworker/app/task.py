@@ -127,6 +127,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         self.rate_scope: str = options.get("rate_scope", "worker")
         self.max_running: str | int | None = options.get("max_running")
         self.running_scope: str = options.get("running_scope", "worker")
+        self.fair: str | None = options.get("fair")
         self.unique: str | None = options.get("unique")
         self.debounce: str | float | None = options.get("debounce")
         self.debounce_max_wait: str | float | None = options.get("debounce_max_wait")

@@ -10,12 +10,20 @@ from collections.abc import Iterator
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.limits import BUILTIN_PREFIX, exception_classes_named, limit_section, limits_of, setting_name
+from greenworker.app.limits import (
+    BUILTIN_PREFIX,
+    exception_classes_named,
+    fair_pattern,
+    limit_section,
+    limits_of,
+    setting_name,
+)
 from greenworker.app.send.routes import find_pattern
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.app.task import Task
 from greenworker.base.units import format_duration
 from greenworker.errors import SettingsError
+from greenworker.limits.notation import parse_fair
 from greenworker.settings.named import TaskPatternSettings
 
 TIME_LIMITS = ("time_limit", "soft_time_limit")
@@ -39,6 +47,7 @@ def prepare_tasks(app: App) -> None:
                 step(app, task)
             except SettingsError as exc:
                 problems += exc.problems
+    problems += _unknown_fair_keys(app)
     if problems:
         raise SettingsError(problems[:MAX_PROBLEMS])
 
@@ -89,6 +98,23 @@ def _apply_section(app: App, task: Task) -> None:
             raise SettingsError([f"{where}: {exc}"]) from None
 
 
+def _unknown_fair_keys(app: App) -> list[str]:
+    """Return a problem for each section whose ``fair`` names an argument that none of its tasks has."""
+    problems: dict[str, str] = {}
+    fitting = set()
+    for task in app.tasks.values():
+        pattern = fair_pattern(task)
+        if pattern is None:
+            continue
+        where = f"{app.settings.origin(f'limit {pattern}', 'fair')}: [limit {pattern}] of task {task.name}"
+        try:
+            parse_fair(where, str(app.settings.limits[pattern].fair), task.declared_function)
+            fitting.add(pattern)
+        except ValueError as exc:
+            problems.setdefault(pattern, str(exc))
+    return [problem for pattern, problem in problems.items() if pattern not in fitting]
+
+
 def _check_limits(app: App, task: Task) -> None:
     limits = limits_of(task)
     if limits.debounce is not None:
@@ -101,6 +127,8 @@ def _check_limits(app: App, task: Task) -> None:
         store.close()
         return
     error, (name, section) = no_limit_store(app.settings), limit_section(task)
+    if "fair" in needing and (pattern := fair_pattern(task)) is not None:
+        raise SettingsError([f"{setting_name(app.settings, f'limit {pattern}', 'fair', task.name)}: {error}"])
     for key in needing:
         if getattr(section, key, None) is not None:
             raise SettingsError([f"{setting_name(app.settings, name, key, task.name)}: {error}"])

@@ -76,7 +76,7 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
 
 def _copy_limits(task: CeleryTask) -> None:
     """Adopt the limits among the Celery task's attributes. One that cannot work may be the project's own attribute."""
-    for name in ("max_running", "running_scope", "rate_scope", "debounce", "debounce_max_wait"):
+    for name in ("max_running", "running_scope", "rate_scope", "fair", "debounce", "debounce_max_wait"):
         value = getattr(task.celery, name, None)
         if value is None:
             continue
@@ -86,7 +86,7 @@ def _copy_limits(task: CeleryTask) -> None:
         except ValueError as exc:
             logger.warning("Ignoring an option of %s", exc)
             continue
-        if name in {"max_running", "debounce"} and limit_store(task.app.settings) is None:
+        if name in {"max_running", "fair", "debounce"} and limit_store(task.app.settings) is None:
             logger.warning("Ignoring %s of task %s: %s", name, task.name, no_limit_store(task.app.settings))
             continue
         setattr(task, name, value)

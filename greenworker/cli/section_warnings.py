@@ -11,6 +11,8 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.app.send.routes import find_pattern
 
+INHERITED = ("fair",)  # the keys that a more specific section does not hide
+
 
 def section_warnings(app: App) -> Iterator[str]:
     """Yield a warning for each section that matches no task, or that hides keys of another section."""
@@ -36,7 +38,7 @@ def _hiding(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
         for name in fnmatch.filter(chosen, pattern):
             overridden.setdefault(chosen[name], []).append(name)
         for winner, names in overridden.items():
-            hidden = [key for key in _keys(section) if key not in _keys(sections[winner])]
+            hidden = [key for key in _keys(section) if key not in (*_keys(sections[winner]), *INHERITED)]
             if not hidden:
                 continue
             where = _located(app, f"{kind} {winner}", sections[winner])

@@ -143,7 +143,7 @@ class Pacing:
         self._is_strict = False  # it follows the recipe for long tasks
         self._capacity: int | None = None  # see Load
         self._floor = 0  # the least capacity
-        self._needs_review = False
+        self._needs_review = parts.services.fair is not None
         self._due_at = 0.0  # when the count is next updated (monotonic)
         self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
         self._had_room_at = 0.0  # when a message could last have started at once (monotonic)
@@ -232,15 +232,21 @@ class Pacing:
         if self._look_ahead is None:
             return
         prefetch = self._prefetch.target()
+        backlogs = services.scheduler.backlogs()
+        if services.fair is not None:
+            backlogs = services.fair.for_look_ahead(backlogs)
         plan = self._look_ahead.review(
             now,
-            services.scheduler.backlogs(),
+            backlogs,
             prefetch=prefetch,
             is_full=source.unsettled >= prefetch,
             count_unsettled=self._count_unsettled,
             can_hand_back=source.can_hand_back,
             is_strict=self._capacity is not None,
         )
+        if services.fair is not None:
+            plan.extra += services.fair.extra_prefetch()
+            self._needs_review = True
         if plan.limits != self._limits:
             self._limits = plan.limits
             source.set_queue_limits(plan.limits)

@@ -11,7 +11,7 @@ import importlib
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from greenworker.app.app import App
 from greenworker.app.task import Task
@@ -30,6 +30,9 @@ from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.signing import check_signature
 from greenworker.scheduling.dispatch import Dispatcher
 from greenworker.scheduling.scheduler import Scheduler
+
+if TYPE_CHECKING:
+    from greenworker.scheduling.fair.parking import FairParking
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +68,7 @@ class TaskServices:
     crash_count: Callable[[], int] = lambda: 0
     paused: Mapping[str, str] = field(default_factory=dict)
     set_aside_paused: Callable[[str, Delivery], bool] = lambda pattern, delivery: False
+    fair: FairParking | None = None  # None if no tasks take turns
 
 
 class Intake:

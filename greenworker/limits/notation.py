@@ -3,6 +3,7 @@
 rate_limit  = 100/s | 10/m | 1/h | 10/m per argument account (with a key only in [limit PATTERN])
 pause_after = 20 failures in 1m | 20 failures in 1m per header host
 max_running = 5 | 2 per header tenant | 2 per argument customer | 2 per argument order.customer
+fair        = per header tenant | per argument customer | no
 unique      = by args for 1h | by argument order for 10m
 """
 
@@ -25,9 +26,12 @@ from greenworker.protocol.serialization import AdvisingEncoder, needs_conversion
 
 MAX_RUNNING_FORMS = '"5", "2 per header tenant" or "2 per argument customer"'
 UNIQUE_FORMS = '"by args for 1h" or "by argument order for 10m"'
+FAIR_FORMS = '"per argument customer", "per header tenant" or "no"'
+NOT_FAIR = "no"
 SCOPES = ("worker", "cluster")
 
 _MAX_RUNNING = re.compile(r"([1-9]\d{0,5})(?:\s+per\s+(header|argument)\s+(\S+))?")
+_FAIR = re.compile(r"per\s+(header|argument)\s+(\S+)")
 _UNIQUE = re.compile(r"by\s+(?:(args)|(argument)\s+(\S+))\s+for\s+(\S+)")
 _RATE_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 _DIGEST_LENGTH = 20  # hex digits: 80 bits, so that keys never collide by chance
@@ -71,10 +75,21 @@ class LimitKey:
             case "header":
                 return headers.get(self.name)
             case "argument":
-                return _field(self._arguments(args, kwargs), self.name)
+                return _field(self._passed(args, kwargs) or self._arguments(args, kwargs), self.name)
             case "args":
                 return self._arguments(args, kwargs)
         return None
+
+    def _passed(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the key's argument if it is an ordinary one that was passed. Binding all arguments is much slower."""
+        name = self.name.partition(".")[0]
+        parameters = self.signature.parameters
+        if name not in parameters or parameters[name].kind is not inspect.Parameter.POSITIONAL_OR_KEYWORD:
+            return {}
+        if name in kwargs:
+            return kwargs
+        position = list(parameters).index(name)
+        return {name: args[position]} if position < len(args) else {}
 
     def _arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the arguments by name, including defaults, so that positional and keyword calls compare equal."""
@@ -145,6 +160,18 @@ def parse_unique(where: str, given: str, function: Callable[..., Any]) -> Unique
     if found is None or not period:
         raise ValueError(f"{where}, unique: expected {UNIQUE_FORMS}, got {given!r}")
     return Unique(_key(f"{where}, unique", found[1] or found[2], found[3] or "", function), period)
+
+
+def parse_fair(where: str, given: str, function: Callable[..., Any], *, is_strict: bool = True) -> LimitKey | None:
+    """Parse ``fair``, like ``parse_unique``. Unless it ``is_strict``, the function need not have the argument."""
+    if given == NOT_FAIR:
+        return None
+    found = _FAIR.fullmatch(str(given).strip())
+    if found is None:
+        raise ValueError(f"{where}, fair: expected {FAIR_FORMS}, got {given!r}")
+    if is_strict:
+        return _key(f"{where}, fair", found[1], found[2], function)
+    return LimitKey(found[1], found[2], signature_of(function))
 
 
 def split_key(where: str, given: str, function: Callable[..., Any]) -> tuple[list[str], LimitKey]:

@@ -71,6 +71,7 @@ class Dispatcher:
         can_park: bool,
         queues: Mapping[str, QueueSpec],
         deferred_bytes: int = sys.maxsize,
+        park_for_turn: Callable[[Request], bool] | None = None,
     ) -> None:
         self.started: Mapping[str, int] = executor.started
         self.released: OrderedDict[Identity, bool] = OrderedDict()
@@ -93,6 +94,7 @@ class Dispatcher:
         self._search_at = 0.0  # the earliest time for the next search for revoked requests
         self._is_search_scheduled = False
         self._can_park = can_park
+        self._park_for_turn = park_for_turn  # see FairParking.park
         self._queues = queues  # every queue that has ever been consumed
 
     @property
@@ -123,6 +125,8 @@ class Dispatcher:
                 self._defer(request, (message.eta - now).total_seconds())
                 return
         request.move(SUBMIT)
+        if self._park_for_turn is not None and self._park_for_turn(request):
+            return
         self._submit(request)  # even if it is dropped: storing that result may block, which only a slot may do
         if message.task in self._rates.by_task:
             self.park_rate_backlogs()

@@ -72,10 +72,7 @@ class WaitingQueue:
             # A message from a side queue has already waited there, and comes with a permit.
             if is_first or delivery.is_from_side_queue:
                 request.number += FRONT_OFFSET
-        priority = request.message.priority or 0
-        if priority and self._order.level is not None:
-            priority = self._order.level(delivery.queue, priority)
-        lane = (delivery.queue, self._priority_sign * priority)
+        lane = self.lane_of(request) if request.message.priority else (delivery.queue, 0)  # usually saves a call
         try:
             line = self._lanes[lane][stats]
         except KeyError:
@@ -90,6 +87,13 @@ class WaitingQueue:
         request.line = line
         stats.waiting += 1
         self.length += 1
+
+    def lane_of(self, request: Request) -> Lane:
+        queue = request.delivery.queue
+        priority = request.message.priority or 0
+        if priority and self._order.level is not None:
+            priority = self._order.level(queue, priority)
+        return queue, self._priority_sign * priority
 
     def remove(self, request: Request) -> None:
         """Remove a request, which must be in one of the lines."""
@@ -137,6 +141,10 @@ class WaitingQueue:
                 heapq.heappop(heap)
             else:
                 del heaps[lane]
+
+    def staying(self, line: Line) -> int:
+        """Return how many of a line's requests have no other place to wait."""
+        return len(line)
 
     def least_urgent(self, stats: TaskStats, queue: str) -> Iterator[Request]:
         """Yield a task name's requests from ``queue``, the least urgent first, without those put in front."""

@@ -71,6 +71,7 @@ class Scheduler:
         gates: Sequence[Gate],
         statistics: Statistics,
         order: QueueOrder,
+        queue: WaitingQueue | None = None,
         baseline: int = 0,
         make_pacer: Callable[[StartBatch], Pacer],
         reason_to_skip: Callable[[Request], Outcome | None],
@@ -80,7 +81,10 @@ class Scheduler:
         call_soon: Callable[[Callable[[], None]], None],
         lock: AbstractContextManager[Any],
     ) -> None:
-        """``divert`` is called in the consumer loop. ``lock`` must be native and reentrant."""
+        """``divert`` is called in the consumer loop. ``lock`` must be native and reentrant.
+
+        ``queue`` replaces the plain queue with that ``order``.
+        """
         self.statistics = statistics
         self._pool = pool
         self._perform = perform
@@ -94,7 +98,7 @@ class Scheduler:
         self._call_soon = call_soon
         self._end_run = self._on_run_end  # bound once, since every run refers to it
         self._lock = lock  # guards everything below, the statistics and the gates
-        self._queue = WaitingQueue(order)
+        self._queue = queue or WaitingQueue(order)
         self._skipped = TaskStats(TaskState("", None))  # stands in for the names of requests that will not run
         self._suspended: dict[Request, Suspension] = {}
         self._claims: set[Request] = set()  # the suspended requests that have a claim to a slot
@@ -177,6 +181,10 @@ class Scheduler:
         with self._lock:
             if self._pool.pending:
                 self._wake()
+
+    def start_now(self, count: int) -> None:
+        """Start up to ``count`` tasks without waiting for an idle loop, which the caller itself keeps busy."""
+        self._start_batch(count)
 
     def on_acked(self) -> None:
         """Note that no task waits for its early ack any longer."""
@@ -279,7 +287,7 @@ class Scheduler:
             for line in self._queue.lines():
                 if line.stats.held_by(now) is RATE:
                     key = line.stats.task.name, line.lane[0]
-                    counts[key] = counts.get(key, 0) + len(line)
+                    counts[key] = counts.get(key, 0) + self._queue.staying(line)
             return counts
 
     def message_sizes(self) -> dict[tuple[str, str], int]:

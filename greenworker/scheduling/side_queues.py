@@ -56,12 +56,17 @@ class SideQueueKeeper:
         limit_names: Callable[[], Collection[str]],
         call_soon: Callable[[Callable[[], None]], None],
         consumer: Callable[[], SideConsumer],
+        fair_names: Collection[str] = (),
     ) -> None:
-        """``limit_names`` returns the limits that this worker has now. The consumer is created later."""
+        """``limit_names`` returns the limits that this worker has now. The consumer is created later.
+
+        ``fair_names`` are those of them whose idle side queues no limiter deletes.
+        """
         self._settings = settings
         self._store = store
         self._queues = queues
         self._limit_names = limit_names
+        self._fair_names = fair_names
         self._call_soon = call_soon
         self._consumer = consumer
         self._index = driver_for(settings).side_queue_index()
@@ -168,6 +173,9 @@ class SideQueueKeeper:
                 abandoned.add(owner)
         if abandoned and not driver_for(self._settings).health().blocked:  # or each attempt would leave copies
             self._drain(abandoned)
+        fair = sorted(owner for owner in self._served_at if owner[1] in self._fair_names)
+        if fair and self._is_our_turn(f"delete idle {fair[0]}", DRAIN_INTERVAL):
+            self._drain(fair, only_deletes=True)
 
     def _find_owners(self) -> None:
         """Update the keys of ``_served_at``."""
@@ -184,12 +192,14 @@ class SideQueueKeeper:
         owners.update((side.origin, side.task) for side in sides if side.origin in self._queues)
         self._served_at = {owner: self._served_at.get(owner, now) for owner in owners}
 
-    def _drain(self, owners: Collection[Owner]) -> None:
+    def _drain(self, owners: Collection[Owner], *, only_deletes: bool = False) -> None:
         sides = [side for side in all_side_queues(self._store) if (side.origin, side.task) in owners]
+        min_idle = forget_after(self._settings.broker.lease_timeout)
+        if only_deletes:
+            sides = [side for side in sides if side.idle >= min_idle]
         # The only way to read a side queue's mark is to claim a permit.
         claims = [PermitClaim("marks", "reader", 1.0, permits=0, side=side.entry) for side in sides]
         answers = self._store.acquire(claims) if claims else []
-        min_idle = forget_after(self._settings.broker.lease_timeout)
         uptime = time.monotonic() - self._started_at
         moved: Counter[Owner] = Counter()
         unused = []
@@ -198,6 +208,8 @@ class SideQueueKeeper:
             for side, answer in zip(sides, answers, strict=True):
                 try:
                     if any(purger.count([side.name])):
+                        if only_deletes:
+                            continue
                         for count in purger.move(side.name, self._queues[side.origin]):
                             moved[side.origin, side.task] += count
                             if self._thread.stopping:

@@ -258,6 +258,16 @@ class LimitSettings:
     running_scope: str | None = optional(
         _SCOPE, "Whether max_running applies per worker or across all workers.", default_note="the task's own"
     )
+    fair: str | None = optional(
+        Text(
+            "per ...",
+            "a key, such as per argument customer or per header tenant, or no",
+            r"no|per\s+(header|argument)\s+\S+",
+        ),
+        "Let the customers, or other keys, that have waiting tasks take turns. More specific sections inherit this. "
+        "See docs/how-to/fairness.md.",
+        default_note="the task's own, or the key of max_running",
+    )
     pause_after: str | None = optional(
         Text(
             "N failures in DURATION [per ...]",

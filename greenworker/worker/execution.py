@@ -130,6 +130,7 @@ class Execution:
         self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
         self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
         self._limit_calls = self._limits.calls
+        self._fair = self._limits.make_fair(self._divert, self.prefetch_bytes // 2)
         self.task_controls = TaskControls(
             app,
             settler=self._settler,
@@ -169,9 +170,8 @@ class Execution:
             ordered_middleware(worker, self.start_context, runner, self._releases, self._worker_middleware())
         )
 
-        directory = state_directory(worker.settings)
         self._early_acks = EarlyAcks(
-            directory,
+            state_directory(worker.settings),
             inflight_key(worker),
             worker.timer,
             worker.call_soon,
@@ -198,6 +198,7 @@ class Execution:
             crash_count=lambda: self._poison_detector.deaths,
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
+            fair=self._fair,
         )
 
     def prepare_project(self) -> None:
@@ -212,6 +213,8 @@ class Execution:
             self._limit_calls.start()
         for limiter in self._limits.limiters:
             limiter.start()
+        if self._fair is not None:
+            self._fair.start()
         if self._children is not None:
             self._children.start()
         if self._learned_limits is not None:
@@ -279,6 +282,8 @@ class Execution:
             yield self._children  # after the permits, or one tenant's backlog would never be set aside
         yield RateGate(self._limits.rates)
         yield from map(LastCheck, self._limits.limiters)
+        if self._fair is not None:
+            yield self._fair
 
     def _worker_middleware(self) -> Iterator[Middleware]:
         """Yield the middleware that stays in the worker, outermost first. Add new middleware here.
@@ -290,6 +295,8 @@ class Execution:
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
         yield self._poison_detector
+        if self._fair is not None:
+            yield self._fair
         yield from self._limits.limiters
         if self._children is not None:
             yield self._children
@@ -345,6 +352,7 @@ class Execution:
             gates=tuple(self._gates()),
             statistics=self._statistics,
             order=queue_order(worker),
+            queue=None if self._fair is None else self._fair.queue,
             baseline=worker.baseline.concurrency if worker.settings.worker.has_auto_concurrency else 0,
             make_pacer=partial(make_pacer, worker, self._early_acks.pending),
             reason_to_skip=executor.reason_to_skip,
@@ -352,7 +360,7 @@ class Execution:
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
-            lock=worker.backend.original("_thread", "RLock")(),
+            lock=self._limits.scheduler_lock,
         )
 
     def _make_dispatcher(self, executor: TaskExecutor, scheduler: Scheduler) -> Dispatcher:
@@ -380,6 +388,7 @@ class Execution:
             deferred_limit=worker.settings.worker.deferred_limit,
             deferred_bytes=self.prefetch_bytes // 2,  # leave room for the other messages
             can_park=self._app.publisher.can_park,
+            park_for_turn=None if self._fair is None else self._fair.park,
             queues=worker.queues,
         )
 
@@ -429,6 +438,8 @@ class Execution:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
         for limiter in self._limits.limiters:
             limiter.on_release(request)
+        if self._fair is not None:
+            self._fair.on_release(request)
 
 
 def ordered_middleware(

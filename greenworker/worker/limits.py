@@ -10,18 +10,22 @@ from typing import TYPE_CHECKING, Any
 from greenworker.app.limits import limits_of
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.broker.delivery import Delivery
+from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import UNLIMITED, KeyedLimit
 from greenworker.limits.notation import WHOLE_TASK
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.limits.store import SideQueue
+from greenworker.scheduling.gates.base import Divert
 from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.side_queues import SideQueueKeeper
+from greenworker.worker.scheduling import queue_order
 
 if TYPE_CHECKING:
     from greenworker.middleware.breakers import Breakers
+    from greenworker.scheduling.fair.parking import FairParking
     from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger(__name__)
@@ -39,9 +43,16 @@ class WorkerLimits:
         self._worker = worker
         self._settler = settler
         self._scheduler = scheduler
+        self.scheduler_lock = worker.backend.original("_thread", "RLock")()  # FairParking shares it
         self._limits = {task.name: limits_of(task) for task in worker.app.tasks.values()}
         # The names of the limits whose side queues more workers would drain faster
         self.per_worker = [limit.name for each in self._limits.values() for limit in each.keyed if limit.is_per_worker]
+        self._fair_rules = {task: each.fair for task, each in self._limits.items() if each.fair is not None}
+        self._fair_names = self._names_of_fair_queues()
+        self._fair: FairParking | None = None
+        for each in self._limits.values():
+            if each.fair is not None and not each.shared_rate and all(limit.is_per_worker for limit in each.keyed):
+                self.per_worker.append(each.fair.name)
         self.calls = self._make_client()
         self.breakers: Breakers | None = None
         store = None if self.calls else limit_store(worker.settings, create=True)
@@ -55,9 +66,62 @@ class WorkerLimits:
     def set_aside(self) -> Callable[[Delivery], bool] | None:
         """See TaskServices."""
         limiters = [each for each in self.limiters if each.enabled]
-        if len(limiters) > 1:
-            return lambda delivery: any(each.set_aside(delivery) for each in limiters)
-        return limiters[0].set_aside if limiters else None
+
+        def set_aside(delivery: Delivery) -> bool:
+            would_overtake = self._fair is not None and self._fair.parked
+            return not would_overtake and any(each.set_aside(delivery) for each in limiters)
+
+        return set_aside if limiters else None
+
+    def make_fair(self, divert: Callable[[Request, Divert], None], max_bytes: int) -> FairParking | None:
+        """Return what lets keys take turns, or None if no task has such a key."""
+        if not self._fair_rules or self._client is None or self.keeper is None:
+            return None
+        # Imported lazily: most workers have no such tasks
+        from greenworker.scheduling.fair.listing import SideQueueListing
+        from greenworker.scheduling.fair.order import FairQueue
+        from greenworker.scheduling.fair.parking import FairParking
+
+        worker = self._worker
+        listing = SideQueueListing(
+            self._client,
+            ledger=worker.ledger,
+            timer=worker.timer,
+            clock=worker.clock,
+            is_ours=lambda side: side.task in self._fair_names and side.origin in worker.queues,
+            on_marked=self.keeper.note,
+        )
+        self._fair = FairParking(
+            FairQueue(
+                queue_order(worker), self._fair_rules, self._holds_common_permit, can_park=bool(self._fair_names)
+            ),
+            listing,
+            consumer=lambda: worker.consumer,
+            scheduler=self._scheduler,
+            divert=divert,
+            queues=worker.queues,
+            timer=worker.timer,
+            clock=worker.clock,
+            call_soon=worker.call_soon,
+            lock=self.scheduler_lock,
+            max_bytes=max(1, max_bytes),
+        )
+        return self._fair
+
+    def _holds_common_permit(self, request: Request) -> bool:
+        return any(each.holds_common_permit(request) for each in self.limiters)
+
+    def _names_of_fair_queues(self) -> set[str]:
+        """Return the names under which this worker parks fair tasks, which are none if it cannot park them."""
+        rules = self._fair_rules.values()
+        if self._worker.app.publisher.can_park and not self._worker.settings.worker.disable_prefetch:
+            return {rule.name for rule in rules}
+        if not all(rule.is_implied for rule in rules):
+            logger.warning(
+                "fair only orders the tasks that this worker has prefetched. To look past a backlog, it needs "
+                "RabbitMQ, Redis or the embedded broker, and disable_prefetch must be off"
+            )
+        return set()
 
     def stop(self) -> None:
         """Flush the calls to the store, and close it."""
@@ -124,7 +188,8 @@ class WorkerLimits:
             worker.settings,
             store,
             queues=worker.queues,
-            limit_names=lambda: {name for each in self.limiters for name in each.limit_names},
+            limit_names=lambda: self._fair_names.union(*(each.limit_names for each in self.limiters)),
+            fair_names=self._fair_names,
             call_soon=worker.call_soon,
             consumer=lambda: worker.consumer,
         )
@@ -156,6 +221,7 @@ class WorkerLimits:
             "resume": lambda request: self._scheduler().resume(request),
             "family": worker.family,
             "on_full": self.keeper.note,
+            "fair_tasks": {task for task, rule in self._fair_rules.items() if not rule.is_implied},
         }
         if not timed:
             return MaxRunningLimiter(**services)

@@ -101,6 +101,7 @@ TASK_OPTIONS: dict[str, Any] = {
     "rate_scope": "worker",
     "max_running": "2 per header tenant",
     "running_scope": "worker",
+    "fair": "no",
     "unique": "by args for 1h",
     "acks_late": False,
     "ignore_result": True,

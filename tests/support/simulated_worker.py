@@ -326,7 +326,7 @@ class Worker:
             origin=lambda section, key: SimpleNamespace(is_default=True),
         )
         services = SimpleNamespace(
-            clock=self.world.clock, ledger=self.ledger, dispatcher=self.dispatcher, scheduler=self.scheduler
+            fair=None, clock=self.world.clock, ledger=self.ledger, dispatcher=self.dispatcher, scheduler=self.scheduler
         )
         return SimpleNamespace(
             settings=settings,

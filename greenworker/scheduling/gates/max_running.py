@@ -15,6 +15,8 @@ Rules:
   cached knowledge is stale, the message only takes a detour, thanks to the previous rule.
 * A task that has not started within HOLD_TIMEOUT gives its permit up, since another worker may be able to use it. It
   asks again once it has passed all other gates (``LastCheck``). Until then, this worker fetches no more of its key.
+* Under a limit without a key, tasks with ``fair`` wait in line and poll for a permit: in the one side queue of that
+  limit, they would lose their turns.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ import functools
 import itertools
 import logging
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Protocol
@@ -67,6 +69,8 @@ HOLD_TIMEOUT = 2.0  # seconds
 CHECK_DELAY = 0.05  # seconds after a message is set aside; they come in bursts, and one check covers them all
 MAX_CLAIMS = 20  # permits claimed per check
 FULL_TTL = 1.0  # seconds for which a key is assumed to stay full
+POLL_INTERVAL = 0.05  # seconds between the claims of tasks that wait in line
+YIELD_INTERVAL = 1.0  # seconds; this often, a worker with such tasks lets other workers claim a free permit first
 NAME_CACHE_SIZE = 10_000  # header values whose side queue name is cached
 SWEEP_BATCH = 20  # side queues whose permits are claimed in one call
 BACKGROUND_BUDGET = 0.05  # seconds per loop iteration for low-priority work
@@ -180,6 +184,7 @@ class MaxRunningLimiter(Gate, Middleware):
         resume: Callable[[Request], None],
         family: str,
         on_full: Callable[[SideQueue], None] = lambda side: None,
+        fair_tasks: Container[str] = (),
     ) -> None:
         """``family`` names who shares permits of scope "worker": this worker, or all workers of one supervisor.
 
@@ -196,6 +201,8 @@ class MaxRunningLimiter(Gate, Middleware):
         self._resume = resume
         self._family = family
         self._on_full = on_full
+        self._fair_tasks = fair_tasks
+        self._yield_at = 0.0  # monotonic
         self._started_at = clock.monotonic()
         self._limits: dict[str, KeyedLimit] = {}  # by task name
         self.names = self._limits
@@ -264,6 +271,8 @@ class MaxRunningLimiter(Gate, Middleware):
         """Claim a permit. If none is free, set the request aside."""
         if request in self._permits:
             return None
+        if self._waits_in_line(request):
+            return self._poll(request, stats, batch.now)
         if (full := self._denied.get(request)) is not None:
             return self._divert(full)
         if request in self._given_up or (side := self._side(request)) is None:
@@ -271,6 +280,35 @@ class MaxRunningLimiter(Gate, Middleware):
         if (full := self._full.get(side)) is not None:  # it queues behind the messages already waiting
             return self._divert(full)
         return self._suspend_to_ask(side, batch.now)
+
+    def holds_common_permit(self, request: Request) -> bool:
+        """Return whether a request has a permit for which the tasks of other keys wait in line."""
+        return request in self._permits and self._waits_in_line(request)
+
+    def _waits_in_line(self, request: Request) -> bool:
+        if request.message.task not in self._fair_tasks:
+            return False
+        limit = self._limits.get(request.message.task)
+        return limit is not None and limit.key.kind == "task"
+
+    def _poll(self, request: Request, stats: TaskStats, now: float) -> Answer:
+        self._denied.pop(request, None)
+        side = self._side(request)
+        if side is None:
+            return None
+        full = self._full.get(side)
+        if full is not None and (stats.asking or now < full.seen_at + POLL_INTERVAL):
+            return PERMIT
+        return None if request in self._given_up else self._suspend_to_ask(side, now)
+
+    def _poll_again(self, full: FullKey) -> None:
+        """Let the next task claim a permit that was just released, but now and then let other workers poll first."""
+        now = self._clock.monotonic()
+        if now >= self._yield_at:
+            self._yield_at = now + YIELD_INTERVAL
+            full.seen_at = now
+        else:
+            full.seen_at = now - POLL_INTERVAL
 
     def acquire_last(self, request: Request, now: float) -> Answer:
         """See LastCheck."""
@@ -300,7 +338,7 @@ class MaxRunningLimiter(Gate, Middleware):
         answer.add_done_callback(lambda _: self._call_soon(functools.partial(on_answer, answer)))
 
     def _request_permit(self, side: SideQueue, request: Request) -> Future[Permit | None]:
-        claim = self._claim(side, puts_aside=True)
+        claim = self._claim(side, puts_aside=not self._waits_in_line(request))
         permit: Future[Permit | None] = Future()
 
         def on_result(result: Future[ClaimResult]) -> None:
@@ -373,6 +411,8 @@ class MaxRunningLimiter(Gate, Middleware):
         if request.delivery.settled is None and request.delivery.routing_key == permit.side.name:
             self._unacked.append((request.delivery, permit.side))
         self._pass_on(permit)
+        if self._waits_in_line(request) and (full := self._full.get(permit.side)) is not None:
+            self._poll_again(full)
 
     def _pass_on(self, permit: Permit) -> None:
         if not self._client.holds(permit.claim):  # the lease was lost, and another worker hands the permit over
