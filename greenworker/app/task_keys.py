@@ -20,8 +20,8 @@ def parking_keys(task: LimitedTask) -> dict[str, LimitKey]:
     """Return the keys by which a task's calls may be parked, by the name that their side queues have as ``task``."""
     limits = limits_of(task)
     keys = {limit.name: limit.key for limit in limits.keyed}
-    if (fair := getattr(limits, "fair", None)) is not None:
-        keys[fair.name] = fair.key
+    if limits.fair is not None:
+        keys[limits.fair.name] = limits.fair.key
     return keys
 
 

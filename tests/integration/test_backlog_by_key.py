@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -84,6 +85,31 @@ def test_commands_show_and_purge_one_key(broker: str, tmp_path: Path, request: p
         assert ": 5 messages deleted" in store.command("purge", "-f", "--key", "product=42")
         assert (store.count_parked(), store.waiting(), store.parked()) == (102, 1, 1)
         assert f"product={MARKUP}" in store.command("queues", "--by-key")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+def test_fair_backlog_is_shown_and_purged(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    sections = {"limit tests.*": {"fair": "per argument product"}, "limit tests.refresh": {"debounce": "2s"}}
+    with open_store(tmp_path, request, broker, **sections) as store:
+        store.start("worker")
+        (tmp_path / "hold-acme").touch()
+        store.send("plain", "acme", count=400)
+        wait_until(lambda: len(store.journal.lines()) == 4)
+        store.send("serial", "acme", count=200)
+        store.send("plain", 42, count=300)
+        wait_until(
+            lambda: [row["waiting"] for row in store.by_key().values()] == [596, 300] and not store.waiting(), 40
+        )
+        acme = store.by_key()["product=acme"]
+        assert (acme["running"], acme["tasks"]) == (4, ["tests.plain", "tests.serial"])
+        deleted = int(store.command("purge", "-f", "--key", "product=acme").split()[1])
+        assert deleted >= acme["parked"] > 300
+        burst = store.send("refresh", "debounced", count=20)
+        (tmp_path / "hold-acme").unlink()
+        store.wait_notes(1, burst[-1])
+        expected = {"acme": 600 - deleted, 42: 300, "debounced": 1}
+        wait_until(lambda: Counter(line["product"] for line in store.journal.lines()) == expected, 30)
 
 
 @pytest.mark.full
