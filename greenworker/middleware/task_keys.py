@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.limits import limit_section, limits_of
+from greenworker.app.limits import LimitOptions, limit_section, limits_of
 from greenworker.app.task_keys import label_of, named_keys, value_text
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing
@@ -38,8 +38,7 @@ class KeyCounts(Middleware):
 
     def __init__(self, app: App, clock: Clock) -> None:
         self._keys = {task.name: keys for task in app.tasks.values() if (keys := named_keys(task))}
-        limits = [limit for name in self._keys for limit in limits_of(app.tasks[name]).keyed]
-        self.rates = {each.name: (each.rate, each.shared_rate) for each in limits if each.rate}  # see NodeReport
+        self.rates = dict(rate for name in self._keys for rate in _key_rates(limits_of(app.tasks[name])))
         self._clock = clock
         self._parked: OrderedDict[str, list[ParkedBatch]] = OrderedDict()  # by queue, least recently used first
 
@@ -77,6 +76,16 @@ class KeyCounts(Middleware):
     def _waited(self, request: Request, now: float) -> float:
         eta = request.message.eta
         return now - request.received_at if eta is None else (self._clock.utcnow() - eta).total_seconds()
+
+
+def _key_rates(limits: LimitOptions) -> Iterator[tuple[str, tuple[float, bool]]]:
+    """Yield the items of NodeReport.key_rates. A rate also holds up the tasks that ``fair`` has parked by its key."""
+    for limit in limits.keyed:
+        if limit.rate is None:
+            continue
+        yield limit.name, (limit.rate, limit.shared_rate)
+        if limits.fair is not None and limits.fair.key.name == limit.key.name:
+            yield limits.fair.name, (limit.rate, limit.shared_rate)
 
 
 def _merge_closest(batches: list[ParkedBatch], now: float) -> None:

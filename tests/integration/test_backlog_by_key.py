@@ -91,6 +91,7 @@ def test_commands_show_and_purge_one_key(broker: str, tmp_path: Path, request: p
 @pytest.mark.parametrize("broker", BROKERS)
 def test_fair_backlog_is_shown_and_purged(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     sections = {"limit tests.*": {"fair": "per argument product"}, "limit tests.refresh": {"debounce": "2s"}}
+    sections["limit tests.serial"] = {"rate_limit": "1/h per argument product", "burst": "200"}
     with open_store(tmp_path, request, broker, **sections) as store:
         store.start("worker")
         (tmp_path / "hold-acme").touch()
@@ -103,6 +104,7 @@ def test_fair_backlog_is_shown_and_purged(broker: str, tmp_path: Path, request: 
         )
         acme = store.by_key()["product=acme"]
         assert (acme["running"], acme["tasks"]) == (4, ["tests.plain", "tests.serial"])
+        assert "of tests.serial need about" in " ".join(store.command("doctor").split())
         deleted = int(store.command("purge", "-f", "--key", "product=acme").split()[1])
         assert deleted >= acme["parked"] > 300
         burst = store.send("refresh", "debounced", count=20)
