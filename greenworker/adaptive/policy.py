@@ -296,9 +296,9 @@ class ConcurrencyPolicy:
             has_answer = not all(run.last_refused.values())
             is_unharmed = verdict is SUCCESS and has_answer and run.refused_by.isdisjoint(task.services)
             return SUCCESS if is_unharmed else Verdict.NEITHER
-        if verdict is Verdict.FAILURE and run.has_customer_error:
-            return Verdict.NEITHER
         if verdict is SUCCESS and run.has_server_error and len(run.last_refused) <= MAX_HOSTS:
+            verdict = Verdict.FAILURE
+        if verdict is Verdict.FAILURE and run.has_customer_error:
             return Verdict.NEITHER
         return verdict
 

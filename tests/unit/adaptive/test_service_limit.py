@@ -229,6 +229,17 @@ def test_server_errors_earn_no_concurrency():
     assert Backlog(task=body).run(10).explain()[0] == FLOOR
 
 
+def test_a_service_that_answers_500_when_overloaded_gets_a_limit():
+    def body(run):
+        is_error = run.task.running > 5
+        run.observe(CallStarted(0, "api:443"))
+        yield 0.004 if is_error else 0.2
+        run.observe(CallEnded(0, is_error=is_error))
+        return not is_error
+
+    assert Backlog(task=body).run(20).lost() < 10
+
+
 def test_the_limit_after_an_outage_expires_without_any_answer():
     server = Server(capacity=0)
     backlog = Backlog(task=server.call).run(1)
