@@ -343,7 +343,7 @@ CELLS = {
     ),
     "notify": hazard_cell(
         "A service that answers 503 beyond 20 calls at once",
-        (loses(5), reaches(60)),
+        (loses(8), reaches(60)),
         Service(capacity=20),
         2_000,
         time_limit=30,

@@ -96,7 +96,8 @@ class TaskLimit:
         if self.limit == self._maximum:
             return "maximum", "the most for one task name, which leaves slots for the others"
         cause = "unrelated_failures" if self.failures.fails_at_random else "backlog"
-        return cause, f"{self._proven:.0f} at once have worked, and it grows with each run that ends well"
+        start = f"{self._proven:.0f} at once have worked" if self._proven > self._floor else "it starts at one per core"
+        return cause, f"{start}, and it grows with each run that ends well"
 
     def proof(self, ceiling: float) -> Proof | None:
         """Return what a new process should begin with, so that it stays within ``ceiling``."""
