@@ -175,7 +175,7 @@ def test_min_concurrency_runs_without_any_success_and_overrides_the_project(shop
     shop.environ["WORKER_CONCURRENCY"] = "1"
     count = cpu_count() + 9
     service = Service(seconds=100)
-    with service.running() as host, shop.worker("--min-concurrency", str(count), *arguments):
+    with shop.worker("--min-concurrency", str(count), *arguments), service.running() as host:
         for _ in range(2 * count):
             shop.client.send_task(f"{place}.notify", [host])
         wait_until(lambda: service.serving >= count)
