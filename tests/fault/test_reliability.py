@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from scripts.reliability import read_promises
+from scripts.lib.reliability import read_promises
 from tests.conftest import skip_or_fail
 from tests.support import rabbitmq, redis_server
 from tests.support.reliability import (

@@ -1,6 +1,6 @@
 """Records which lines of the package run, in every Python process that ``scripts/test --coverage`` starts.
 
-A .pth file in .venv calls ``start`` as the interpreter starts, and scripts/coverage_report.py reads the records.
+A .pth file in .venv calls ``start`` as the interpreter starts, and scripts/lib/coverage_report.py reads the records.
 
 This drives coverage.py's C tracer directly, because its usual way of starting in a subprocess does not fit a worker:
 

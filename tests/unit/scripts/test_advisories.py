@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from scripts.advisories import CLEAN, UNKNOWN, VULNERABLE, needed, report
+from scripts.lib.advisories import CLEAN, UNKNOWN, VULNERABLE, needed, report
 from tests.support.worker import REPOSITORY
 
 CLEAN_ONE = {"name": "kombu", "version": "5.7.0", "vulns": []}

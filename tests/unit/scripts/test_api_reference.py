@@ -4,7 +4,7 @@ import pytest
 
 import greenworker
 from greenworker import signals
-from scripts import api_reference
+from scripts.lib import api_reference
 
 
 def test_every_exported_name_is_documented():

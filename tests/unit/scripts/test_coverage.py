@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.base import resources
-from scripts.coverage_report import read_records
+from scripts.lib.coverage_report import read_records
 from tests.support import coverage_recorder
 from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY

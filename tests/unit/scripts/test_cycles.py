@@ -1,10 +1,10 @@
-"""scripts/cycles finds groups of modules that import each other and shows the shortest import cycle."""
+"""scripts/lib/cycles finds groups of modules that import each other and shows the shortest import cycle."""
 
 from __future__ import annotations
 
 import grimp
 
-from scripts.cycles import groups, lines, shortest_cycle
+from scripts.lib.cycles import groups, lines, shortest_cycle
 
 
 def graph_of(*imports: tuple[str, str]) -> grimp.ImportGraph:

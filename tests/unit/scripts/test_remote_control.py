@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import pytest
 
 from greenworker.app.remote.commands import COUNT, ID, NAME, Argument, Group, NodeCommand, NodeCommands
-from scripts.remote_control import method
+from scripts.lib.remote_control import method
 
 
 def command_of(function: Any, group: Group = "control") -> NodeCommand:

@@ -16,7 +16,7 @@ from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
-from scripts.settings_reference import ini_text, page_text
+from scripts.lib.settings_reference import ini_text, page_text
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 ENVIRON = {"STATE_DIRECTORY": "/s"}
@@ -95,8 +95,7 @@ def test_check_shows_the_difference_and_changes_nothing(tmp_path: Path) -> None:
     script = tmp_path / "scripts" / "generate"
     script.parent.mkdir()
     script.write_text((REPOSITORY / "scripts" / "generate").read_text())
-    scripts = [f"scripts/{path.name}" for path in (REPOSITORY / "scripts").glob("*.py")]
-    for needed in ("greenworker", "benchmarks", "docs", "tests", *scripts):
+    for needed in ("greenworker", "benchmarks", "docs", "tests", "scripts/lib"):
         (tmp_path / needed).parent.mkdir(exist_ok=True)
         (tmp_path / needed).symlink_to(REPOSITORY / needed)
     ini = tmp_path / "conf" / "greenworker.ini"

@@ -19,7 +19,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.handlers import Mailbox
 from moto.server import ThreadedMotoServer
 
-from scripts.compatibility.addresses import HOST, PASSWORD, Port
+from scripts.lib.compatibility.addresses import HOST, PASSWORD, Port
 
 DELAY = 0.2  # of each HTTP response, so that the tasks overlap
 SLAPD = f"""

@@ -11,8 +11,8 @@ from collections import Counter
 
 import django
 
-from scripts.compatibility import harness, libraries_project
-from scripts.compatibility.addresses import PASSWORD, Port
+from scripts.lib.compatibility import harness, libraries_project
+from scripts.lib.compatibility.addresses import PASSWORD, Port
 
 AT_ONCE = 20
 OUTPUT = harness.REPOSITORY / ".cache" / "compatibility" / "libraries-runs"
@@ -52,7 +52,7 @@ def check(name: str, kind: str, timeout: float) -> bool:
 
 def main() -> int:
     django.setup()
-    from scripts.compatibility.libraries_tasks import TASKS
+    from scripts.lib.compatibility.libraries_tasks import TASKS
 
     names = list(TASKS)
     parser = argparse.ArgumentParser(prog="scripts/test-compatibility libraries", description=__doc__)
@@ -64,7 +64,7 @@ def main() -> int:
         parser.error(f"expected names that --help lists, got {sorted(unknown)}")
     harness.require_loopback_only()
     shutil.rmtree(OUTPUT, ignore_errors=True)
-    with harness.running("python -m scripts.compatibility.servers", OUTPUT / "servers", ENVIRON):
+    with harness.running("python -m scripts.lib.compatibility.servers", OUTPUT / "servers", ENVIRON):
         harness.wait_for_port(Port.HTTPS)  # the last to open
         harness.wait_for_port(Port.LDAP)
         passed = sum(check(name, options.worker, options.timeout) for name in options.names)

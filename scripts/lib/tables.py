@@ -17,7 +17,7 @@ from greenworker.integrations.catalog import INTEGRATIONS, Versions
 from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
-PAGES = Path(__file__).resolve().parent.parent / "docs"
+PAGES = Path(__file__).resolve().parents[2] / "docs"
 MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n)(?:.+\n)+")
 
 

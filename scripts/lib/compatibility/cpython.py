@@ -24,14 +24,14 @@ from pathlib import Path
 from subprocess import Popen
 from typing import NamedTuple
 
-from scripts.compatibility import harness
+from scripts.lib.compatibility import harness
 
 MODULES = (  # the slowest first
     "multiprocessing_spawn", "multiprocessing_fork", "multiprocessing_forkserver", "concurrent_futures", "socket",
     "subprocess", "signal", "threading", "ssl", "os", "queue", "select", "selectors", "fcntl", "pty", "tempfile",
     "shutil",
 )  # fmt: skip
-PROJECT = "scripts.compatibility.cpython_project"
+PROJECT = "scripts.lib.compatibility.cpython_project"
 OUTPUT = harness.REPOSITORY / ".cache" / "compatibility" / "cpython-runs"
 KNOWN = tomllib.loads(Path(__file__).with_name("cpython_known.toml").read_text())
 HANG_TIMEOUT = 20.0  # plus three times what the test takes in plain Python

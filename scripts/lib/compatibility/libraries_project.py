@@ -4,7 +4,7 @@ import os
 
 from celery import Celery
 
-from scripts.compatibility.addresses import HOST, PASSWORD, Port
+from scripts.lib.compatibility.addresses import HOST, PASSWORD, Port
 
 SECRET_KEY = PASSWORD
 INSTALLED_APPS = ["django.contrib.contenttypes"]
@@ -13,4 +13,4 @@ EMAIL_HOST, EMAIL_PORT = HOST, Port.SMTP
 
 os.environ["DJANGO_SETTINGS_MODULE"] = __name__
 url = os.environ.get("BROKER")
-app = Celery(broker=url, backend=url, include=["scripts.compatibility.libraries_tasks"])
+app = Celery(broker=url, backend=url, include=["scripts.lib.compatibility.libraries_tasks"])

@@ -17,7 +17,7 @@ from pathlib import Path
 from celery import shared_task, signals
 from django.contrib.contenttypes import models  # noqa: F401 - as in most projects, importing the tasks needs Django
 
-from scripts.compatibility.addresses import HOST, HTTP, HTTPS, PASSWORD, S3, Port
+from scripts.lib.compatibility.addresses import HOST, HTTP, HTTPS, PASSWORD, S3, Port
 
 TIMEOUT = 120
 BROWSER_FLAGS = [

@@ -16,7 +16,7 @@ from greenworker.app.remote.commands import Argument, Group, NodeCommand, type_t
 from greenworker.app.remote.control import Control, Inspect
 from greenworker.control import control_commands, inspect_commands
 
-REPOSITORY = Path(__file__).resolve().parent.parent
+REPOSITORY = Path(__file__).resolve().parents[2]
 GROUPS: dict[Group, list[NodeCommand]] = {
     "inspect": list(inspect_commands.commands),
     "control": list(control_commands.commands),

@@ -20,7 +20,7 @@ from argparse_manpage.manpage import Manpage
 import greenworker
 from greenworker.cli.main import COMMANDS, Parser, configure
 from greenworker.settings.command_line import WORDS
-from scripts.remote_control import GROUPS
+from scripts.lib.remote_control import GROUPS
 
 SHELLS = {
     "bash": "share/bash-completion/completions/greenworker",

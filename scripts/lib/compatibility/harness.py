@@ -15,7 +15,7 @@ from pathlib import Path
 
 from celery import Celery
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+REPOSITORY = Path(__file__).resolve().parents[3]
 START_TIMEOUT = 120.0
 WORKERS = {
     "default": "greenworker worker -A {app}",
