@@ -11,11 +11,11 @@ from functools import cached_property
 from pathlib import Path
 
 from benchmarks.processors import ALL
-from tests.support import queue_file
-from tests.support.postgres import Postgres
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_server import RedisServer
-from tests.support.redis_server import client as redis_client
+from tests.support.broker import queue_file
+from tests.support.servers.postgres import Postgres
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import RedisServer
+from tests.support.servers.redis_server import client as redis_client
 
 SETTLE_TIMEOUT = 60.0  # seconds
 # The processes of classic queues that do not hibernate. Quorum queues keep no such heap, and have no process id here.

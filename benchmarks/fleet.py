@@ -10,7 +10,7 @@ from typing import Any
 from benchmarks.filling import open_feed
 from benchmarks.trial import Figures, Trial
 from greenworker.broker.redis.keys import SESSIONS
-from tests.support.redis_server import client
+from tests.support.servers.redis_server import client
 
 TASKS, TASK_INTERVAL = 150, 0.1
 SETTLE_SECONDS = 15.0  # after the last start, until the workers are as idle as they get

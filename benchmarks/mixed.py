@@ -13,7 +13,7 @@ from benchmarks.session import Session
 from benchmarks.tally import Tally
 from benchmarks.trial import Figures, Trial
 from benchmarks.waiting import P50, P99, percentiles
-from tests.support.redis_server import client as redis_client
+from tests.support.servers.redis_server import client as redis_client
 
 RATE = 200  # light tasks a second
 HEAVY_EVERY = 100  # light tasks

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import certifi
 
-from tests.support.amqp_certificates import make_certificates
+from tests.support.servers.amqp_certificates import make_certificates
 
 HOST = "127.0.0.1"
 BACKLOG = 4_096

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 import hypothesis
 import pytest
 
-from tests.support import rabbitmq as rabbitmq_support
-from tests.support import redis_server as redis_support
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_server import RedisServer
+from tests.support.servers import rabbitmq as rabbitmq_support
+from tests.support.servers import redis_server as redis_support
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import RedisServer
 
 if TYPE_CHECKING:
     from tests.support.scene import OpenScene, Scene

@@ -1,6 +1,6 @@
 """Background threads (green in a patched process): one that runs a loop, and one that works through a queue.
 
-The start/stop contract, which ``tests/support/stress.py`` checks:
+The start/stop contract, which ``tests/support/bootsteps/stress.py`` checks:
 
 * ``start`` is idempotent. If no thread can be started it raises, and the next call tries again.
 * ``stop`` interrupts every ``pause`` and ``wait``, and returns when the thread has exited or after ``timeout`` seconds.

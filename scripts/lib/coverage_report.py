@@ -1,7 +1,7 @@
 """The two ends of ``scripts/test --coverage``: ``prepare FOLDER`` before the tests, and ``report FOLDER`` after them.
 
-In between, tests/support/coverage_recorder.py writes to FOLDER/records. The report leaves coverage.py's combined data
-in FOLDER/data, and its pages in FOLDER/html.
+In between, tests/support/repository/coverage_recorder.py writes to FOLDER/records. The report leaves coverage.py's
+combined data in FOLDER/data, and its pages in FOLDER/html.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import coverage
 
-from tests.support import coverage_recorder
+from tests.support.repository import coverage_recorder
 
 LISTED_FILES = 20  # as many as fit on a screen; the HTML report has all
 

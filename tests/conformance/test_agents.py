@@ -16,10 +16,10 @@ import msgpack
 import pytest
 from celery import Celery
 
-from tests.support.agent_sink import Sink, open_sink
-from tests.support.amqp_certificates import Certificates, make_certificates
-from tests.support.celery_versions import install
+from tests.support.celery_compat.celery_versions import install
 from tests.support.programs import load_program
+from tests.support.servers.agent_sink import Sink, open_sink
+from tests.support.servers.amqp_certificates import Certificates, make_certificates
 from tests.support.worker import REPOSITORY, Worker, write_ini
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]

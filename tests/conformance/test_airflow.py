@@ -19,12 +19,12 @@ import httpx
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support import postgres as postgres_support
-from tests.support.celery_versions import install, packages
+from tests.support.celery_compat.celery_versions import install, packages
 from tests.support.polling import wait_until
-from tests.support.postgres import Postgres
 from tests.support.programs import PROGRAMS
-from tests.support.rabbitmq import free_port
+from tests.support.servers import postgres as postgres_support
+from tests.support.servers.postgres import Postgres
+from tests.support.servers.rabbitmq import free_port
 from tests.support.worker import REPOSITORY, Worker, environment
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]

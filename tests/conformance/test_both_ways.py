@@ -1,7 +1,7 @@
 """Celery's client with our worker, and our client with Celery's worker, on every pair of broker and result backend.
 
-The cases are in tests/support/both_ways_cases.py, and each test's id names its row. One worker per cell serves all
-cases. Most are sent together when it has started, and checked one by one.
+The cases are in tests/support/celery_compat/both_ways_cases.py, and each test's id names its row. One worker per cell
+serves all cases. Most are sent together when it has started, and checked one by one.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from typing import Any
 
 import pytest
 
-pytest.register_assert_rewrite("tests.support.both_ways_cases")  # so that its failed asserts show their operands
+# So that its failed asserts show their operands
+pytest.register_assert_rewrite("tests.support.celery_compat.both_ways_cases")
 
-from tests.support import either_tasks
-from tests.support.both_ways_cases import CASES, Case, Seen
+from tests.support.celery_compat import either_tasks
+from tests.support.celery_compat.both_ways_cases import CASES, Case, Seen
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from tests.support.celery_versions import install, packages
+from tests.support.celery_compat.celery_versions import install, packages
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene

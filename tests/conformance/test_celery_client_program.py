@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
-from tests.support.either_tasks import our_settings
+from tests.support.celery_compat.either_tasks import our_settings
 from tests.support.scene import OpenScene
 from tests.support.worker import REPOSITORY
 
-PROGRAM = REPOSITORY / "tests/support/celery_client_program.py"
+PROGRAM = REPOSITORY / "tests/support/celery_compat/celery_client_program.py"
 COUNT = 1_000
 KINDS = 7
 

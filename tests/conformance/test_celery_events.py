@@ -9,8 +9,8 @@ from typing import Any
 import celery
 import pytest
 
-from tests.support.celery_worker import CeleryWorker
-from tests.support.event_receiver import EventReceiver
+from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.scene import OpenScene
 from tests.support.worker import Worker
 

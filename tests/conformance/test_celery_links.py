@@ -12,7 +12,7 @@ from typing import Any
 import celery
 import pytest
 
-from tests.support.either_tasks import ShopError
+from tests.support.celery_compat.either_tasks import ShopError
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 

@@ -22,11 +22,11 @@ import celery
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support import rabbitmq, redis_server
-from tests.support.celery_client import celery_client
-from tests.support.celery_worker import CeleryWorker
-from tests.support.configurations import CONFIGURATIONS, FAST, TRACER, Configuration
+from tests.support.celery_compat.celery_client import celery_client
+from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.celery_compat.configurations import CONFIGURATIONS, FAST, TRACER, Configuration
 from tests.support.polling import wait_until
+from tests.support.servers import rabbitmq, redis_server
 from tests.support.worker import REPOSITORY, Worker, imported_ini
 
 HOOKS = {"before_start", "on_success", "on_retry", "on_failure", "after_return"}

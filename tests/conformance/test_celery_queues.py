@@ -26,10 +26,10 @@ from greenworker.celery_compat.app import CeleryApp
 from greenworker.execution.ledger import Ledger
 from greenworker.green.backends import get_backend
 from greenworker.settings import load_settings
-from tests.support.dead_letters import dead_letters
+from tests.support.broker.dead_letters import dead_letters
 from tests.support.polling import wait_until
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_server import RedisServer
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import RedisServer
 
 MEDIA = Exchange("media", type="topic")
 QUEUES = (

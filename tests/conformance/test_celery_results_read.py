@@ -16,7 +16,7 @@ import celery.exceptions
 import pytest
 
 from greenworker.errors import ResultTimeoutError
-from tests.support.either_tasks import ShopError
+from tests.support.celery_compat.either_tasks import ShopError
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 

@@ -12,7 +12,7 @@ import celery
 import kombu
 import pytest
 
-from tests.support.either_tasks import OF_MESSAGES, OF_TASKS, OF_WORKERS, SIGNALS
+from tests.support.celery_compat.either_tasks import OF_MESSAGES, OF_TASKS, OF_WORKERS, SIGNALS
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 

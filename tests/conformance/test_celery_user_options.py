@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.celery_worker import CeleryWorker
+from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.programs import load_program
 from tests.support.worker import Worker, run
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from amqp.exceptions import ResourceLocked
 
-from tests.support.celery_versions import VERSIONS, packages
+from tests.support.celery_compat.celery_versions import VERSIONS, packages
 from tests.support.programs import load_program
 from tests.support.scene import amqp_channel, node
 from tests.support.worker import REPOSITORY, Worker

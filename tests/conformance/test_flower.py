@@ -19,7 +19,7 @@ from greenworker import App
 from greenworker.settings import load_settings
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.rabbitmq import free_port
+from tests.support.servers.rabbitmq import free_port
 from tests.support.worker import Worker, environment
 
 START_TIMEOUT = 20.0

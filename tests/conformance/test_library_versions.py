@@ -8,16 +8,16 @@ import venv
 import pytest
 
 from greenworker.integrations.catalog import INTEGRATIONS
-from tests.support.celery_versions import install
+from tests.support.celery_compat.celery_versions import install
 from tests.support.worker import REPOSITORY
 
-CALLS = "integration/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
-REFUSALS = "integration/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
-DRIVERS = "integration/test_database_drivers.py"
+CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
+REFUSALS = "integration/adaptive/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
+DRIVERS = "integration/integrations/test_database_drivers.py"
 POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once[gevent]"
-HABITS = "integration/test_prefork_habits.py"
+HABITS = "integration/celery_compat/test_prefork_habits.py"
 LOOPS = "unit/green/aio/test_event_loops.py"
-SESSIONS = "integration/test_database_sessions.py"
+SESSIONS = "integration/integrations/test_database_sessions.py"
 TESTS = {
     "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
@@ -25,7 +25,7 @@ TESTS = {
         f"{SESSIONS}::test_threads_do_not_deadlock_with_their_task[psycopg]",
         f"{SESSIONS}::test_a_soft_limit_commits_the_transaction_or_raises[psycopg]",
         f"{SESSIONS}::test_tasks_wait_when_the_server_refuses_connections",
-        "integration/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
+        "integration/celery_compat/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
     ],
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],

@@ -19,7 +19,7 @@ import celery
 import pytest
 
 from greenworker.control.mailbox import MAX_COMMANDS
-from tests.support.leftovers import leftovers
+from tests.support.broker.leftovers import leftovers
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 

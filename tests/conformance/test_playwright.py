@@ -10,9 +10,9 @@ import psutil
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support import browser
-from tests.support.celery_versions import install
-from tests.support.isolation import is_running, pids
+from tests.support.celery_compat.celery_versions import install
+from tests.support.execution.isolation import is_running, pids
+from tests.support.monitoring import browser
 from tests.support.polling import wait_until
 from tests.support.programs import PROGRAMS
 from tests.support.scene import OpenScene, Scene

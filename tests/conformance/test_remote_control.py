@@ -28,12 +28,12 @@ from greenworker.cli.main import run
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import BrokerError
 from greenworker.settings import load_settings
+from tests.support.broker.leftovers import leftovers
 from tests.support.greenproc import run_patched
-from tests.support.leftovers import leftovers
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.proxy import Proxy
 from tests.support.scene import OpenScene
+from tests.support.servers.proxy import Proxy
 
 NODE = "peer@lab"
 LONG = 20.0  # seconds; longer than any reply may take

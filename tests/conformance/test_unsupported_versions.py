@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.celery_versions import install
+from tests.support.celery_compat.celery_versions import install
 from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY, Worker
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.scene import OpenScene
 
-PROJECT = "tests.support.celery_tasks"
+PROJECT = "tests.support.celery_compat.celery_tasks"
 LONG_ID = "x" * 300
 OPTIONS: list[dict[str, Any]] = [{"priority": -1}, {"priority": 300}, {"priority": "5"}, {"task_id": LONG_ID}]
 

@@ -20,14 +20,14 @@ from greenworker.beat.timetable import periodic_tasks
 from greenworker.celery_compat.app import CeleryApp
 from greenworker.cli.workflow_tree import WorkflowReader, draw
 from greenworker.settings import load_settings
-from tests.support.celery_worker import CeleryWorker
-from tests.support.configurations import CONFIGURATIONS, Configuration
+from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.celery_compat.configurations import CONFIGURATIONS, Configuration
+from tests.support.celery_compat.workflow_tasks import CASES, Raises, define, pair
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import environment
-from tests.support.workflow_tasks import CASES, Raises, define, pair
 
-APP = "tests.support.workflow_tasks:app"
+APP = "tests.support.celery_compat.workflow_tasks:app"
 TIMEOUT = 30.0
 
 
@@ -59,7 +59,7 @@ def ours(open_module_scene: OpenScene) -> Fleet:
 def prefork(open_module_scene: OpenScene) -> Iterator[Fleet]:
     scene = open_module_scene("redis", app=APP, results="redis")
     environ = {**scene.journal.environ, "BROKER": scene.url, "BACKEND": scene.results_url}
-    with CeleryWorker(scene.folder, "tests.support.workflow_celery", environ, pool="prefork"):
+    with CeleryWorker(scene.folder, "tests.support.celery_compat.workflow_celery", environ, pool="prefork"):
         yield fleet_of(scene)
 
 
@@ -73,7 +73,7 @@ def embedded(open_module_scene: OpenScene) -> Fleet:
 @pytest.fixture(scope="module")
 def project(open_module_scene: OpenScene) -> Fleet:
     """Our worker, serving the Celery project."""
-    scene = open_module_scene("redis", app="tests.support.workflow_celery:app", results="redis")
+    scene = open_module_scene("redis", app="tests.support.celery_compat.workflow_celery:app", results="redis")
     scene.start("project", environ={"BROKER": scene.url, "BACKEND": scene.results_url})
     return fleet_of(scene)
 
@@ -126,7 +126,7 @@ def test_workflow_has_the_same_outcome_as_with_celery(
 def test_every_workflow_completes_in_a_celery_project(
     open_scene: OpenScene, subtests: pytest.Subtests, way: Configuration
 ) -> None:
-    scene = open_scene("redis", app="tests.support.workflow_celery:app", results="redis")
+    scene = open_scene("redis", app="tests.support.celery_compat.workflow_celery:app", results="redis")
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **way.environ(scene.folder)}
     fleet = fleet_of(scene)
     with scene.worker(environ=environ, arguments=way.arguments) as worker:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support import rabbitmq, redis_server
 from tests.support.beat import BeatNode, is_whole, take_ids
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_server import RedisServer
+from tests.support.servers import rabbitmq, redis_server
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import RedisServer
 
 INI: dict[str, dict[str, object]] = {
     "worker": {"app": "shop:app"},

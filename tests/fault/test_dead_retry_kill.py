@@ -14,8 +14,8 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.protocol.message import TaskMessage, encode_task
+from tests.support.broker.queue_file import Consumer
 from tests.support.polling import wait_until
-from tests.support.queue_file import Consumer
 from tests.support.scene import sqlite_url, waiting_on
 from tests.support.worker import environment, write_ini
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.event_receiver import EventReceiver
+from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
-from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import OpenScene, Scene, amqp_channel
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.rabbitmq import RabbitMQ
 
 TOLD = {"events": {"tasks": "yes"}}
 

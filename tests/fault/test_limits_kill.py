@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import rabbitmq
-from tests.support.dead_letters import wait_dead_letters
-from tests.support.limits import LimitScene, open_limit_scene, peak_concurrency
+from tests.support.broker.dead_letters import wait_dead_letters
 from tests.support.polling import wait_until
-from tests.support.redis_server import RedisServer
+from tests.support.scheduling.limits import LimitScene, open_limit_scene, peak_concurrency
+from tests.support.servers import rabbitmq
+from tests.support.servers.redis_server import RedisServer
 
 LEASE = 3.0  # seconds
 SLACK = 1.0  # for a machine that is busy

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from greenworker.limits.store import PermitClaim
-from tests.support.limits import LimitScene, Line, open_limit_scene, peak_concurrency
 from tests.support.polling import wait_until
+from tests.support.scheduling.limits import LimitScene, Line, open_limit_scene, peak_concurrency
 
 TASK = "limits.troubled"
 TENANTS = ("large", "small")

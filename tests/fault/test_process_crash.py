@@ -18,7 +18,7 @@ from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, counted
 from tests.support.worker import Worker
 
-APP = "tests.support.crash_tasks:app"
+APP = "tests.support.task_modules.crash_tasks:app"
 LONG = 600.0  # seconds; longer than any test
 SETTINGS = {"worker": {"shutdown_timeout": "0.1s"}, "broker": {"lease_timeout": "10m"}}
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from greenworker.broker.delivery import QueueSpec
+from tests.support.broker.redis_scenes import Keys, consuming
 from tests.support.polling import wait_until
-from tests.support.redis_scenes import Keys, consuming
-from tests.support.redis_server import RedisServer
 from tests.support.scene import Scene, counted
+from tests.support.servers.redis_server import RedisServer
 
 CONCURRENCY = 20
 UNPROVEN = 0.1  # seconds before a kill in which a task may have ended whose ack was not written yet

@@ -15,7 +15,6 @@ import pytest
 
 from scripts.lib.reliability import read_promises
 from tests.conftest import skip_or_fail
-from tests.support import rabbitmq, redis_server
 from tests.support.reliability import (
     brokers,
     connections,
@@ -28,6 +27,7 @@ from tests.support.reliability import (
     workers,
 )
 from tests.support.reliability.trial import Figures, Server, Trial
+from tests.support.servers import rabbitmq, redis_server
 
 Scenario = Callable[[Trial], Figures]
 PROMISES = read_promises()

@@ -11,12 +11,12 @@ import pytest
 from greenworker.errors import EXIT_PUT_BACK
 from greenworker.protocol.results import SUCCESS
 from tests.conftest import skip_or_fail
-from tests.support import redis_server
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_server import RedisServer, client
 from tests.support.scene import OpenScene, counted
+from tests.support.servers import redis_server
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import RedisServer, client
 
 full = pytest.mark.full
 PAUSED, GOES_ON = "taking no new tasks", "taking new tasks again"

@@ -11,7 +11,7 @@ from greenworker.app.remote.survey import survey
 from greenworker.errors import EXIT_OK
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS
-from tests.support.side_queues import FAST, HOURLY, PATTERN, TASK, LimitedScene
+from tests.support.scheduling.side_queues import FAST, HOURLY, PATTERN, TASK, LimitedScene
 
 ROUNDS = 3  # each has all steps, in random order
 LIMITS = [

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.store import QueueStore
+from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.programs import load_program
-from tests.support.queue_file import Consumer, outgoing, publish
 
 CONSUME = load_program("sqlite_kill/consume")
 PRODUCE = load_program("sqlite_kill/produce")

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import rabbitmq as rabbitmq_support
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
-from tests.support.rabbitmq import RabbitMQ, free_port
 from tests.support.scene import OpenScene, Scene, counted
+from tests.support.servers import rabbitmq as rabbitmq_support
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.rabbitmq import RabbitMQ, free_port
 from tests.support.worker import Worker
 
 CUTS = 5

@@ -5,7 +5,7 @@ import sys
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError, PublishError
-from tests.support.amqp_scenes import envelope, number_of, open_source, pump_quiet, pump_until
+from tests.support.broker.amqp_scenes import envelope, number_of, open_source, pump_quiet, pump_until
 from tests.support.patched import POOL
 
 URL = sys.argv[1]

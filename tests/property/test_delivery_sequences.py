@@ -35,9 +35,9 @@ from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.scheduling.dispatch import Dispatcher
 from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.dispatch_bench import HeldPool, make_scheduler
-from tests.support.execution import make_executor
-from tests.support.settling import SettlerBench
+from tests.support.execution.fakes import make_executor
+from tests.support.execution.settling import SettlerBench
+from tests.support.scheduling.dispatch_bench import HeldPool, make_scheduler
 
 QUEUE = "celery"
 LATE, EARLY = "tests.add", "tests.early"

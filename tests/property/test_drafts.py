@@ -15,7 +15,7 @@ from greenworker.app.send import messages as sending
 from greenworker.app.send.messages import MessageTemplates
 from greenworker.settings.model import SecuritySettings, Settings, TaskSettings
 from greenworker.settings.named import QueueSettings, RouteSettings
-from tests.support.recording import FixedClock
+from tests.support.app.recording import FixedClock
 
 OPTIONS: dict[str, list[Any]] = {
     "queue": [None, "q", "routed"],

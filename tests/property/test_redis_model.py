@@ -13,9 +13,9 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Replacement
 from greenworker.broker.redis.consumer.session import QueueQuota
 from greenworker.broker.redis.keys import SESSIONS
-from tests.support.amqp_scenes import number_of
+from tests.support.broker.amqp_scenes import number_of
+from tests.support.broker.redis_scenes import Consumer, Keys, open_publisher, outgoing
 from tests.support.polling import wait_until
-from tests.support.redis_scenes import Consumer, Keys, open_publisher, outgoing
 
 PREFETCH = 4
 PRIORITIES = st.sampled_from([0, 3, 9])

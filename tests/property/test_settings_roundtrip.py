@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from greenworker.settings import table
 from greenworker.settings.load import load_settings
 from greenworker.settings.printing import settings_text
-from tests.support.settings_examples import prerequisites, text_for
+from tests.support.app.settings_examples import prerequisites, text_for
 
 ENVIRON = {"STATE_DIRECTORY": "/srv/state dir"}
 

@@ -15,7 +15,7 @@ from greenworker.broker.publisher import Replacement
 from greenworker.broker.sqlite.maintenance import release_dead_sessions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QueueStore
-from tests.support.queue_file import Consumer, outgoing
+from tests.support.broker.queue_file import Consumer, outgoing
 
 CONSUMERS = 3
 whose = st.integers(0, CONSUMERS - 1)

@@ -32,19 +32,20 @@ from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
 from greenworker.settings import load_settings
 from greenworker.settings.urls import broker_of, database_path
-from tests.support import either_tasks, queue_file
-from tests.support.celery_client import celery_client
-from tests.support.celery_worker import CeleryWorker
-from tests.support.coverage_recorder import wait_until_saved
-from tests.support.dead_letters import RawDeadLetter, dead_letters, wait_dead_letters
+from tests.support.broker import queue_file
+from tests.support.broker.dead_letters import RawDeadLetter, dead_letters, wait_dead_letters
+from tests.support.broker.redis_scenes import Keys
+from tests.support.celery_compat import either_tasks
+from tests.support.celery_compat.celery_client import celery_client
+from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
-from tests.support.redis_scenes import Keys
+from tests.support.repository.coverage_recorder import wait_until_saved
+from tests.support.servers.proxy import Proxy
 from tests.support.worker import READY, Worker, write_ini
 
 TASKS = "tests.support.tasks:app"
-LIGHT = "tests.support.light_tasks:app"  # for tests that measure memory or run tens of thousands of tasks
+LIGHT = "tests.support.task_modules.light_tasks:app"  # for tests that measure memory or run tens of thousands of tasks
 PREFIX = "tests."
 QUEUE = "celery"
 CALL_QUEUE = "orders"  # a separate queue for calls into the worker, which get through while other queues are paused
@@ -169,7 +170,7 @@ class Scene:
         }
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
-        app = "tests.support.celery_tasks"
+        app = "tests.support.celery_compat.celery_tasks"
         environ = {**self.journal.environ, **shared, **(environ or {})}
         return CeleryWorker(folder, app, environ, ["-n", f"{name}@lab", *arguments], pool=pool, alone=alone)
 

@@ -21,10 +21,10 @@ from greenlet import GreenletExit
 
 from greenworker import App, Ignore, Reject, Retry, SoftTimeLimitExceeded, errors, signals
 from greenworker.app.context import current_context, worker_context
-from tests.support import either_tasks
+from tests.support.celery_compat import either_tasks
 from tests.support.journal import note
 
-app = App("tests", include=["tests.support.hard_tasks", "tests.support.worker_parts"])
+app = App("tests", include=["tests.support.task_modules.hard_tasks", "tests.support.task_modules.worker_parts"])
 
 either_tasks.define(app, "greenworker", errors)
 either_tasks.listen(signals, lambda: getattr(current_context(), "id", None))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support.manual import blocks
+from tests.support.repository.manual import blocks
 from tests.systemd.container import REPOSITORY, Container, missing
 
 pytestmark = [pytest.mark.systemd, pytest.mark.full, pytest.mark.timeout(200)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support import public_api
+from tests.support.repository import public_api
 
 
 def test_released_api_is_still_available() -> None:

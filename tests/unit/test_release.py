@@ -7,7 +7,7 @@ import re
 import pytest
 
 import greenworker
-from tests.support.released import RELEASES
+from tests.support.repository.released import RELEASES
 from tests.support.worker import REPOSITORY
 
 

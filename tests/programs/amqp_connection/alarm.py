@@ -4,7 +4,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, publish, pump_until
+from tests.support.broker.amqp_scenes import envelope, number_of, open_publisher, open_source, publish, pump_until
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 

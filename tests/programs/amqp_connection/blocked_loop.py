@@ -1,7 +1,7 @@
 from greenworker.broker.delivery import QueueSpec
 from greenworker.green.backends import get_backend
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, pump_quiet
+from tests.support.broker.amqp_scenes import open_source, pump_quiet
 from tests.support.patched import POOL
 
 source = open_source(POOL, URL, got.append, heartbeat=2.0)

@@ -5,7 +5,7 @@ import kombu
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import number_of, open_source, publish, pump_until
+from tests.support.broker.amqp_scenes import number_of, open_source, publish, pump_until
 from tests.support.patched import POOL
 
 direct = sys.argv[2]

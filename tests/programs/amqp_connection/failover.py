@@ -6,7 +6,7 @@ from greenworker.broker.drivers import open_any
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError
 from tests.programs.amqp_common import URL
-from tests.support.amqp_scenes import envelope, open_publisher
+from tests.support.broker.amqp_scenes import envelope, open_publisher
 
 dead = f"amqp://guest:guest@127.0.0.1:{sys.argv[2]}//"
 open_any((dead, URL), ConnectionOptions()).release()

@@ -4,7 +4,7 @@ import time
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, pump_quiet
+from tests.support.broker.amqp_scenes import open_source, pump_quiet
 from tests.support.patched import POOL
 
 source = open_source(POOL, URL, got.append, heartbeat=1.0)

@@ -2,7 +2,7 @@ import kombu
 from kombu.transport.native_delayed_delivery import declare_native_delayed_delivery_exchanges_and_queues
 
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 
 with kombu.Connection(URL) as other:
     declare_native_delayed_delivery_exchanges_and_queues(other, "classic")

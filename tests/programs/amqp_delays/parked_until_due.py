@@ -3,7 +3,7 @@ import time
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, failure, got, outgoing, queue
-from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, pump_until
+from tests.support.broker.amqp_scenes import envelope, number_of, open_publisher, open_source, pump_until
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 

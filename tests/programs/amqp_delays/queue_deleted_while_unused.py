@@ -5,7 +5,7 @@ import kombu
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import envelope, open_publisher, open_source, pump_until
+from tests.support.broker.amqp_scenes import envelope, open_publisher, open_source, pump_until
 from tests.support.patched import POOL
 
 queue = QueueSpec("q", arguments={"x-expires": 600_000})  # so it has no relay, and depends on its binding

@@ -3,7 +3,7 @@ import kombu
 from greenworker.broker.amqp import delays
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, outgoing
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 from tests.support.polling import wait_until
 
 queue = QueueSpec("q", arguments={"x-expires": 600_000})  # so it has no relay, and depends on its binding

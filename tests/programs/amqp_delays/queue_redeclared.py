@@ -1,7 +1,7 @@
 import kombu
 
 from tests.programs.amqp_common import URL, got, outgoing, queue
-from tests.support.amqp_scenes import open_publisher, open_source, pump_until
+from tests.support.broker.amqp_scenes import open_publisher, open_source, pump_until
 from tests.support.patched import POOL
 
 publisher = open_publisher(URL, connections=1)

@@ -2,7 +2,7 @@
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import number_of, open_source, publish, pump_quiet, pump_until
+from tests.support.broker.amqp_scenes import number_of, open_source, publish, pump_quiet, pump_until
 from tests.support.patched import POOL
 from tests.support.scene import waiting_on
 

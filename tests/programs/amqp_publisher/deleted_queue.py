@@ -1,7 +1,7 @@
 import kombu
 
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 
 publisher = open_publisher(URL, connections=1)
 publisher.publish(outgoing(1))

@@ -2,7 +2,7 @@ from greenworker.broker.amqp.publisher import CHUNK_SIZE
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import envelope, open_publisher
+from tests.support.broker.amqp_scenes import envelope, open_publisher
 
 
 def made(*numbers):

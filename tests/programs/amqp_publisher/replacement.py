@@ -4,7 +4,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.errors import PublishError
 from tests.programs.amqp_common import URL, got, queue
-from tests.support.amqp_scenes import envelope, in_background, open_publisher, open_source, publish, pump_until
+from tests.support.broker.amqp_scenes import envelope, in_background, open_publisher, open_source, publish, pump_until
 from tests.support.patched import POOL
 
 direct = sys.argv[2]

@@ -1,7 +1,7 @@
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import envelope, open_publisher
+from tests.support.broker.amqp_scenes import envelope, open_publisher
 
 publisher = open_publisher(URL)
 publisher.publish(outgoing(1))

@@ -3,7 +3,7 @@ import time
 
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, failure, fetch, outgoing, queue
-from tests.support.amqp_scenes import envelope, open_publisher
+from tests.support.broker.amqp_scenes import envelope, open_publisher
 
 publisher = open_publisher(URL)
 lost = Outgoing(envelope(9), "nowhere")

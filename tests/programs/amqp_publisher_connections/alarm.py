@@ -5,7 +5,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Replacer
 from tests.programs.amqp_common import URL, fetch, queue
-from tests.support.amqp_scenes import envelope, open_publisher
+from tests.support.broker.amqp_scenes import envelope, open_publisher
 from tests.support.polling import wait_until
 
 greenworker.broker.amqp.connection.USER_TIMEOUT_MS = 1_000

@@ -3,7 +3,7 @@ import time
 
 from greenworker.broker.amqp.publisher import CHUNK_SIZE
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 
 publisher = open_publisher(URL)
 number = rounds = 0

@@ -1,7 +1,7 @@
 import time
 
 from tests.programs.amqp_common import URL, failure, outgoing
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 
 publisher = open_publisher(URL)
 began = time.monotonic()

@@ -3,7 +3,7 @@ import time
 
 import greenworker.broker.connection_pool as module
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 
 publisher = open_publisher(URL, connections=1, heartbeat=1.0)
 publisher.publish(outgoing(1))

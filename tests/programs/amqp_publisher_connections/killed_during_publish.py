@@ -5,7 +5,7 @@ import time
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, fetch, got, outgoing, queue
 from tests.programs.amqp_publisher_connections.common import kill, spawn
-from tests.support.amqp_scenes import envelope, number_of, open_publisher
+from tests.support.broker.amqp_scenes import envelope, number_of, open_publisher
 
 random.seed(1)
 publisher = open_publisher(URL, connections=2)

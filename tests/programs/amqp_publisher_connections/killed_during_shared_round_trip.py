@@ -3,7 +3,7 @@ import time
 
 from tests.programs.amqp_common import URL, fetch, outgoing
 from tests.programs.amqp_publisher_connections.common import kill, spawn
-from tests.support.amqp_scenes import open_publisher
+from tests.support.broker.amqp_scenes import open_publisher
 from tests.support.polling import wait_until
 
 random.seed(1)

@@ -1,7 +1,7 @@
 import sys
 
 from tests.programs.amqp_common import URL, fetch, outgoing
-from tests.support.amqp_scenes import in_background, open_publisher
+from tests.support.broker.amqp_scenes import in_background, open_publisher
 
 publisher = open_publisher(URL, connections=3)
 errors = []

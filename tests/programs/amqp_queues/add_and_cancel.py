@@ -1,6 +1,6 @@
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, publish, pump_quiet, pump_until
+from tests.support.broker.amqp_scenes import open_source, publish, pump_quiet, pump_until
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 

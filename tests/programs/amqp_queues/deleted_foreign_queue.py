@@ -4,7 +4,7 @@ import greenworker.broker.amqp.consumption as module
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import BrokerError
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, publish, pump_quiet, pump_until
+from tests.support.broker.amqp_scenes import open_source, publish, pump_quiet, pump_until
 from tests.support.patched import POOL
 
 module.MIN_RETRY_DELAY = 0.2

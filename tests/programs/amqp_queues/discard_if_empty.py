@@ -2,7 +2,7 @@ import kombu
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, publish
+from tests.support.broker.amqp_scenes import open_source, publish
 from tests.support.patched import POOL
 
 source = open_source(POOL, URL, got.append)

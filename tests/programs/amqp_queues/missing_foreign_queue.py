@@ -2,7 +2,7 @@ from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import BrokerError
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source
+from tests.support.broker.amqp_scenes import open_source
 from tests.support.patched import POOL
 
 source = open_source(POOL, URL, got.append)

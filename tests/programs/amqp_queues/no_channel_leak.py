@@ -1,7 +1,7 @@
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source
+from tests.support.broker.amqp_scenes import open_source
 from tests.support.patched import POOL
 
 source = open_source(POOL, URL, got.append)

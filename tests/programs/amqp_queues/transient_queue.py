@@ -4,7 +4,7 @@ import kombu
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, publish, pump_until
+from tests.support.broker.amqp_scenes import open_source, publish, pump_until
 from tests.support.patched import POOL
 
 REFUSES = sys.argv[2] == "refuses"

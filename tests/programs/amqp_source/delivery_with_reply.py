@@ -3,7 +3,7 @@ import time
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import number_of, open_source, publish
+from tests.support.broker.amqp_scenes import number_of, open_source, publish
 from tests.support.patched import POOL
 
 queue = QueueSpec("q")

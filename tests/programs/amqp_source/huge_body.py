@@ -4,7 +4,7 @@ import hashlib
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import envelope, open_publisher, open_source, pump_until
+from tests.support.broker.amqp_scenes import envelope, open_publisher, open_source, pump_until
 from tests.support.patched import POOL
 
 body = bytes(range(256)) * (100 * 4096)

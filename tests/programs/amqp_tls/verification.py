@@ -2,7 +2,7 @@ import sys
 
 from greenworker.broker.connection import LoginRefusedError
 from tests.programs.amqp_common import URL, got, refusal
-from tests.support.amqp_scenes import open_source
+from tests.support.broker.amqp_scenes import open_source
 from tests.support.patched import POOL
 
 ca, other_ca = sys.argv[2:]

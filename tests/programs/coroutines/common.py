@@ -3,7 +3,7 @@ import asyncio
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 LIB = get_backend(POOL)
 runner = CoroutineRunner(LIB)

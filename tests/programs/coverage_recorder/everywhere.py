@@ -15,7 +15,7 @@ import threading
 import time
 
 from greenworker.base import resources
-from tests.support.coverage_recorder import wait_until_saved
+from tests.support.repository.coverage_recorder import wait_until_saved
 
 backend = importlib.import_module(f"greenworker.green.{sys.argv[1]}").BACKEND
 

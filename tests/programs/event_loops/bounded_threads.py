@@ -1,4 +1,4 @@
 from tests.support.patched import POOL
-from tests.support.to_thread_scene import main
+from tests.support.pool.to_thread_scene import main
 
 main(POOL)

@@ -7,9 +7,9 @@ from greenworker.base.clock import SystemClock
 from greenworker.execution.outcome import Succeeded
 from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.worker.timer import HeapTimer
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 never = threading.Event()
 

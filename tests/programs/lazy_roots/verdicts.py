@@ -1,4 +1,7 @@
-"""Handshakes with the certificates of ``tests.support.trust`` in $CERTIFICATES. As a program, prints the verdicts."""
+"""Handshakes with the certificates of ``tests.support.servers.trust`` in $CERTIFICATES.
+
+As a program, prints the verdicts.
+"""
 
 import _ssl
 import base64

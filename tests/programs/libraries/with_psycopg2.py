@@ -10,7 +10,7 @@ from psycopg2 import errors, extras, sql
 
 from tests.programs.libraries.common import concurrently, interrupt, raises, until
 from tests.support.patched import POOL
-from tests.support.proxy import Proxy
+from tests.support.servers.proxy import Proxy
 
 URL = sys.argv[1]
 

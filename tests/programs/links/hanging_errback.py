@@ -7,9 +7,9 @@ from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.links import LinkBuilder
 from greenworker.execution.outcome import Failed
 from greenworker.worker.timer import HeapTimer
-from tests.support.execution import RecordingResults, make_app, make_request
+from tests.support.execution.fakes import RecordingResults, make_app, make_request
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 app, called, ended = make_app(), [], []
 

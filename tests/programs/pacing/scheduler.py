@@ -18,7 +18,7 @@ from greenworker.scheduling.stats import Statistics
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate
+from tests.support.pool.pool_scenes import Gate
 
 
 class Task:

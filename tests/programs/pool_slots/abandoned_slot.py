@@ -1,6 +1,6 @@
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 pool, gate, done = started_pool(POOL, 2), Gate(), []
 stuck = [pool.submit(lambda run: gate()) for _ in range(2)]

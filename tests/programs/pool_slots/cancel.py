@@ -1,6 +1,6 @@
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 pool, gate, called = started_pool(POOL, 1), Gate(), []
 first = pool.submit(gate)

@@ -1,6 +1,6 @@
 from greenworker.errors import StopTask
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 pool, called = started_pool(POOL, 1), []
 fresh = pool.submit(lambda run: called.append("fresh"))  # to a new slot

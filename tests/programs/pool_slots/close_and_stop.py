@@ -5,7 +5,7 @@ from greenworker.pool.base import PoolClosedError, RunState
 from greenworker.worker.steps import make_pool
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate
+from tests.support.pool.pool_scenes import Gate
 
 pool = make_pool(POOL, get_backend(POOL), 1, wake=lambda: None)
 pool.stop()  # before start

@@ -3,7 +3,7 @@ import weakref
 
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 
 class Message:

@@ -6,7 +6,7 @@ import greenlet
 
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 pool = started_pool(POOL, 10, reuse=False)
 

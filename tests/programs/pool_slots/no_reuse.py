@@ -3,7 +3,7 @@ import threading
 import greenlet
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 local, seen, greenlets = threading.local(), [], []
 pool = started_pool(POOL, 2, reuse=False)

@@ -3,7 +3,7 @@ import sys
 import time
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 variable = contextvars.ContextVar("variable", default="clean")
 pool, seen = started_pool(POOL, 1, reuse=sys.argv[1] == "True"), []

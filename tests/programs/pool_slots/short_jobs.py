@@ -1,7 +1,7 @@
 import time
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 pool, done, turns = started_pool(POOL, 1), [], []
 for _n in range(2000):

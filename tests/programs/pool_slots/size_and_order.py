@@ -1,7 +1,7 @@
 from greenworker.pool.base import CAPABILITIES, RunState
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 pool, gate, begun = started_pool(POOL, 3), Gate(), []
 assert pool.capabilities is CAPABILITIES[POOL]

@@ -1,7 +1,7 @@
 import threading
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 local, seen, greenlets = threading.local(), [], []
 import greenlet

@@ -7,7 +7,7 @@ import time
 from greenworker.errors import StopTask
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 near, far = socket.socketpair()
 lock = threading.Lock()

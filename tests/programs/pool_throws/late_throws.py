@@ -1,7 +1,7 @@
 from greenworker.errors import SoftTimeLimitExceeded
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 pool = started_pool(POOL, 200)
 outcome, gates = {"first": [], "second": []}, {"first": Gate(), "second": Gate()}

@@ -4,7 +4,7 @@ import time
 import greenlet
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 Timeout = importlib.import_module(POOL).Timeout
 from greenworker.green.backends import get_backend

@@ -1,7 +1,7 @@
 from greenworker.errors import StopTask
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 pool, before, after = started_pool(POOL, 2), Gate(), Gate()
 

@@ -2,7 +2,7 @@ from greenworker.errors import StopTask
 from greenworker.pool.base import RunState
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 pool, gate, ended = started_pool(POOL, 3), Gate(), []
 

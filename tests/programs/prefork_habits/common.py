@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from greenworker.base.current import CURRENT
 from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool
+from tests.support.pool.pool_scenes import started_pool
 
 get_backend(POOL).install_context_inheritance()
 

@@ -7,10 +7,10 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_source
 from greenworker.broker.source import SourceOptions
 from greenworker.green.backends import get_backend
+from tests.support.broker.redis_scenes import QUEUE, open_publisher, outgoing
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
-from tests.support.redis_scenes import QUEUE, open_publisher, outgoing
-from tests.support.redis_server import client
+from tests.support.servers.redis_server import client
 
 url = sys.argv[1]
 came = {}

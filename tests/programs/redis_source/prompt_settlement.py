@@ -7,8 +7,8 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_source
 from greenworker.broker.source import SourceOptions
 from greenworker.green.backends import get_backend
+from tests.support.broker.redis_scenes import QUEUE, publish
 from tests.support.patched import POOL
-from tests.support.redis_scenes import QUEUE, publish
 
 url = sys.argv[1]
 publish(url, range(300))

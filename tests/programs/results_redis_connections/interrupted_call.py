@@ -8,7 +8,7 @@ from greenworker.broker.drivers import make_driver
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
+from tests.support.servers.proxy import Proxy
 
 port = int(sys.argv[1])
 with Proxy(port) as proxy:

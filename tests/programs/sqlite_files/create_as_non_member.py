@@ -6,7 +6,7 @@ from pathlib import Path
 import greenworker.broker.sqlite.publisher
 import greenworker.broker.sqlite.transport
 import greenworker.errors
-import tests.support.queue_file
+import tests.support.broker.queue_file
 from greenworker.broker.sqlite.store import QueueStore
 
 # Everything is imported as root, because the interpreter's folder may be readable only by root.

@@ -6,7 +6,7 @@ from pathlib import Path
 import greenworker.broker.sqlite.publisher
 import greenworker.broker.sqlite.transport
 import greenworker.errors
-from tests.support.queue_file import outgoing, publish
+from tests.support.broker.queue_file import outgoing, publish
 
 # Everything is imported as root, because the interpreter's folder may be readable only by root.
 os.setgroups([])

@@ -2,7 +2,7 @@ import pathlib
 import sys
 
 from greenworker.broker.source import SourceOptions
-from tests.support.queue_file import Consumer
+from tests.support.broker.queue_file import Consumer
 
 acks, path = sys.argv[2] == "ack", pathlib.Path(sys.argv[1])
 consumer = Consumer(path, prefetch=50, options=SourceOptions(lease_timeout=1.0))

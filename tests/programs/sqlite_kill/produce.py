@@ -2,7 +2,7 @@ import pathlib
 import sys
 
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from tests.support.queue_file import outgoing
+from tests.support.broker.queue_file import outgoing
 
 publisher = SqlitePublisher(pathlib.Path(sys.argv[1]))
 for number in range(int(sys.argv[3])):

@@ -7,7 +7,7 @@ import time
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.source import SqliteSource
 from greenworker.green.backends import get_backend
-from tests.support.queue_file import QUEUE
+from tests.support.broker.queue_file import QUEUE
 
 pool, path, count = sys.argv[1], pathlib.Path(sys.argv[2]), int(sys.argv[3])
 took, ticks = [], [0]

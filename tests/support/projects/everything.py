@@ -21,7 +21,7 @@ from celery.result import allow_join_result
 from celery.worker.request import Request
 from celery.worker.strategy import default as default_strategy
 
-from tests.support.configurations import observe
+from tests.support.celery_compat.configurations import observe
 
 
 def note(task_id, what, *details, root=None):

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.support.polling import wait_until
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_server import client
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
 from tests.support.scene import amqp_channel
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import client
 
 MAIL = "mail"  # a second queue
 LAZY = 5  # allowance for lazily created connections and greenlets; over ten kills, a leak would add at least ten

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from tests.support.polling import wait_until
-from tests.support.rabbitmq import free_port
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
+from tests.support.servers.rabbitmq import free_port
 
 # Seconds that a task may need to record its start, because its thread has to be scheduled first.
 STARTING = 0.02

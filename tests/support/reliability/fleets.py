@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import uuid
 
-from tests.support.event_receiver import EventReceiver
+from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.polling import wait_until
-from tests.support.redis_server import client
 from tests.support.reliability.trial import Figures, Trial
+from tests.support.servers.redis_server import client
 
 REPLY_TIMEOUT = 30.0
 

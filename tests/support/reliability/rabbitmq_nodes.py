@@ -15,12 +15,12 @@ import pytest
 
 from greenworker.errors import BrokerError, PublishError
 from tests.support.beat import LEADS, BeatNode, is_whole, take_ids
-from tests.support.event_receiver import EventReceiver
+from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.polling import wait_until
-from tests.support.rabbitmq_cluster import FAULTS, RabbitCluster
-from tests.support.released import released
 from tests.support.reliability.trial import Figures, Trial, now
+from tests.support.repository.released import released
 from tests.support.scene import Scene, amqp_channel, node
+from tests.support.servers.rabbitmq_cluster import FAULTS, RabbitCluster
 
 LEASE_QUEUE = "greenworker.beat.shop"
 SENT = "sent tick:"

@@ -20,14 +20,14 @@ from greenworker.app.result import AsyncResult
 from greenworker.settings import load_settings
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
-from tests.support.rabbitmq import free_port
-from tests.support.redis_cluster import admin, command, move_slot, start_cluster
-from tests.support.redis_server import MASTER_NAME, RedisServer, Sentinel
 from tests.support.reliability.trial import Figures, Tally, Trial, now
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.rabbitmq import free_port
+from tests.support.servers.redis_cluster import admin, command, move_slot, start_cluster
+from tests.support.servers.redis_server import MASTER_NAME, RedisServer, Sentinel
 from tests.support.worker import Worker, write_ini
 
-PROJECT = "tests.support.failover_tasks:app"
+PROJECT = "tests.support.task_modules.failover_tasks:app"
 TAG = "{shop}:"
 RESUMES_WITHIN = 15.0
 SLOTS, PREFETCH = 10, 20

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Iterator
 
 from tests.support.journal import Journal
-from tests.support.moto_server import moto_server, sqs_environment
 from tests.support.programs import load_program
 from tests.support.reliability.trial import Figures, Tally, Trial
+from tests.support.servers.moto_server import moto_server, sqs_environment
 from tests.support.worker import Worker
 
 VISIBILITY_TIMEOUT = 5.0  # as in the project

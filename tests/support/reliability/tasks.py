@@ -9,7 +9,7 @@ from typing import Any
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded, WorkerLostError
 from greenworker.settings.state import STARTS_FILE
-from tests.support.dead_letters import wait_dead_letters
+from tests.support.broker.dead_letters import wait_dead_letters
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, block_all
 from tests.support.scene import Scene

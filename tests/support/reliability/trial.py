@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from greenworker.errors import EXIT_OK
+from tests.support.broker.redis_scenes import Keys
 from tests.support.polling import wait_until
-from tests.support.proxy import Proxy
-from tests.support.rabbitmq import RabbitMQ
-from tests.support.redis_scenes import Keys
-from tests.support.redis_server import RedisServer
 from tests.support.scene import QUEUE, TASKS, Scene, sqlite_url
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.rabbitmq import RabbitMQ
+from tests.support.servers.redis_server import RedisServer
 from tests.support.worker import Worker
 
 Server = RabbitMQ | RedisServer

@@ -9,8 +9,8 @@ import pytest
 
 from greenworker.base.observations import TOO_MANY_REQUESTS
 from greenworker.base.units import DAY, HOUR
-from tests.support.simulated_worker import HELD, OTHER
-from tests.support.traffic import CORES, RETRY_AFTER, Traffic
+from tests.support.scheduling.simulated_worker import HELD, OTHER
+from tests.support.scheduling.traffic import CORES, RETRY_AFTER, Traffic
 
 BROKEN = 1  # an account
 HOSTS = [f"host{number}:443" for number in range(20)]

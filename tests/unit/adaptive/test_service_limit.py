@@ -10,7 +10,7 @@ from greenworker.adaptive.policy import MAX_LISTED, MAX_SERVICES, Verdict
 from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
 from greenworker.base.observations import TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime
-from tests.support.backlogs import FLOOR, FULL_RATE, Backlog, Server
+from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, Server
 
 seeds = pytest.mark.parametrize("seed", range(3))
 

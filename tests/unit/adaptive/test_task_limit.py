@@ -7,7 +7,7 @@ import pytest
 
 from greenworker.adaptive.policy import Verdict
 from greenworker.base.observations import Swallowed
-from tests.support.backlogs import FLOOR, FULL_RATE, MB, Backlog, Server
+from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, MB, Backlog, Server
 
 seeds = pytest.mark.parametrize("seed", range(3))
 

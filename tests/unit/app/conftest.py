@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from greenworker import App
-from tests.support.recording import Project, RecordingPublisher
+from tests.support.app.recording import Project, RecordingPublisher
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 
 import greenworker
 from greenworker import App, AsyncResult
-from tests.support.recording import Project
+from tests.support.app.recording import Project
 
 
 @pytest.fixture(params=["celery", "greenworker"])

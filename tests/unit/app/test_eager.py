@@ -15,7 +15,7 @@ from greenworker import Ignore, MaxRetriesExceededError, Reject, Task, signals
 from greenworker.app.result import EagerResult
 from greenworker.errors import EncodeError, NotRegistered
 from greenworker.settings.model import TaskSettings
-from tests.support.recording import Project
+from tests.support.app.recording import Project
 
 
 @pytest.fixture

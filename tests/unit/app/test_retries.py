@@ -20,7 +20,7 @@ from greenworker.app.retries import autoretry, backoff, inherited_arguments, ret
 from greenworker.errors import Ignore, StopTask
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redelivery import RETURNED
-from tests.support.recording import NOW, RecordingPublisher
+from tests.support.app.recording import NOW, RecordingPublisher
 
 MESSAGE = TaskMessage(
     id="1",

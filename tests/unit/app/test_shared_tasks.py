@@ -12,7 +12,7 @@ from greenworker.app import process as shared
 from greenworker.app.process import Process
 from greenworker.errors import AppError
 from greenworker.settings.model import Settings
-from tests.support.recording import RecordingPublisher
+from tests.support.app.recording import RecordingPublisher
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ from greenworker import App, Signature
 from greenworker.app import process
 from greenworker.app.send.messages import MalformedSignatureError, plain_links
 from greenworker.errors import AppError, NotRegistered
-from tests.support.recording import Project, RecordingPublisher
+from tests.support.app.recording import Project, RecordingPublisher
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from greenworker import App, Retry, Task
 from greenworker.app.hooks import ExceptionInfo
 from greenworker.app.send.publishers import decode_call
 from greenworker.settings.model import Settings, TaskSettings
-from tests.support.recording import Project
+from tests.support.app.recording import Project
 
 
 def test_class_attributes_set_task_options(app: App) -> None:

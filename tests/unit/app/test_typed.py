@@ -15,8 +15,8 @@ from greenworker.errors import AppError, ConversionError, EncodeError
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.settings import load_settings
 from greenworker.testing.enqueued import RecordingPublisher
-from tests.support import typed_tasks
-from tests.support.typed_tasks import Invoice, Item, Size, bill, merge, untyped
+from tests.support.app import typed_tasks
+from tests.support.app.typed_tasks import Invoice, Item, Size, bill, merge, untyped
 
 if TYPE_CHECKING:
     from decimal import Decimal

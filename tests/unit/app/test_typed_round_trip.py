@@ -23,7 +23,7 @@ from greenworker.errors import ConversionError
 from greenworker.protocol.locks import LOCK_HEADER, TYPES_HEADER
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.settings import load_settings
-from tests.support.typed_tasks import Charge, Patch, Refund, Size
+from tests.support.app.typed_tasks import Charge, Patch, Refund, Size
 
 SETTINGS = load_settings(overrides={("broker", "url"): "redis://127.0.0.1:1"}, environ={"HOME": "/nowhere"})
 

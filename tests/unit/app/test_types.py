@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-CALLS = REPOSITORY / "tests" / "support" / "typed_calls.py"
+CALLS = REPOSITORY / "tests" / "support" / "app" / "typed_calls.py"
 WRONG = {number for number, line in enumerate(CALLS.read_text().splitlines(), 1) if line.endswith("# wrong")}
 
 

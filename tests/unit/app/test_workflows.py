@@ -14,7 +14,7 @@ from greenworker import App, chord, group
 from greenworker.errors import AppError, EncodeError
 from greenworker.testing.enqueued import Enqueued
 from greenworker.testing.plugin import assert_enqueued, eager_app, greenworker_worker  # noqa: F401 - fixtures
-from tests.support.workflow_tasks import CASES, Raises, define, pair
+from tests.support.celery_compat.workflow_tasks import CASES, Raises, define, pair
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 
 from greenworker.base import threads
 from greenworker.base.threads import LoopThread, QueueThread
+from tests.support.bootsteps.stress import stress_thread
 from tests.support.polling import wait_until
-from tests.support.stress import stress_thread
 
 TIMEOUT = 5.0
 

@@ -20,9 +20,9 @@ from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
 from greenworker.signals import before_task_publish
 from tests.support.beat import take_headers
+from tests.support.broker.queue_file import Consumer
 from tests.support.clocks import FakeClock
 from tests.support.polling import wait_until
-from tests.support.queue_file import Consumer
 
 INI = """
 [beat]

@@ -8,7 +8,7 @@ import pytest
 
 from greenworker.bootsteps import Blueprint, ConsumerStep, Placement, Step
 from greenworker.bootsteps.blueprint import TRANSITIONS, Event, IllegalMoveError, State
-from tests.support.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
+from tests.support.bootsteps.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
 
 # -- order
 

@@ -12,7 +12,7 @@ from greenworker.bootsteps import Blueprint, ConsumerStep, StartStopStep, Step
 from greenworker.bootsteps.blueprint import StepError
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_UNAVAILABLE, BrokerError, SettingsError
-from tests.support.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
+from tests.support.bootsteps.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
 
 OWN = (One, Two, Three)
 

@@ -12,8 +12,8 @@ import pytest
 
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import State
-from tests.support.blueprints import Extra, Journal, One, Recording, Two, blueprint_of
-from tests.support.stress import DeliberateError
+from tests.support.bootsteps.blueprints import Extra, Journal, One, Recording, Two, blueprint_of
+from tests.support.bootsteps.stress import DeliberateError
 
 TIMEOUT = 5.0
 

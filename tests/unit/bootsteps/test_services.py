@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from greenworker.bootsteps import Blueprint, StartStopStep
-from tests.support.blueprints import Journal, One, blueprint_of
-from tests.support.stress import DeliberateError, stress_step
+from tests.support.bootsteps.blueprints import Journal, One, blueprint_of
+from tests.support.bootsteps.stress import DeliberateError, stress_step
 
 TIMEOUT = 5.0
 

@@ -19,8 +19,8 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
 from greenworker.protocol import events as texts_of
 from greenworker.protocol.message import TaskMessage
+from tests.support.bootsteps.stress import stress_thread
 from tests.support.polling import wait_until
-from tests.support.stress import stress_thread
 
 texts = st.text(st.characters(codec=None), max_size=20)  # includes lone surrogates
 

@@ -11,8 +11,8 @@ from greenworker.broker.delivery import Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
 from greenworker.errors import EncodeError, PublishError
-from tests.support.execution import RecordingPublisher, RecordingSource, make_request
-from tests.support.stress import stress_thread
+from tests.support.bootsteps.stress import stress_thread
+from tests.support.execution.fakes import RecordingPublisher, RecordingSource, make_request
 
 
 @pytest.fixture

@@ -27,9 +27,9 @@ from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, S
 from greenworker.execution.request import Stage
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.settings import load_settings
-from tests.support.bench import Bench
-from tests.support.execution import RecordingSource, make_delivery, make_executor, raising
-from tests.support.settling import SettlerBench
+from tests.support.execution.bench import Bench
+from tests.support.execution.fakes import RecordingSource, make_delivery, make_executor, raising
+from tests.support.execution.settling import SettlerBench
 
 
 class Hooked(Task):  # type: ignore[misc]

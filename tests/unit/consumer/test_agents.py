@@ -19,8 +19,8 @@ from greenworker.errors import BrokerError, SettingsError
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
+from tests.support.bootsteps.stress import stress_step
 from tests.support.polling import wait_until
-from tests.support.stress import stress_step
 
 TIMEOUT = 5.0
 

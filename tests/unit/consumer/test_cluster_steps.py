@@ -23,8 +23,8 @@ from greenworker.consumer.steps import EventsStep, Gossip
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
+from tests.support.bootsteps.stress import stress_step
 from tests.support.polling import wait_until
-from tests.support.stress import stress_step
 
 MakeConsumer = Callable[[], Consumer]
 

@@ -14,7 +14,7 @@ from greenworker.service.handover import Handover
 from greenworker.settings.model import ClusterSettings, Settings
 from greenworker.signals import heartbeat_sent
 from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import RecordingEvents
+from tests.support.execution.fakes import RecordingEvents
 
 MINUTE = 60.0
 

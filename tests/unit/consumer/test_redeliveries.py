@@ -13,7 +13,7 @@ from greenworker.execution.ledger import REDELIVERY_TIMEOUT, Ledger
 from greenworker.execution.state_table import StateTable
 from greenworker.settings.model import BrokerSettings, Settings
 from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import RecordingSource, make_request
+from tests.support.execution.fakes import RecordingSource, make_request
 
 
 def test_finished_tasks_are_remembered_while_a_queue_is_paused(tmp_path: Path) -> None:

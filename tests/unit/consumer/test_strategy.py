@@ -11,7 +11,7 @@ from greenworker.base.clock import SystemClock
 from greenworker.consumer.strategy import DefaultStrategy, TaskServices
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 
 
 def test_request_is_removed_from_ledger_if_admission_fails() -> None:

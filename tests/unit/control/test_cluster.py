@@ -22,7 +22,7 @@ from greenworker.protocol.message import Envelope
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.signals import node_lost
 from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import RecordingEvents, RecordingPublisher, make_app
+from tests.support.execution.fakes import RecordingEvents, RecordingPublisher, make_app
 
 
 class Events(RecordingEvents):

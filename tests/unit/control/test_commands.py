@@ -14,7 +14,7 @@ from greenworker.control import command_table, inspect_commands
 from greenworker.control.inspect_commands import MAX_LISTED_TASKS
 from greenworker.errors import AppError
 from greenworker.execution.request import Move
-from tests.support.execution import RecordingSource, make_app, make_request
+from tests.support.execution.fakes import RecordingSource, make_app, make_request
 
 
 def test_reserved_names_match_command_table() -> None:

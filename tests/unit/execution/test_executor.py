@@ -32,8 +32,8 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Request
 from greenworker.settings import Settings
 from greenworker.watchdog.preemption import SIGNAL, preemption
-from tests.support.bench import Bench
-from tests.support.execution import SteppedRun, make_executor, make_request, raising
+from tests.support.execution.bench import Bench
+from tests.support.execution.fakes import SteppedRun, make_executor, make_request, raising
 
 
 class ManualRun(SteppedRun):

@@ -8,7 +8,7 @@ import tracemalloc
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.execution.ledger import UNCONFIRMED_AGE, Ledger
 from greenworker.execution.request import Move, Request, Stage
-from tests.support.execution import RecordingSource, make_delivery, make_request
+from tests.support.execution.fakes import RecordingSource, make_delivery, make_request
 
 
 def test_holds_requests_until_they_are_removed() -> None:

@@ -14,7 +14,7 @@ from greenworker.execution.ledger import UNCONFIRMED_AGE, Ledger
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage, encode_task
-from tests.support.execution import RecordingSource, make_app, make_delivery, make_request
+from tests.support.execution.fakes import RecordingSource, make_app, make_delivery, make_request
 
 LATER = 1_000.0
 

@@ -9,7 +9,7 @@ from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.state_table import StateTable
 from greenworker.limits.rate_limits import RateLimits
 from tests.support.clocks import FakeClock
-from tests.support.execution import make_app, start_delays
+from tests.support.execution.fakes import make_app, start_delays
 
 
 class Node:

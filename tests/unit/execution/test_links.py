@@ -24,10 +24,10 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage, decode_task
-from tests.support.execution import RecordingSource, make_delivery
+from tests.support.execution.fakes import RecordingSource, make_delivery
+from tests.support.execution.settling import SettlerBench
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
-from tests.support.settling import SettlerBench
 
 HAS_ID = {"task_id": "next"}
 NO_REST = {"chain": None}

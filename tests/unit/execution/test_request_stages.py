@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from greenworker.execution.request import MOVES, IllegalStageError, Move, Stage
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 
 
 @pytest.mark.parametrize(("stage", "move"), list(itertools.product(Stage, Move)))

@@ -29,8 +29,8 @@ from greenworker.execution.request import Move, Stage
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
 from greenworker.protocol.redelivery import RETURNED
-from tests.support.execution import RecordingSource, make_delivery, make_request
-from tests.support.settling import SettlerBench
+from tests.support.execution.fakes import RecordingSource, make_delivery, make_request
+from tests.support.execution.settling import SettlerBench
 
 
 @pytest.fixture

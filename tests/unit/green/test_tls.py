@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support import amqp_certificates
 from tests.support.greenproc import green_pools, run_patched
 from tests.support.programs import load_program
+from tests.support.servers import amqp_certificates
 
 
 @pytest.fixture

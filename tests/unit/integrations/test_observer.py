@@ -1,4 +1,7 @@
-"""The hooks' guards against library versions that differ. tests/integration/test_services.py has the real libraries."""
+"""The hooks' guards against library versions that differ.
+
+tests/integration/adaptive/test_services.py has the real libraries.
+"""
 
 import logging
 import sys

@@ -7,7 +7,7 @@ import pytest
 from greenworker.limits.notation import parse_rate
 from greenworker.limits.rate_limits import RateLimits, TokenBucket
 from tests.support.clocks import FakeClock
-from tests.support.execution import start_delays
+from tests.support.execution.fakes import start_delays
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
-from tests.support.execution import make_request
-from tests.support.settling import SettlerBench
+from tests.support.execution.fakes import make_request
+from tests.support.execution.settling import SettlerBench
 
 ERROR = ValueError("wrong")
 FAILED = {"exception": "ValueError('wrong')", "traceback": "Traceback ..."}

@@ -17,8 +17,8 @@ from greenworker.execution.interruption import interrupt
 from greenworker.execution.outcome import Failed, Ignored, Outcome, Rejected, Requeued, Retried, Succeeded, TimedOut
 from greenworker.middleware.hooks import HOOK_TIMEOUT, HookRunner, Hooks
 from greenworker.settings import Settings
-from tests.support.bench import Bench
-from tests.support.execution import in_force, make_executor, make_request, raising
+from tests.support.execution.bench import Bench
+from tests.support.execution.fakes import in_force, make_executor, make_request, raising
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
 

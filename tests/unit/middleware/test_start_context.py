@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from greenworker.middleware.start_context import StartContext
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 
 AddModule = Callable[[str], ModuleType]
 

@@ -15,7 +15,7 @@ from greenworker.green.backends import get_backend
 from greenworker.middleware.reporting import TaskLog
 from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 
 
 @pytest.fixture(autouse=True)

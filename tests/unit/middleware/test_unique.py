@@ -19,7 +19,7 @@ from greenworker.middleware.unique import UniqueLocks
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.settings import Settings
 from tests.support.clocks import FakeClock
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 from tests.support.polling import wait_until
 
 PERIOD = 0.001  # seconds

@@ -13,7 +13,7 @@ from greenworker.green.native import NativeRunner
 from greenworker.pool.base import CAPABILITIES, Run
 from greenworker.pool.slots import ThreadPool
 from tests.support.polling import wait_until
-from tests.support.pool_scenes import Gate, started_pool
+from tests.support.pool.pool_scenes import Gate, started_pool
 
 
 class ShortOfThreads(NativeRunner):

@@ -10,8 +10,8 @@ from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
 from greenworker.execution.request import Stage
 from greenworker.scheduling.dispatch import MAX_DEFERRAL
-from tests.support.dispatch_bench import DispatcherBench
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
+from tests.support.scheduling.dispatch_bench import DispatcherBench
 
 
 @pytest.fixture

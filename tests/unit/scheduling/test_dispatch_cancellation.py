@@ -17,9 +17,9 @@ from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import CannotTerminateError
 from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.redelivery import RETURNED
-from tests.support.dispatch_bench import DispatcherBench
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 from tests.support.polling import wait_until
+from tests.support.scheduling.dispatch_bench import DispatcherBench
 
 
 @pytest.fixture

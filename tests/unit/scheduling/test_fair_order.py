@@ -13,7 +13,7 @@ from greenworker.limits.notation import parse_fair
 from greenworker.scheduling.fair.order import HEAD_START, FairQueue
 from greenworker.scheduling.queue import QueueOrder
 from greenworker.scheduling.stats import TaskStats
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 
 KEY = parse_fair("here", "per argument customer", lambda customer: None)
 

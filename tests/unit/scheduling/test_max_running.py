@@ -32,7 +32,7 @@ from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.waits import LIMIT_STORE
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock
-from tests.support.execution import RecordingSource, make_request, raising
+from tests.support.execution.fakes import RecordingSource, make_request, raising
 
 SIDE = SideQueue("celery", "shop.add", "key")
 

@@ -1,6 +1,6 @@
 """Every reason to wait, against every promise about tasks that have not started. The clock is fake.
 
-tests/integration/test_scheduling.py runs a sample of this table on the real brokers.
+tests/integration/scheduling/test_scheduling.py runs a sample of this table on the real brokers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 from greenworker.execution.outcome import Revoked
 from greenworker.scheduling import look_ahead
 from greenworker.scheduling.gates.max_running import HOLD_TIMEOUT
-from tests.support.simulated_worker import FLOWING, HELD, OTHER, STEP, STOPPING, World
+from tests.support.scheduling.simulated_worker import FLOWING, HELD, OTHER, STEP, STOPPING, World
 
 SIDE_QUEUES = ("max_running", *STOPPING)
 BACKLOG = 200  # 100 s of work

@@ -20,7 +20,7 @@ from greenworker.scheduling.gates.quarantine import (
     PoisonDetector,
 )
 from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import make_app, make_request
+from tests.support.execution.fakes import make_app, make_request
 
 GONE = "elsewhere boot 1 1"
 APP = make_app()

@@ -7,7 +7,7 @@ import pytest
 from greenworker.adaptive.task_state import TaskState
 from greenworker.scheduling.queue import QueueOrder, WaitingQueue
 from greenworker.scheduling.stats import TaskStats
-from tests.support.execution import make_app, make_request
+from tests.support.execution.fakes import make_app, make_request
 
 APP = make_app()
 

@@ -14,8 +14,8 @@ import pytest
 
 from greenworker.base import resources
 from scripts.lib.coverage_report import read_records
-from tests.support import coverage_recorder
 from tests.support.programs import load_program
+from tests.support.repository import coverage_recorder
 from tests.support.worker import REPOSITORY
 
 # Like the .pth file, this loads the recorder before anything else, and without importing the package ``tests``.

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.reruns import RERUN
+from tests.support.repository.reruns import RERUN
 from tests.support.worker import REPOSITORY
 
-SAMPLES = "tests/support/failing_tests.py"
+SAMPLES = "tests/support/repository/failing_tests.py"
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ SAMPLES = "tests/support/failing_tests.py"
 def test_only_timing_failures_ask_for_a_rerun(
     names: list[str], options: list[str], exit_code: int, tmp_path: Path
 ) -> None:
-    plugins = ["-p", "tests.support.reruns", "-p", "xdist", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
+    plugins = ["-p", "tests.support.repository.reruns", "-p", "xdist", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
     command = [sys.executable, "-m", "pytest", "--noconftest", *plugins, *options]
     command += [f"--basetemp={tmp_path}"]  # or it deletes the directories of earlier runs, which can take minutes
     command += [f"{SAMPLES}::{name}" for name in names]

@@ -13,7 +13,7 @@ from greenworker.settings.command_line import add_arguments, parse_arguments, se
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
 from greenworker.settings.printing import shown_values
-from tests.support.settings_examples import prerequisites, text_for
+from tests.support.app.settings_examples import prerequisites, text_for
 
 HOME = {"HOME": "/home/someone"}
 

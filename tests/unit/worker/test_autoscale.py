@@ -16,8 +16,8 @@ from greenworker.settings.kinds import SlotRange
 from greenworker.worker.autoscale import CHECK_INTERVAL, LAG_LIMIT, SHRINK_DELAY, Autoscale, ScalingRule
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
+from tests.support.bootsteps.stress import stress_step
 from tests.support.polling import wait_until
-from tests.support.stress import stress_step
 
 SPAN = SlotRange(500, 10)
 CALM_LOOKS = round(SHRINK_DELAY / CHECK_INTERVAL)

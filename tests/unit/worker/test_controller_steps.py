@@ -28,9 +28,9 @@ from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import HubStep
 from greenworker.worker.steps import STEPS, Beat, ConsumerBootStep, PoolStep, QueuesStep
 from greenworker.worker.timer import TimerStep
-from tests.support.execution import make_request
+from tests.support.bootsteps.stress import stress_step, stress_step_state
+from tests.support.execution.fakes import make_request
 from tests.support.polling import wait_until
-from tests.support.stress import stress_step, stress_step_state
 
 TIMEOUT = 5.0
 MakeController = Callable[..., WorkController]

@@ -9,8 +9,8 @@ import pytest
 from greenworker.base.units import DAY, HOUR
 from greenworker.protocol.proofs import Proof
 from greenworker.worker.learned_limits import LearnedLimits
-from tests.support.backlogs import FLOOR, Backlog, Server
 from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.scheduling.backlogs import FLOOR, Backlog, Server
 
 NOW = 1_800_000_000.0
 ROW = {"ceiling": 3, "confirmations": 9, "mail_senders": [], "saved_at": NOW}

@@ -13,7 +13,7 @@ from greenworker.execution.request import Request, Stage
 from greenworker.worker import shutdown as module
 from greenworker.worker.process.signals import ShutdownMode
 from greenworker.worker.shutdown import HANG_TIMEOUT, Shutdown
-from tests.support.execution import make_request
+from tests.support.execution.fakes import make_request
 
 WAIT = 10.0
 

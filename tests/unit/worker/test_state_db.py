@@ -14,9 +14,9 @@ from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.state_db import CLOCK_AHEAD, SAVE_INTERVAL, StateDB, StateFile
 from greenworker.worker.steps import STEPS
+from tests.support.bootsteps.stress import stress_step_state
 from tests.support.greenproc import run_python
 from tests.support.programs import load_program
-from tests.support.stress import stress_step_state
 
 MakeController = Callable[[], WorkController]
 

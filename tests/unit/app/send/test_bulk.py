@@ -15,7 +15,7 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, LimitStoreError, PublishError
 from greenworker.limits.store import ClaimResult, LimitStore, PermitClaim
 from greenworker.settings.model import SecuritySettings
-from tests.support.recording import Project, RecordingPublisher
+from tests.support.app.recording import Project, RecordingPublisher
 
 
 class FailingPublisher(RecordingPublisher):

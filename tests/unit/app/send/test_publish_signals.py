@@ -16,8 +16,8 @@ from greenworker.protocol.dead_letters import dead_letter
 from greenworker.protocol.message import decode_task, encode_task
 from greenworker.settings import Settings
 from greenworker.signals import after_task_publish, before_task_publish
-from tests.support.execution import RecordingPublisher, RecordingSource, make_delivery, make_request
-from tests.support.recording import NOW
+from tests.support.app.recording import NOW
+from tests.support.execution.fakes import RecordingPublisher, RecordingSource, make_delivery, make_request
 
 
 class Listener:

@@ -12,7 +12,7 @@ from greenworker.app.send.routes import find_section
 from greenworker.errors import AppError, Retry
 from greenworker.settings.model import Settings
 from greenworker.settings.named import QueueSettings, RouteSettings
-from tests.support.recording import RecordingPublisher
+from tests.support.app.recording import RecordingPublisher
 
 
 class Routed:

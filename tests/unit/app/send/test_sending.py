@@ -22,7 +22,7 @@ from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_t
 from greenworker.settings.model import Origin, Settings, TaskSettings
 from greenworker.settings.named import QueueSettings
 from greenworker.settings.worker import WorkerSettings
-from tests.support.recording import NOW, Project, RecordingPublisher
+from tests.support.app.recording import NOW, Project, RecordingPublisher
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from greenworker.app.send.publishers import SentEventPublisher
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BulkError, PublishError
 from greenworker.settings import Settings
-from tests.support.execution import RecordingPublisher
+from tests.support.execution.fakes import RecordingPublisher
 
 
 class Losing(RecordingPublisher):

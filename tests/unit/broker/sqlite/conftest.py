@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.queue_file import Consumer
+from tests.support.broker.queue_file import Consumer
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.maintenance import SqliteSession, has_dead_sessions, release_dead_sessions
 from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
+from tests.support.broker.queue_file import QUEUE, Consumer, count, outgoing, publish
 from tests.support.polling import wait_until
-from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
 
 # --- parked messages ------------------------------------------------------------------------------------------------
 

@@ -25,8 +25,8 @@ from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QUEUE_SCHEMA, QueueStore
 from greenworker.errors import PublishError, StateFolderError, StopTask
 from greenworker.execution.outcome import Requeued
+from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.programs import load_program
-from tests.support.queue_file import Consumer, outgoing, publish
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as several users")
 GROUP = "nogroup"

@@ -9,7 +9,7 @@ from pathlib import Path
 from greenworker.broker.sqlite.health import count_queues
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QueueStore
-from tests.support.queue_file import outgoing
+from tests.support.broker.queue_file import outgoing
 
 
 def test_the_oldest_message_may_have_any_priority(tmp_path: Path) -> None:

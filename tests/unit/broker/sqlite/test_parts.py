@@ -17,7 +17,7 @@ from greenworker.broker.sqlite.store import parse_tag, topic_matches
 from greenworker.broker.sqlite.wakeup import WakeupNotifier, WakeupSocket
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of
 from greenworker.errors import EncodeError
-from tests.support.queue_file import envelope
+from tests.support.broker.queue_file import envelope
 
 
 @pytest.mark.parametrize(

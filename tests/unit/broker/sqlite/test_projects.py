@@ -16,7 +16,7 @@ from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QueueStore
 from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim
-from tests.support.queue_file import QUEUE, Consumer, envelope
+from tests.support.broker.queue_file import QUEUE, Consumer, envelope
 
 
 class Project:

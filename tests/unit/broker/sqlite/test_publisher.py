@@ -13,7 +13,7 @@ from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import CHUNK
 from greenworker.errors import PublishError
-from tests.support.queue_file import Consumer, count, envelope, outgoing, publish
+from tests.support.broker.queue_file import Consumer, count, envelope, outgoing, publish
 
 
 def replacement(delivery: object, message: Outgoing) -> Replacement:

@@ -12,7 +12,7 @@ import pytest
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
-from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
+from tests.support.broker.queue_file import QUEUE, Consumer, count, outgoing, publish
 
 # --- deliveries and settlements -----------------------------------------------------------------------------------
 

@@ -21,8 +21,8 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_any
 from greenworker.broker.sqlite.transport import SqliteListening
 from greenworker.errors import StateFolderError
+from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.polling import wait_until
-from tests.support.queue_file import Consumer, outgoing, publish
 
 
 def connect(path: Path, **options: Any) -> kombu.Connection:

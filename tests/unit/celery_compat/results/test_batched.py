@@ -20,7 +20,7 @@ from greenworker.celery_compat.results.batched import DocumentWriter, document_w
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.results.writer import BATCH
 from greenworker.settings import load_settings
-from tests.support.execution import RecordingSource, make_delivery
+from tests.support.execution.fakes import RecordingSource, make_delivery
 
 MESSAGE = TaskMessage("7d4f", "add", (1, [2]), {"more": None}, group="g", parent_id="p", retries=1)
 

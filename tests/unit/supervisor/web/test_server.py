@@ -18,8 +18,8 @@ from greenworker.errors import SettingsError
 from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web import server as serving
 from greenworker.supervisor.web.server import Certificate, HttpRequest, HttpResponse, HttpServer
-from tests.support import amqp_certificates
 from tests.support.polling import wait_until
+from tests.support.servers import amqp_certificates
 
 HERE = SocketAddress("127.0.0.1", 0)
 LARGE = b"x" * 10_000_000  # larger than any socket buffer

@@ -1,0 +1,68 @@
+"""RabbitMQ over TLS: certificate verification, small and large messages, and stopping a listener."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.support.broker.amqp_process import run
+from tests.support.greenproc import each_pool
+from tests.support.programs import load_program
+from tests.support.servers import amqp_certificates
+from tests.support.servers.amqp_certificates import Certificates, make_certificates
+from tests.support.servers.rabbitmq import RabbitMQ
+
+
+@pytest.fixture(scope="module")
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates | None:
+    if amqp_certificates.missing():
+        return None
+    return make_certificates(tmp_path_factory.mktemp("tls"))
+
+
+@pytest.fixture(scope="module")
+def tls_port(rabbitmq_session: RabbitMQ | None, certificates: Certificates | None) -> int | None:
+    if rabbitmq_session is None or certificates is None:
+        return None
+    return rabbitmq_session.listen_with_tls(certificates.certificate, certificates.key)
+
+
+@pytest.fixture
+def tls_url(request: pytest.FixtureRequest, rabbitmq: RabbitMQ, tls_port: int | None) -> str:
+    skip_or_fail(request, amqp_certificates.missing())
+    return rabbitmq.new_vhost().replace("amqp://", "amqps://").replace(f":{rabbitmq.port}/", f":{tls_port}/")
+
+
+@each_pool
+def test_certificate_is_verified(pool: str, tls_url: str, certificates: Certificates, tmp_path: Path) -> None:
+    other = make_certificates(tmp_path / "other", "somebody else")
+    run(
+        pool,
+        load_program("amqp_tls/verification"),
+        tls_url,
+        certificates.ca,
+        other.ca,
+    )
+
+
+@each_pool
+def test_listener_over_tls_stops_without_error(pool: str, tls_url: str, certificates: Certificates) -> None:
+    run(
+        pool,
+        load_program("amqp_tls/listener"),
+        tls_url,
+        certificates.ca,
+    )
+
+
+@each_pool
+def test_messages_over_tls(pool: str, tls_url: str, certificates: Certificates) -> None:
+    """Many small messages, acked while more arrive, and one that spans many TLS records."""
+    run(
+        pool,
+        load_program("amqp_tls/messages"),
+        tls_url,
+        certificates.ca,
+    )

@@ -1,0 +1,109 @@
+"""A Celery project's result backend: hundreds of tasks share a few connections, and survive an outage."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from celery import Celery
+
+from tests.conftest import skip_or_fail
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.servers import postgres, redis_server
+from tests.support.servers.postgres import Postgres
+from tests.support.servers.redis_server import RedisServer, client
+from tests.support.worker import Worker, environment
+
+CONNECTIONS = 10  # the default of [results] connections
+QUEUE = "shop"
+PROJECT = load_program("celery_project_results/project")
+
+
+def worker(folder: Path, broker: str, backend: str) -> Worker:
+    """Return an unstarted worker for PROJECT."""
+    environ = {"BROKER": broker, "BACKEND": backend}
+    return Worker(folder, app="shop", files={"shop.py": PROJECT}, environ=environ)
+
+
+def send(broker: str, task: str, count: int) -> list[str]:
+    """Send ``task`` with the arguments 0, 1, ..., and return the ids."""
+    with Celery(broker=broker) as sender, sender.producer_pool.acquire() as producer:
+        return [sender.send_task(task, (n,), queue=QUEUE, producer=producer).id for n in range(count)]
+
+
+@pytest.mark.full
+def test_tasks_waiting_for_results_share_few_redis_connections(
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
+) -> None:
+    skip_or_fail(request, redis_server.missing())
+    with RedisServer(tmp_path / "redis") as redis, worker(tmp_path, rabbitmq_url, redis.url()):
+        looker = client(redis.url())
+        ids = send(rabbitmq_url, "shop.ask", 300)
+        keys = [f"celery-task-meta-{task_id}" for task_id in ids]
+        wait_until(lambda: all(looker.mget(keys)), 30.0, "the results of all tasks")
+        assert [json.loads(document)["result"] for document in looker.mget(keys)] == list(range(1, 301))
+        # A few more connections check that Redis is up, track crashed tasks, or belong to this test.
+        assert looker.info("stats")["total_connections_received"] < CONNECTIONS + 15
+
+
+def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
+) -> None:
+    skip_or_fail(request, redis_server.missing())
+    redis, notes = RedisServer(tmp_path / "redis"), tmp_path / "notes"
+    with worker(tmp_path, rabbitmq_url, redis.url()) as shop:
+        shop.wait_for_line("Results cannot be stored in redis://.*Connection refused")
+        ids = send(rabbitmq_url, "shop.note", 200)
+        wait_until(lambda: notes.exists() and len(notes.read_text().split()) == 200, what="all tasks to run")
+        with redis:
+            looker = client(redis.url())
+            wait_until(lambda: all(looker.mget([f"celery-task-meta-{task_id}" for task_id in ids])), what="results")
+            shop.wait_for_line("Storing results in redis://.* works again")
+            assert shop.stop() == 0
+        assert len(notes.read_text().split()) == 200
+        assert shop.output.count("Results cannot be stored") == 1
+        assert "Traceback" not in shop.output
+
+
+def test_hundreds_of_tasks_share_a_few_connections_to_a_database(
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
+) -> None:
+    skip_or_fail(request, postgres.missing())
+    with Postgres(CONNECTIONS + 1) as server, worker(tmp_path, rabbitmq_url, f"db+{server.url()}") as shop:
+        ids = send(rabbitmq_url, "shop.note", 200)
+        wait_until(lambda: server.execute("SELECT to_regclass('celery_taskmeta')") != [(None,)], what="the tables")
+        stored = "SELECT count(*) FROM celery_taskmeta WHERE status = 'SUCCESS'"
+        wait_until(lambda: server.execute(stored) == [(len(ids),)], 30.0, "the results of all tasks")
+        assert "too many" not in server.log
+        assert "Results cannot be stored" not in shop.output
+
+
+@pytest.mark.full
+def test_django_celery_results_stores_a_chord_larger_than_the_connection_limit(
+    tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
+) -> None:
+    skip_or_fail(request, postgres.missing())
+    (tmp_path / "shop.py").write_text(load_program("celery_project_results/django_project"))
+    with Postgres(25) as server:  # the worker's pool of 20, and the client
+        environ = {"BROKER": redis_url, "DATABASE_PORT": str(server.port)}
+
+        def run(action: str) -> str:
+            command, env = [sys.executable, "shop.py", action], environment(tmp_path, environ)
+            return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=55.0)
+
+        run("migrate")
+        with Worker(tmp_path, app="shop", environ=environ) as shop:
+            assert run("call").splitlines() == [str(2 * sum(range(200))), "KeyError('no such order')"]
+            assert shop.stop() == 0
+        stored = "SELECT task_name, status, count(task_args) FROM django_celery_results_taskresult"
+        assert server.execute(f"{stored} GROUP BY 1, 2 ORDER BY 1, 2") == [
+            ("shop.double", "SUCCESS", 200),
+            ("shop.fail", "FAILURE", 1),
+            ("shop.total", "REVOKED", 10),
+            ("shop.total", "SUCCESS", 2),
+        ]
+        assert "too many" not in server.log

@@ -1,0 +1,225 @@
+"""What a project written for prefork expects of its process: startup state, its JSON codec, and its subprocesses."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from celery import Celery
+from celery.exceptions import TaskRevokedError, TimeLimitExceeded
+
+from tests.support.celery_compat import celery_versions
+from tests.support.celery_compat.celery_client import celery_client
+from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.worker import REPOSITORY, Worker
+
+FILES = {"project.py": load_program("project_state/project")}
+AT_STARTUP = ["2.67", "acme", "eu", ["start"], 7, "Asia/Tokyo", "de", "/shop/", {"region": "eu"}]
+TIMEOUT = 30.0
+
+
+@dataclass
+class Project:
+    client: Celery
+    folder: Path
+    worker: Any
+
+    def run(self, task: str, *args: Any) -> Any:
+        return self.client.send_task(task, args).get(TIMEOUT)
+
+    def wait_for(self, *names: str) -> None:
+        wait_until(lambda: all((self.folder / name).exists() for name in names), TIMEOUT, f"the files {names}")
+
+    def overwritten(self) -> list[str]:
+        """Return what the worker has reported as overwritten so far."""
+        marker = self.client.send_task("takes_turns", [0])
+        marker.get(TIMEOUT)
+        self.worker.wait_for_line(rf"{marker.id}\] succeeded", TIMEOUT)
+        return re.findall(r"overwrote (.*), which", self.worker.output)
+
+
+@contextmanager
+def open_client(url: str) -> Iterator[Celery]:
+    with celery_client(url, url, broker_pool_limit=3) as client:
+        try:
+            yield client
+        finally:  # otherwise results unsubscribe when they are collected, perhaps after the server has stopped
+            client.backend.result_consumer.subscribed_to.clear()
+
+
+@pytest.fixture(scope="module", params=["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
+def project(
+    request: pytest.FixtureRequest, redis_module_url: str, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Project]:
+    folder = tmp_path_factory.mktemp("project")
+    url = redis_module_url
+    with open_client(url) as client:
+        arguments = ["-P", request.param, "-l", "INFO"]
+        with Worker(folder, app="project", files=FILES, environ={"BROKER": url}, arguments=arguments) as worker:
+            yield Project(client, folder, worker)
+
+
+def check_like_prefork(project: Project) -> None:
+    assert project.run("look") == AT_STARTUP
+    assert len({project.run("cached") for _ in range(10)}) <= 4, "finished tasks may still hold a few"
+    assert project.run("codec", {"set": [1]}) == ["set", {"set": [3, 4]}]
+    assert project.run("links", "link") == 1
+    project.wait_for("link-first-1", "link-second-1", "link-next-1", "link-last-2")
+
+
+def test_tasks_see_same_state_as_under_prefork(project: Project) -> None:
+    check_like_prefork(project)
+
+
+@pytest.mark.full
+def test_prefork_meets_same_expectations(redis_url: str, tmp_path: Path) -> None:
+    (tmp_path / "project.py").write_text(FILES["project.py"])
+    worker = CeleryWorker(tmp_path, "project", {"BROKER": redis_url}, ["-c", "1"], pool="prefork")
+    with worker, open_client(redis_url) as client:
+        check_like_prefork(Project(client, tmp_path, worker))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["threads", "solo"])
+def test_threads_and_solo_pools_see_same_state(pool: str, redis_url: str, tmp_path: Path) -> None:
+    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=["-P", pool])
+    with worker, open_client(redis_url) as client:
+        project = Project(client, tmp_path, worker)
+        check_like_prefork(project)
+        assert project.run("connections") == [pool == "solo"] * 2
+        assert ("Tasks will not see" in worker.output) == (pool != "solo")
+
+
+def test_each_task_has_own_copy_of_startup_state(project: Project) -> None:
+    project.run("meddle")
+    assert project.run("look") == AT_STARTUP
+
+
+def test_startup_connections_are_hidden_from_tasks_with_warning(project: Project) -> None:
+    assert project.run("connections") == [False, False]
+    line = project.worker.wait_for_line("Tasks will not see")
+    assert "see context variable session, project.local.connection, set at startup" in line
+    assert "isolation = process" in line
+
+
+def test_default_concurrency_is_logged(project: Project) -> None:
+    project.worker.wait_for_line(r"(gevent|eventlet), 1000 slots \(concurrency = auto\)")
+
+
+def test_caching_and_sequential_writes_are_not_reported_as_overwrites(project: Project) -> None:
+    before = project.overwritten()
+    racing = [project.client.send_task("caches", [name]) for name in "ab"]
+    project.wait_for("a-connecting", "b-connecting")
+    (project.folder / "connected").touch()
+    project.wait_for("a-working", "b-working")
+    (project.folder / "b-worked").touch()
+    late = project.client.send_task("caches", ["c"])
+    project.wait_for("c-working")
+    for name in "ac":
+        (project.folder / f"{name}-worked").touch()
+    for result in (*racing, late):
+        result.get(TIMEOUT)
+    for turn in range(3):
+        project.run("takes_turns", turn)
+    assert project.overwritten() == before
+
+
+def test_overwriting_is_reported_once(project: Project) -> None:
+    results = []
+    for name in ("x", "y", "z"):
+        results.append(project.client.send_task("overwrites", [name]))
+        project.wait_for(f"{name}/started")
+        if name != "x":  # which the others overwrite in turn
+            (project.folder / name / "overwritten").touch()
+            results[-1].get(TIMEOUT)
+    (project.folder / "x/overwritten").touch()
+    for result in results:
+        result.get(TIMEOUT)
+    assert project.overwritten() == ["self.customer", "os.environ['CUSTOMER']", "the working directory (os.chdir)"]
+    assert f"Task overwrites[{results[1].id}] overwrote self.customer" in project.worker.output
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False
+
+
+def spawned(project: Project, name: str) -> list[int]:
+    project.wait_for(name)
+    return [int(pid) for pid in (project.folder / name).read_text().split()]
+
+
+def test_terminate_kills_only_the_tasks_own_subprocesses(project: Project) -> None:
+    left = project.run("leaves")
+    first, second = (project.client.send_task("spawns", [name]) for name in ("first", "second"))
+    own, others = spawned(project, "first"), spawned(project, "second")
+    first.revoke(terminate=True)
+    wait_until(lambda: not any(map(is_running, own)), TIMEOUT, "the shell and its child are gone")
+    with pytest.raises(TaskRevokedError):
+        first.get(TIMEOUT)
+    assert all(map(is_running, [*others, left]))
+    for pid in (left, others[1]):
+        os.kill(pid, signal.SIGKILL)
+    second.get(TIMEOUT)
+
+
+@pytest.mark.timing
+def test_a_hard_time_limit_kills_subprocesses_unless_they_are_detached(project: Project) -> None:
+    results = [
+        project.client.send_task("spawns", [name], {"start_new_session": name == "detached"}, time_limit=2)
+        for name in ("limited", "detached")
+    ]
+    limited, detached = spawned(project, "limited"), spawned(project, "detached")
+    for result in results:
+        with pytest.raises(TimeLimitExceeded):
+            result.get(TIMEOUT)
+    wait_until(lambda: not any(map(is_running, limited)), TIMEOUT, "the shell and its child are gone")
+    assert all(map(is_running, detached))
+    os.kill(detached[1], signal.SIGKILL)
+
+
+@pytest.mark.full
+def test_task_ignore_result_overrides_message_in_celery_5_5(redis_url: str, tmp_path: Path) -> None:
+    path = os.pathsep.join(map(str, (celery_versions.packages("5.5"), tmp_path, REPOSITORY)))
+    environ = {"BROKER": redis_url, "PYTHONPATH": path}
+    worker = Worker(tmp_path, app="project", files=FILES, environ=environ, arguments=["-c", "1"])
+    with worker, open_client(redis_url) as client:
+        ignored = client.send_task("ignored", ignore_result=False)
+        check_like_prefork(Project(client, tmp_path, worker))
+        assert ignored.state == "PENDING"
+
+
+def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: Path) -> None:
+    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=["-l", "INFO"])
+    with open_client(redis_url) as client, worker:
+        project = Project(client, tmp_path, worker)
+
+        def overlap(task: str, *names: str) -> list[Any]:
+            results = []
+            for name in names:
+                results.append(client.send_task(task, [name, names[-1]]))
+                project.wait_for(f"{name}-set")
+            return [result.get(TIMEOUT) for result in results]
+
+        assert overlap("remembers", "alone") == ["alone"]
+        assert overlap("remembers", "again") == ["again"]
+        assert "overwrite" not in worker.output
+        assert overlap("remembers", "a", "b") == ["b", "b"], "they share the worker's process"
+        assert overlap("remembers", "c", "d") == ["c", "d"]
+        worker.wait_for_line("remembers moves to child processes: concurrent runs overwrite")
+        # The warning is logged once per variable, but every task that writes it must move.
+        for task in ("exports", "exports_too"):
+            overlap(task, f"{task}-a", f"{task}-b")
+            assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]

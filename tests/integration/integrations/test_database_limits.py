@@ -1,0 +1,228 @@
+"""How many tasks get a connection to Django's database: with Celery's flags, own pools, ``always``, and PgBouncer."""
+
+from __future__ import annotations
+
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.integration.celery_compat.test_web_projects import SHARED, server
+from tests.integration.integrations.test_database_sessions import TENANTS, make_worker, orders, outcomes
+from tests.support.celery_compat.celery_versions import install
+from tests.support.polling import wait_until
+from tests.support.scene import OpenScene, Scene
+from tests.support.servers import pgbouncer
+from tests.support.servers.postgres import Postgres
+from tests.support.tiers import quick_only
+from tests.support.worker import Worker, run
+
+__all__ = ["server"]
+
+STALL = "None of the (\\d+) database connections was released"
+ALWAYS = {"share_database_connections": "always"}
+OWN_POOL = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 2}}}
+GEVENT_POOL = "django_db_geventpool.backends.postgresql_psycopg3"
+
+
+def start_waiting(scene: Scene, count: int) -> list[str]:
+    return scene.send_each("query_and_wait", [(number,) for number in range(count)])
+
+
+def queried(scene: Scene) -> int:
+    return len(list(scene.folder.glob("queried-*")))
+
+
+def finish(scene: Scene, ids: list[str]) -> None:
+    (scene.folder / "go").touch()
+    assert [scene.outcome(each) for each in ids] == [None] * len(ids)
+
+
+def connections_of(server: Postgres, user: str) -> int:
+    return int(server.execute(f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{user}'")[0][0])
+
+
+@pytest.mark.parametrize("driver", quick_only(["psycopg", "psycopg2"], "psycopg"))
+def test_a_prefork_sized_concurrency_gives_each_task_a_connection(
+    open_scene: OpenScene, server: Postgres, driver: str
+) -> None:
+    scene = open_scene("redis", results="redis")
+    ids = start_waiting(scene, 40)
+    with make_worker(scene, server, "-c", "40", driver=driver):
+        wait_until(lambda: queried(scene) == 40, timeout=60)
+        finish(scene, ids)
+
+
+def gevent_pool(size: int) -> dict:
+    return {"ENGINE": GEVENT_POOL, "OPTIONS": {"MAX_CONNS": size}}
+
+
+def worker_with(scene: Scene, server: Postgres, flags: str, database: dict) -> Worker:
+    path = "."
+    if database.get("ENGINE") == GEVENT_POOL:
+        path = install("django-db-geventpool", ["--no-deps", "django-db-geventpool"])
+    return make_worker(scene, server, *flags.split(), path=path, DATABASE_SETTINGS=json.dumps(database))
+
+
+def concurrency_of(scene: Scene, task: str) -> dict:
+    (reply,) = scene.client.control.inspect(timeout=20, limit=1).concurrency().values()
+    return reply[f"tests.{task}"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "database", "task", "count"),
+    [
+        ("-c 30", OWN_POOL, "wait_in_transaction", 30),
+        ("-P gevent -c 500", {}, "wait_in_transaction", 40),
+        ("--min-concurrency 40", {}, "query_and_wait", 40),
+        pytest.param("-c 8", OWN_POOL, "query_and_wait", 8, marks=pytest.mark.full),
+        pytest.param("--min-concurrency 8", OWN_POOL, "query_and_wait", 8, marks=pytest.mark.full),
+        pytest.param("-P gevent -c 70", {}, "query_and_wait", 60, marks=pytest.mark.full),
+        pytest.param("-P threads -c 70", {}, "wait_in_transaction", 40, marks=pytest.mark.full),
+        pytest.param("-P gevent -c 100", gevent_pool(80), "query_and_wait", 80, marks=pytest.mark.full),
+        pytest.param("-c 30", gevent_pool(2), "query_and_wait", 30, marks=pytest.mark.full),
+    ],
+)
+def test_as_many_tasks_have_a_connection_as_in_celery(
+    open_scene: OpenScene, server: Postgres, *, flags: str, database: dict, task: str, count: int
+) -> None:
+    scene = open_scene("redis", results="redis")
+    ids = scene.send_each(task, [(number,) for number in range(count)])
+    with worker_with(scene, server, flags, database) as worker:
+        wait_until(lambda: queried(scene) == count, 60, "all tasks", lambda: queried(scene))
+        assert connections_of(server, "shop") <= count + 2  # the worker asks the server on one of its own
+        finish(scene, ids)
+    assert "Cannot ask" not in worker.output
+
+
+def test_with_gevent_djangos_pool_keeps_its_size_and_inspect_names_it(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    ids = start_waiting(scene, 2)
+    with worker_with(scene, server, "-P gevent -c 30", OWN_POOL):
+        wait_until(lambda: queried(scene) == 2, timeout=60)
+        assert "waits_for" not in concurrency_of(scene, "query_and_wait")
+        ids += scene.send("query_and_wait", 2, count=5)
+        expected = {"limit": 30, "running": 2, "waiting": 5, "waits_for": "a database connection"}
+        wait_until(lambda: expected.items() <= concurrency_of(scene, "query_and_wait").items(), timeout=30)
+        finish(scene, ids)
+
+
+@pytest.mark.full
+def test_a_small_gevent_pool_serves_its_waiters_also_after_time_limits(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    with worker_with(scene, server, "-P gevent -c 30", gevent_pool(2)):
+        scene.send_each("wait_in_transaction", [(0,), (1,)], time_limit=3)
+        wait_until(lambda: queried(scene) == 2, timeout=60)
+        assert outcomes(scene, "call_then_hold", 0.01, count=20) == [None] * 20
+
+
+@pytest.mark.full
+def test_a_quarter_of_the_connections_stay_free(open_scene: OpenScene, server: Postgres) -> None:
+    """Of the role's 40, the worker takes 30, less the one on which it asks. ``doctor`` names the line."""
+    scene = open_scene("redis", results="redis")
+    server.execute("CREATE ROLE forty LOGIN CONNECTION LIMIT 40 IN ROLE shop")
+    ids = start_waiting(scene, 64)
+    with make_worker(scene, server, "-c", "64", DATABASE_SETTINGS='{"USER": "forty"}') as worker:
+        line = worker.wait_for_line(STALL, timeout=60)
+        assert any(f"None of the {limit} " in line for limit in (28, 29, 30)), line
+        said = " ".join(run(scene.folder, "doctor", "-b", scene.url, timeout=60).stdout.split())
+        finish(scene, ids)
+    assert "raw SQL in database_tasks.run_sql" in said
+    assert "database_tasks.py:" in said.replace(" ", "")  # a long path is folded
+    assert "share_database_connections = always" in said
+    assert "refused" not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("slots", "settings"), [("65", {}), ("40", {"database_connections": SHARED})], ids=["large", "set"]
+)
+def test_otherwise_the_limit_stays(open_scene: OpenScene, server: Postgres, slots: str, settings: dict) -> None:
+    scene = open_scene("redis", results="redis", worker=settings)
+    ids = start_waiting(scene, 40)
+    with make_worker(scene, server, "-c", slots) as worker:
+        assert f"None of the {SHARED} " in worker.wait_for_line(STALL, timeout=60)
+        finish(scene, ids)
+
+
+def test_with_always_tasks_return_their_connections_after_raw_sql(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis", worker=ALWAYS)
+    server.execute("CREATE ROLE trusted LOGIN IN ROLE shop")
+    ids = start_waiting(scene, 60)
+    with make_worker(scene, server, "-c", "100", RECEIVER="yes", DATABASE_SETTINGS='{"USER": "trusted"}'):
+        wait_until(lambda: queried(scene) == 60, timeout=60)
+        assert connections_of(server, "trusted") <= SHARED
+        finish(scene, ids)
+        forgotten = scene.run("leave_transaction_open")
+        assert not server.execute(f"SELECT 1 FROM shop_order WHERE id = {forgotten}")
+        wait_until(lambda: not server.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
+
+
+def test_always_is_refused_with_django_tenants(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis", worker=ALWAYS)
+    (scene.folder / "tenant_settings.py").write_text(TENANTS)
+    path = install("django-tenants", ["--no-deps", "django-tenants"])
+    worker = make_worker(scene, server, path=path, DJANGO_SETTINGS_MODULE="tenant_settings")
+    worker.launch()
+    assert worker.wait() == 78
+    assert "database 'default' uses django_tenants.postgresql_backend.base" in worker.output
+
+
+@pytest.mark.timing  # a task must not take three times as long as it should
+def test_waiting_for_a_connection_does_not_use_up_the_time_limit(open_scene: OpenScene, server: Postgres) -> None:
+    """All start before any has used the database. The last then waits for seven others."""
+    scene = open_scene("redis", results="redis", worker={"database_connections": 1})
+    ids = scene.send("call_then_hold", 0.4, count=8, soft_time_limit=2, time_limit=2.5)
+    with make_worker(scene, server, "-c", "100", "--isolation", "green"):
+        assert [scene.outcome(each) for each in ids] == [None] * 8
+        assert "SoftTimeLimitExceeded" in repr(scene.outcome(*scene.send("call_then_hold", 0.8, soft_time_limit=1)))
+
+
+@pytest.mark.timing  # others must not wait long
+@pytest.mark.parametrize(
+    ("mode", "driver"),
+    quick_only([("session", "psycopg"), ("session", "psycopg2"), ("transaction", "psycopg")], ("session", "psycopg")),
+)
+def test_behind_pgbouncer_nobody_starves(
+    open_scene: OpenScene, server: Postgres, request: pytest.FixtureRequest, mode: str, driver: str
+) -> None:
+    """PgBouncer has two connections, and the worker may open twenty. The web server queries all the while."""
+    skip_or_fail(request, pgbouncer.missing())
+    server.execute("DELETE FROM shop_order")
+    scene = open_scene("redis", results="redis", worker=ALWAYS if mode == "transaction" else {})
+
+    def timed_query(port: int) -> float:
+        began = time.monotonic()
+        pgbouncer.query(port)
+        return time.monotonic() - began
+
+    with (
+        pgbouncer.pgbouncer(server, mode, size=2) as port,
+        make_worker(scene, server, "-c", "100", driver=driver, DATABASE_SETTINGS=json.dumps({"PORT": port})),
+        ThreadPoolExecutor(1) as client,
+    ):
+        results = client.submit(outcomes, scene, "hold_connection", mode == "transaction", count=60)
+        waits = []
+        wait_until(lambda: waits.append(timed_query(port)) or results.done(), timeout=60)
+        waits.append(timed_query(port))
+    assert results.result() == [1] * 60
+    assert len(orders(server)) == 60
+    assert max(waits) < 4
+
+
+@pytest.mark.full
+def test_behind_pgbouncer_the_limit_stays(
+    open_scene: OpenScene, server: Postgres, request: pytest.FixtureRequest
+) -> None:
+    """The server's free connections say nothing about PgBouncer's."""
+    skip_or_fail(request, pgbouncer.missing())
+    scene = open_scene("redis", results="redis")
+    ids = start_waiting(scene, 40)
+    with (
+        pgbouncer.pgbouncer(server, "session", size=50) as port,
+        make_worker(scene, server, "-c", "40", DATABASE_SETTINGS=json.dumps({"PORT": port})) as worker,
+    ):
+        assert f"None of the {SHARED} " in worker.wait_for_line(STALL, timeout=60)
+        finish(scene, ids)

@@ -1,0 +1,165 @@
+"""As in prefork, no task sees another task's session or transaction, and none silently loses its own."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.integration.celery_compat.test_web_projects import django_environ, server
+from tests.support.celery_compat.celery_versions import install
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.servers.postgres import Postgres
+from tests.support.worker import Worker, run
+
+__all__ = ["server"]
+
+GREEN, CHILD = (), ("--isolation", "process")
+TENANTS = """
+from mysite.settings import *
+for database in DATABASES.values():
+    database["ENGINE"] = "django_tenants.postgresql_backend"
+TENANT_LIMIT_SET_CALLS = True
+"""
+
+
+def make_worker(
+    scene: Scene, server: Postgres, *arguments: str, driver: str = "", path: object = ".", **more: str
+) -> Worker:
+    (scene.folder / "database_tasks.py").write_text(load_program("django_children/database_tasks"))
+    environ = {**django_environ(server, scene.url, driver), "RESULT_URL": scene.results_url, **more}
+    environ["PYTHONPATH"] += f":{scene.folder}:{path}"
+    return scene.worker(app="mysite", arguments=["--include", "database_tasks", *arguments], environ=environ)
+
+
+def outcomes(scene: Scene, task: str, *args: Any, count: int) -> list[Any]:
+    return [scene.outcome(each) for each in scene.send(task, *args, count=count)]
+
+
+def orders(server: Postgres, schema: str = "public") -> list[int]:
+    return [number for (number,) in server.execute(f"SELECT number FROM {schema}.shop_order ORDER BY number")]
+
+
+class Project(NamedTuple):
+    scene: Scene
+    driver: str
+    is_green: bool
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(("psycopg", GREEN), id="psycopg"),
+        pytest.param(("psycopg2", GREEN), id="psycopg2"),
+        pytest.param(("psycopg2", CHILD), id="psycopg2-child"),
+        pytest.param(("psycopg", CHILD), id="psycopg-child", marks=pytest.mark.full),
+        pytest.param(("psycopg2", ("-P", "eventlet")), id="psycopg2-eventlet", marks=pytest.mark.full),
+    ],
+)
+def project(request: pytest.FixtureRequest, open_module_scene: OpenScene, server: Postgres) -> Iterator[Project]:
+    driver, arguments = request.param
+    scene = open_module_scene("redis", results="redis")
+    with make_worker(scene, server, *arguments, "-c", "4" if arguments == CHILD else "100", driver=driver):
+        yield Project(scene, driver, arguments != CHILD)
+
+
+@pytest.fixture(autouse=True)
+def empty_table(server: Postgres) -> None:
+    server.execute("DELETE FROM shop_order")
+
+
+@pytest.mark.timing  # the limit must expire during the query
+def test_a_soft_limit_commits_the_transaction_or_raises(project: Project, server: Postgres) -> None:
+    """psycopg2 finishes its query first. psycopg 3 is interrupted, and the commit fails."""
+    saved = project.scene.run("save_despite_limit", soft_time_limit=1)
+    assert saved == len(orders(server)) == (5 if project.driver == "psycopg2" else 0)
+
+
+@pytest.mark.timing  # the limit must expire during the query
+def test_a_soft_limit_keeps_sqlalchemys_transaction(project: Project, server: Postgres) -> None:
+    assert project.scene.run("save_with_sqlalchemy", soft_time_limit=1) == len(orders(server)) == 5
+
+
+@pytest.mark.timing  # the limit must expire during the query
+def test_a_soft_limit_does_not_replace_the_session(project: Project) -> None:
+    is_broken = project.driver == "psycopg" and not project.is_green  # as in prefork
+    assert project.scene.run("search_path_after_limit", soft_time_limit=1) == ("error" if is_broken else "tenant")
+
+
+def test_threads_do_not_deadlock_with_their_task(project: Project) -> None:
+    assert project.scene.run("query_in_threads", 32) == sum(range(32))
+    assert outcomes(project.scene, "wait_for_own_thread", count=30) == [1] * 30
+    close = not project.is_green  # as in prefork, a child leaves the connections of exited threads to the GC
+    assert outcomes(project.scene, "query_in_threads", 8, close, count=20) == [sum(range(8))] * 20
+
+
+def test_tasks_use_process_wide_connection_one_at_a_time(project: Project) -> None:
+    scene = project.scene
+    with closing(sqlite3.connect(scene.folder / "shared.db")) as file:
+        file.execute("CREATE TABLE shop_order (number)")
+    for driver in project.driver, "sqlite3":
+        assert scene.run("read_shared_connection", driver) == []
+        ids = scene.send_each("use_shared_connection", [(driver, number) for number in range(40)])
+        assert [scene.outcome(each) for each in ids] == [None] * 40
+        assert scene.run("read_shared_connection", driver) == list(range(0, 40, 2))
+
+
+@pytest.mark.parametrize("more", [{"RECEIVER": "yes"}, pytest.param({}, marks=pytest.mark.full)], ids=str)
+def test_django_tenants_rows_stay_in_their_schema(open_scene: OpenScene, server: Postgres, more: dict) -> None:
+    """The tasks are the worker's first queries. The log and ``doctor`` name what prevents sharing."""
+    scene, schemas = open_scene("redis", results="redis"), ("even", "odd")
+    (scene.folder / "tenant_settings.py").write_text(TENANTS)
+    for schema in schemas:
+        server.execute(
+            f"DROP SCHEMA IF EXISTS {schema} CASCADE; SET ROLE shop; CREATE SCHEMA {schema};"
+            f"CREATE TABLE {schema}.shop_order (LIKE shop_order INCLUDING ALL)"
+        )
+    path = install("django-tenants", ["--no-deps", "django-tenants"])
+    ids = scene.send_each("order_for_tenant", [(schemas[number % 2], number) for number in range(20)])
+    with make_worker(scene, server, "-c", "4", path=path, DJANGO_SETTINGS_MODULE="tenant_settings", **more) as worker:
+        assert [scene.outcome(each) for each in ids] == [None] * 20
+        worker.wait_for_line("'default' are not shared, because of the backend django_tenants")
+        assert "because of the backend django_tenants" in " ".join(
+            run(scene.folder, "doctor", "-b", scene.url, timeout=60).stdout.split()
+        )
+    assert orders(server) == []
+    assert [orders(server, each) for each in schemas] == [sorted([*range(start, 20, 2)] * 2) for start in (0, 1)]
+
+
+def test_without_sharing_a_task_has_one_session(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis", worker={"share_database_connections": "no"})
+    with make_worker(scene, server, "-c", "40") as worker:
+        assert outcomes(scene, "order_and_read_id", count=40) == [True] * 40
+    assert "are not shared" not in worker.output
+
+
+def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    server.execute("CREATE ROLE limited LOGIN CONNECTION LIMIT 10 IN ROLE shop")
+    with make_worker(scene, server, "-c", "60", DATABASE_SETTINGS='{"USER": "limited"}') as worker:
+        for raw in False, True:
+            assert outcomes(scene, "hold_connection", raw, count=60) == [1] * 60
+        worker.wait_for_line("The database refused a connection")
+
+
+def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    endings = ["return", "return", "return", "return", "close", "begin", "return"]
+    with make_worker(scene, server, DB_REUSE_MAX="3"):
+        assert [scene.run("tests.count_in_session", then) for then in endings] == [1, 2, 3, 1, 2, 1, 1]
+
+
+@pytest.mark.parametrize(("receiver", "uses"), [("repeatable", [1, 2, 3, 1]), ("once", [1, 1, 1, 1])])
+def test_db_reuse_max_reuses_session_that_a_receiver_can_set_up_again(
+    open_scene: OpenScene, server: Postgres, receiver: str, uses: list[int]
+) -> None:
+    scene = open_scene("redis", results="redis")
+    with make_worker(scene, server, DB_REUSE_MAX="3", RECEIVER=receiver) as worker:
+        assert [scene.run("tests.count_in_session") for _ in uses] == uses
+        assert worker.stop() == 0
+    for line in "the receiver has run twice", "Each task now opens a new one":
+        assert worker.output.count(line) == (receiver == "once")

@@ -1,0 +1,39 @@
+"""An operator sees the integrations, and can turn them off."""
+
+import json
+
+from benchmarks.services import Service
+from greenworker.errors import EXIT_CONFIG
+from tests.integration.adaptive.test_services import Shop
+from tests.support.worker import run
+
+DRIVERS = """
+import sqlite3, grpc, django.conf, django.db
+django.conf.settings.configure()
+assert type(sqlite3.connect(":memory:")) is sqlite3.Connection
+"""
+
+
+def test_doctor_lists_active_disabled_and_declined_integrations(open_scene):
+    shop = Shop(open_scene("redis", results="redis"))
+    (shop.scene.folder / "grpc.py").write_text("")
+    (shop.scene.folder / "drivers.py").write_text(DRIVERS)
+    settings = {"include": "drivers", "disabled_integrations": "sqlite, http, django"}
+    with Service(capacity=0).running() as host, shop.worker(worker=settings) as worker:
+        for place in "green", "child":
+            assert shop.run(f"{place}.fetch", f"http://{host}/", "requests") == [503]
+            assert shop.run(f"{place}.fetch", f"http://{host}/", "httpx") == [503]
+        assert shop.inspect("services")[host]["refusals"] == 2
+        findings = json.loads(shop.command("doctor", "--json").stdout)["findings"]
+    active, disabled, declined = (each["text"] for each in findings if each["check"] == "integrations")
+    assert active.startswith("Active: ")
+    assert {"certificates", "django_cache", "httpx", "redis"} <= set(active.replace(",", "").split())
+    assert disabled == "Disabled: django, http, sqlite"
+    assert declined.startswith("The grpc integration does not fit")
+    assert worker.output.count("Cannot adapt") == 1
+
+
+def test_an_unknown_name_is_refused(tmp_path):
+    done = run(tmp_path, "check-config", "--worker-disabled-integrations", "postgres")
+    assert done.returncode == EXIT_CONFIG
+    assert "psycopg2" in done.stderr

@@ -1,0 +1,50 @@
+"""Flags with which a Celery project asks for a process get one."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from greenworker.base.resources import cpu_count
+from greenworker.isolation.children import IDLE_TIMEOUT
+from greenworker.worker.isolation import CHILDREN_PER_CPU
+from tests.support.execution.isolation import isolation_of, pids, shop
+from tests.support.scene import OpenScene
+
+full = pytest.mark.full
+NO_GREEN_TASK = {"task tests.*_green": {"isolation": "process"}}
+
+
+def test_one_task_per_child_gives_each_task_a_fresh_process(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", celery={"worker_max_tasks_per_child": 1}) as worker:
+        places = {scene.outcome(each) for each in scene.send("where", count=6)}
+        assert len(places - {worker.pid}) == 6
+        assert scene.run("pinned_green") == worker.pid
+
+
+@pytest.mark.parametrize("idle", [0, pytest.param(IDLE_TIMEOUT + 2, marks=full)])
+def test_concurrency_of_one_has_one_process_from_the_start(open_scene: OpenScene, idle: float) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", "-c", "1", **NO_GREEN_TASK):
+        (process,) = pids(scene, "process_init")
+        assert {scene.outcome(each) for each in scene.send("compute", 0.15, count=4)} == {process}
+        time.sleep(idle)  # the idle time is what is tested
+        assert scene.run("where") == process
+        assert pids(scene, "process_init") == [process]
+
+
+@full
+@pytest.mark.parametrize("flags", ["-c 1 -P gevent", "--max-tasks-per-child 1 --isolation auto", "--min-concurrency 1"])
+def test_other_flags_leave_tasks_green(open_scene: OpenScene, flags: str) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", *flags.split()) as worker:
+        assert scene.run("where") == worker.pid
+
+
+@full
+def test_concurrency_for_green_threads_does_not_become_as_many_children(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", "-c", "999", "--max-tasks-per-child", "1"):
+        assert isolation_of(scene)["max_children"] == CHILDREN_PER_CPU * cpu_count()

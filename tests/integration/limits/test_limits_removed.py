@@ -1,0 +1,70 @@
+"""Messages in the side queue of a limit that has since been removed, on each broker."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from greenworker.app.services import driver_for, limit_store
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.publisher import Outgoing
+from greenworker.limits.store import ANY_AGE, SideQueue
+from greenworker.protocol.message import TaskMessage, encode_task
+from greenworker.scheduling import side_queues
+from tests.support.polling import wait_until
+from tests.support.scene import BROKERS, OpenScene, waiting_on
+from tests.support.scheduling.limits import open_limit_scene
+from tests.support.tiers import quick_only
+
+COUNT = 101
+
+
+@pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
+def test_side_queues_of_removed_limits_are_drained_into_original_queue(
+    broker: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Except if the task still has its limit, or the worker does not have its queue."""
+    lifted, limited = SideQueue("celery", "limits.free", "one"), SideQueue("celery", "limits.here", "other")
+    deleted, elsewhere = SideQueue("celery", "limits.gone", "third"), SideQueue("theirs", "limits.theirs", "one")
+    with open_limit_scene(broker, tmp_path, request, workers=1) as scene:
+        scene.workers[0].stop()
+        url = scene.client.settings.broker.url[0]
+        for side in (lifted, limited, deleted, elsewhere):
+            messages = [encode_task(TaskMessage(f"id-{number}", side.task)) for number in range(COUNT)]
+            scene.app.publisher.publish([Outgoing(each, side.name, queue=QueueSpec(side.name)) for each in messages])
+            scene.app.limits.mark_side_queue(side)
+        store = limit_store(scene.client.settings)
+        assert store is not None
+        consumer = SimpleNamespace(consumes=lambda name: True, discard=lambda queue: queue.name == lifted.name)
+        keeper = side_queues.SideQueueKeeper(
+            scene.client.settings,
+            store,
+            queues={"celery": QueueSpec("celery")},
+            limit_names=lambda: [limited.task],
+            call_soon=lambda call: call(),
+            consumer=lambda: consumer,
+        )
+        keeper.scan()
+        assert waiting_on(url, lifted.name) == COUNT, "another worker may yet announce it"
+        monkeypatch.setattr(side_queues, "ABANDONED_AFTER", 0.0)
+        monkeypatch.setattr(side_queues, "DRAIN_INTERVAL", 0.0)
+        monkeypatch.setattr(side_queues, "forget_after", lambda lease_timeout: 0.0)
+        wait_until(lambda: keeper.scan() or lifted not in store.side_queues(ANY_AGE))
+        assert set(store.side_queues(ANY_AGE)) == {limited, elsewhere, deleted}, "the last one could not be deleted"
+        store.close()
+        waiting = [waiting_on(url, name) for name in ("celery", lifted.name, limited.name, elsewhere.name)]
+        assert waiting == [2 * COUNT, 0, COUNT, COUNT]
+
+
+def test_index_on_rabbitmq_keeps_exactly_the_side_queues_that_exist(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq")
+    lost, older, deleted = (SideQueue("celery", "shop.add", key) for key in "abc")
+    for side in (lost, older):
+        scene.send("add", queue=side.name)
+    index = driver_for(scene.client.settings).side_queue_index()
+    assert index.sync([]) == []
+    index.add([lost, deleted])
+    assert index.sync([older]) == [lost]
+    assert set(index.read()) == {lost, older}

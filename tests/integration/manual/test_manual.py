@@ -1,0 +1,112 @@
+"""The manual's examples run as written (see ``tests/support/repository/manual.py``), and its links are valid."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import re
+import shlex
+import shutil
+import tempfile
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from greenworker.app.options import TaskOptions
+from greenworker.app.remote.generated import NAMES
+from greenworker.cli import main
+from greenworker.settings.command_line import WORDS
+from greenworker.settings.table import find_row
+from tests.conftest import new_broker_url
+from tests.support.repository.manual import REPOSITORY, Reader, blocks
+from tests.support.servers.rabbitmq import free_port
+
+PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
+WITH_CODE = [page for page in PAGES if not all(block.excuse for block in blocks(page))]
+
+
+def page_id(page: Path) -> str:
+    """Return the id of a page's tests, such as ``how-to/retries``: two folders can have pages of the same name."""
+    return str(page.relative_to(REPOSITORY).with_suffix("")).removeprefix("docs/")
+
+
+class Answering(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(200)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def web_url() -> Iterator[str]:
+    """A stub for the web services that the examples call."""
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Answering)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    yield f"http://127.0.0.1:{server.server_port}"
+    server.shutdown()
+    server.server_close()
+
+
+@pytest.mark.parametrize("page", WITH_CODE, ids=page_id)
+def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
+    """They run in a copy of the repository, in a copy of ``examples`` if the page says so, or in an empty folder."""
+
+    @functools.cache
+    def url_of(kind: str) -> str:
+        ours = {"web": lambda: web_url, "port": lambda: str(free_port())}
+        return ours[kind]() if kind in ours else new_broker_url(kind, tmp_path, request)
+
+    with tempfile.TemporaryDirectory(prefix="shop-") as name:  # long paths would not fit in terminal tables
+        folder = Path(name)
+        if page.parent == REPOSITORY:
+            shutil.copytree(REPOSITORY / "examples", folder / "examples")
+        elif "in the folder `examples`" in page.read_text():
+            shutil.copytree(REPOSITORY / "examples", folder, dirs_exist_ok=True)
+        Reader(folder, url_of).follow(page)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_links_and_settings_on_page_exist(page: Path) -> None:
+    """Link targets include headings."""
+    text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+    for link in re.findall(r"\]\((?!https?:)([^)]+)\)", text):
+        name, _, heading = link.partition("#")
+        target = page.parent / name if name else page
+        assert target.exists(), link
+        headings = re.findall(r"^#+ (.+)$", target.read_text(), re.MULTILINE) if heading else []
+        assert not heading or heading in {re.sub(r"[^\w-]", "", each.lower().replace(" ", "-")) for each in headings}, (
+            link
+        )
+    for section, key in re.findall(r"`\[((?!section)\w+)\] (\w+)", text):
+        assert find_row(section, key), f"[{section}] {key}"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_inline_commands_on_page_parse(page: Path) -> None:
+    text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+    for command in re.findall(r"`greenworker ([^`]+)`", text):
+        name, *arguments = shlex.split(command)
+        try:
+            given = main.parse(name, importlib.import_module(main.COMMANDS[name]), arguments)
+        except SystemExit as exc:
+            assert exc.code == 0, command  # --help
+        else:
+            assert name not in {"inspect", "control"} or {*getattr(given, WORDS)[:1]} <= NAMES, command
+
+
+def test_pages_referenced_in_code_exist() -> None:
+    files = [path for name in ("greenworker", "conf", "scripts", "systemd") for path in (REPOSITORY / name).rglob("*")]
+    texts = [path.read_text(errors="replace") for path in files if path.is_file() and path.suffix != ".pyc"]
+    named = {name for text in texts for name in re.findall(r"\bdocs/[\w/-]+\.\w+", text)}
+    assert named and {name for name in named if not (REPOSITORY / name).exists()} == set()
+
+
+def test_every_task_option_is_documented() -> None:
+    text = (REPOSITORY / "docs" / "reference" / "task-options.md").read_text()
+    assert {name for name in TaskOptions.__annotations__ if f"`{name}`" not in text} == set()

@@ -1,0 +1,520 @@
+"""The real scheduler, gates, dispatcher and prefetch of a worker, with a fake clock, pool and broker.
+
+    world = World(tmp_path, can_release=True)
+    worker = world.start_worker("database")
+    world.send(HELD, count=300)
+    world.run(10)
+
+A worker is made for one reason to wait, which lets two tasks of ``HELD`` start in a second, or none if it is in
+``STOPPING``. Tasks of ``OTHER`` are not affected, except by the lack of slots.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import threading
+import time
+from collections import Counter, defaultdict, deque
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import greenlet
+
+from greenworker.adaptive.policy import ConcurrencyPolicy
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.source import capacity_by_queue
+from greenworker.broker.sqlite.limits import SqliteLimits
+from greenworker.broker.task_stores import StartRecord
+from greenworker.consumer.pacing import Pacing
+from greenworker.consumer.queues import Prefetch
+from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Middleware, MiddlewareStack
+from greenworker.execution.outcome import Succeeded
+from greenworker.execution.request import Move, Request, Stage
+from greenworker.execution.revocations import Revocations
+from greenworker.execution.state_table import StateTable
+from greenworker.green.backends import get_backend
+from greenworker.isolation.placement import ChildLimits, Placement
+from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.limits.breaker import Breaker, BreakerRule
+from greenworker.limits.client import LimitClient
+from greenworker.limits.keyed import KeyedLimit
+from greenworker.limits.notation import WHOLE_TASK
+from greenworker.limits.rate_limits import RateLimits
+from greenworker.limits.store import LimitStoreOptions
+from greenworker.middleware.breakers import Breakers
+from greenworker.pool.base import CAPABILITIES, RunState
+from greenworker.pool.slots import JobRun
+from greenworker.protocol.message import Envelope, TaskMessage
+from greenworker.scheduling.dispatch import Dispatcher
+from greenworker.scheduling.gates.base import Gate
+from greenworker.scheduling.gates.child import ChildGate
+from greenworker.scheduling.gates.concurrency import ConcurrencyGate
+from greenworker.scheduling.gates.database import DatabaseGate
+from greenworker.scheduling.gates.max_running import LastCheck, MaxRunningLimiter
+from greenworker.scheduling.gates.quarantine import PoisonDetector
+from greenworker.scheduling.gates.rate import RateGate
+from greenworker.scheduling.gates.task_controls import TaskControls
+from greenworker.scheduling.gates.timed_limits import TimedLimiter
+from greenworker.scheduling.pacer import LoopPacer
+from greenworker.scheduling.queue import QueueOrder
+from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.stats import Statistics
+from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.execution.fakes import make_app, make_executor
+
+HELD, OTHER = "tests.add", "tests.other"
+QUEUES = ("celery", "urgent")
+FLOWING = ("slots", "limit", "memory", "database", "pool", "child", "max_running", "rate", "quarantine")
+STOPPING = ("breaker", "pause")
+STEP = 0.05  # seconds
+ENVELOPE = Envelope(b"x" * 100, None, None, {}, {})
+
+
+@dataclass(order=True)
+class Stored:
+    """A message on the broker. A higher priority comes first."""
+
+    rank: tuple[int, int]
+    message: TaskMessage = field(compare=False)
+    queue: str = field(compare=False)
+    redelivered: bool = field(compare=False, default=False)
+
+
+class World:
+    """The broker and the clock. ``starts`` has the time, worker and request of each start."""
+
+    def __init__(self, folder: Path, *, can_release: bool) -> None:
+        self.folder = folder
+        self.can_release = can_release
+        self.clock = FakeClock()
+        self.timer = FakeTimer(self.clock)
+        self.queues: defaultdict[str, list[Stored]] = defaultdict(list)
+        self.workers: list[Worker] = []
+        self.starts: list[tuple[float, Worker, Request]] = []
+        self.deliveries = self.parked = 0
+        self.is_locked = False  # no running task ends
+        self.are_suspects = False  # held tasks were running at two crashes
+        self.cleanup = ExitStack()
+        self._numbers = itertools.count()
+
+    def start_worker(self, *reasons: str, **options) -> Worker:
+        self.are_suspects = "quarantine" in reasons
+        self.workers.append(Worker(self, reasons, **options))
+        return self.workers[-1]
+
+    def send(self, task, count=1, *, queue="celery", seconds=1.0, expires=None, priority=0) -> list[str]:
+        ids = [f"{task}-{next(self._numbers)}" for _ in range(count)]
+        expiry = expires and self.clock.utcnow() + timedelta(seconds=expires)
+        for each in ids:
+            message = TaskMessage(each, task, args=[seconds], priority=priority, expires=expiry)
+            self.publish(message, queue, redelivered=self.are_suspects and task == HELD)
+        return ids
+
+    def publish(self, message: TaskMessage, queue: str, *, redelivered: bool = False) -> None:
+        heapq.heappush(
+            self.queues[queue], Stored((-message.priority, next(self._numbers)), message, queue, redelivered)
+        )
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / STEP)):
+            self.clock.advance(STEP)
+            self.timer.run_due()
+            for worker in self.workers:
+                worker.step()
+
+    def started(self, task: str = HELD) -> list[str]:
+        return [request.id for _, _, request in self.starts if request.name == task]
+
+
+class Source:
+    """A worker's connection, which is also the channel of its deliveries."""
+
+    closed = False
+
+    def __init__(self, world: World, worker: Worker, prefetch: int) -> None:
+        self.world, self.worker, self.prefetch = world, worker, prefetch
+        self.limits = {}
+        self.held: dict[Delivery, Stored] = {}
+        self.counts: Counter[str] = Counter()
+        self.turn = itertools.cycle(QUEUES)
+
+    @property
+    def unsettled(self) -> int:
+        return len(self.held)
+
+    def set_prefetch(self, count: int) -> None:
+        self.prefetch = count
+
+    def set_queue_limits(self, limits) -> None:
+        self.limits = limits
+
+    def can_hand_back(self, queue: str) -> bool:
+        return not self.world.queues[queue]
+
+    def settle(self, delivery: Delivery, settlement: Settlement) -> None:
+        stored = self.held.pop(delivery)
+        self.counts[delivery.queue] -= 1
+        assert self.world.can_release or settlement is not Settlement.RELEASE
+        if settlement is not Settlement.ACK:
+            stored.redelivered |= settlement is Settlement.REQUEUE
+            heapq.heappush(self.world.queues[stored.queue], stored)
+
+    def pump(self) -> None:
+        while self.deliver_next():
+            pass
+
+    def deliver_next(self) -> bool:
+        if not any(self.world.queues[name] for name in QUEUES):
+            return False
+        room = capacity_by_queue(QUEUES, self.prefetch, self.counts, Counter(), strict=False, limits=self.limits)
+        ready = [name for name in QUEUES if room[name] and self.world.queues[name]]
+        if ready:
+            name = next(each for each in self.turn if each in ready)
+            self.deliver(name, name)
+        return bool(ready)
+
+    def deliver(self, queue: str, origin: str) -> None:
+        stored = heapq.heappop(self.world.queues[queue])
+        delivery = Delivery(0, origin, ENVELOPE, "", queue, stored.redelivered, self)
+        self.held[delivery] = stored
+        self.counts[origin] += 1
+        self.world.deliveries += 1
+        self.worker.receive(stored.message, delivery)
+
+
+class SteppedPool:
+    """Runs each job in a greenlet, up to its next ``pause``, when ``step`` is called."""
+
+    capabilities = CAPABILITIES["gevent"]
+    is_open = True
+
+    def __init__(self, size: int) -> None:
+        self.size, self.pending = size, 0
+        self.runs: dict[JobRun, greenlet.greenlet] = {}
+
+    @property
+    def busy(self) -> int:
+        return len(self.runs)
+
+    @property
+    def free_slots(self) -> int:
+        return self.size - self.busy
+
+    def submit(self, job) -> None:
+        self.submit_run(JobRun(self, job, None))
+
+    def submit_run(self, run: JobRun) -> None:
+        self.runs[run] = greenlet.greenlet(run.job)
+
+    def cancel_run(self, run: JobRun) -> bool:
+        return run.state is RunState.WAITING and self.runs.pop(run, None) is not None
+
+    def step(self, *, only_new: bool = False) -> None:
+        for run, job in list(self.runs.items()):
+            if run in self.runs and not (only_new and job):
+                run.state = RunState.RUNNING
+                job.switch(run)
+                if job.dead:
+                    run.state = RunState.ENDED
+                    del self.runs[run]
+                    if run.on_end is not None:
+                        run.on_end(run)
+
+
+def pause() -> None:
+    greenlet.getcurrent().parent.switch()
+
+
+class Bodies(TaskExecutor):
+    worker: Worker
+
+    def execute(self, request, run, hooks):
+        for before_run in hooks.before_run:
+            before_run(request)
+        self.worker.run_body(request, run)
+        return Succeeded(None)
+
+    def _delegate(self, request, hooks):
+        return self.execute(request, request.run, hooks)
+
+
+class InlineClient(LimitClient):
+    """Calls the store when the loop's turn comes, and not in a thread."""
+
+    def __init__(self, store, call_soon) -> None:
+        super().__init__(store, 60.0)
+        self._thread = SimpleNamespace(put=lambda job: call_soon(partial(self._process, [job])))
+
+
+class Worker:
+    """Also stands in for the settler, the consumer and Django's pool. Its tasks are acked early."""
+
+    baseline = 2
+
+    def __init__(self, world: World, reasons, *, slots: int = 1_000, rate: str = "2/s", permits: int = 2) -> None:
+        self.world, self.reasons = world, reasons
+        clock, timer = world.clock, world.timer
+        self.app = make_app()
+        self.app.task(name=OTHER)(lambda: None)
+        self.ledger, self.revocations, self.middleware = Ledger(), Revocations(), MiddlewareStack()
+        self.pool = SteppedPool(2 if "slots" in reasons else slots)
+        self.calls, self.idle_calls = deque(), deque()
+        self.outcomes = {}
+        self.received = self.connections = 0
+        self.rates = RateLimits()
+        self.rates.limit(HELD, rate if "rate" in reasons else None)
+        self.statistics = self._make_statistics()
+        gates = list(self._make_gates(permits))
+        self.middleware.use([each for each in gates if isinstance(each, Middleware)])
+        shared = {"timer": timer, "clock": clock, "middleware": self.middleware, "revocations": self.revocations}
+        executor = make_executor(Bodies, settler=self, ledger=self.ledger, **shared)
+        executor.worker = self
+        self.scheduler = Scheduler(
+            pool=self.pool,
+            perform=executor.perform,
+            gates=gates,
+            statistics=self.statistics,
+            order=QueueOrder(),
+            baseline=self.baseline,
+            make_pacer=lambda start: LoopPacer(start, self.pool, clock, self.idle_calls.append, lambda: 0),
+            reason_to_skip=executor.reason_to_skip,
+            divert=self.divert,
+            timer=timer,
+            clock=clock,
+            call_soon=self.calls.append,
+            lock=threading.RLock(),
+        )
+        self.dispatcher = Dispatcher(
+            pool=self.pool,
+            scheduler=self.scheduler,
+            executor=executor,
+            running=None,
+            settler=self,
+            ledger=self.ledger,
+            rates=self.rates,
+            call_soon=self.calls.append,
+            deferred_limit=1_000,
+            can_park=True,
+            queues={},
+            **shared,
+        )
+        self.prefetch = Prefetch(self.pool, 2, 1_000)
+        self.pacing = Pacing(self._make_parts(), self, self.prefetch, SimpleNamespace(names=QUEUES))
+        self.pacing.begin()
+        self.source = Source(world, self, self.prefetch.begin())
+
+    def _make_statistics(self) -> Statistics:
+        is_auto = "limit" in self.reasons or "memory" in self.reasons
+        policy = ConcurrencyPolicy(floor=2 if is_auto else None, memory_budget=1_000, log=lambda text: None)
+        per_task = 450 if "memory" in self.reasons else 0
+        most = 2 if "limit" in self.reasons else self.pool.size
+        return Statistics(policy, lambda: 100 + per_task * self.pool.busy, self.world.clock, most, is_green=True)
+
+    def _make_parts(self) -> SimpleNamespace:
+        settings = SimpleNamespace(
+            worker=SimpleNamespace(
+                disable_prefetch=False, has_auto_concurrency=self.pool.size > self.baseline, prefetch_multiplier=2
+            ),
+            broker=SimpleNamespace(url=["redis://" if self.world.can_release else "amqp://"]),
+            origin=lambda section, key: SimpleNamespace(is_default=True),
+        )
+        services = SimpleNamespace(
+            fair=None, clock=self.world.clock, ledger=self.ledger, dispatcher=self.dispatcher, scheduler=self.scheduler
+        )
+        return SimpleNamespace(
+            settings=settings,
+            services=services,
+            pool=self.pool,
+            app=SimpleNamespace(publisher=SimpleNamespace(can_park=True)),
+            queues={name: QueueSpec(name) for name in QUEUES},
+            prefetch_bytes=10**9,
+        )
+
+    def _make_gates(self, permits: int):
+        """Yield them in the order of worker/execution."""
+        world = self.world
+        controls = TaskControls(
+            self.app,
+            settler=self,
+            dispatcher=lambda: self.dispatcher,
+            limits=SimpleNamespace(per_worker=[]),
+            queues={},
+            call_soon=self.calls.append,
+            changes=StateTable("changes"),
+            changed_at=StateTable("changed_at"),
+        )
+        if "pause" in self.reasons:
+            controls.paused[HELD] = HELD
+        yield controls
+        log = SimpleNamespace(
+            find=lambda key: StartRecord(1, False, "elsewhere boot 1 1") if world.are_suspects else None,
+            write=lambda key, record: None,
+            delete=lambda key: None,
+        )
+        yield PoisonDetector(
+            log, world.timer, 3, self.resume, run_in_slot=lambda job: self.pool.submit(lambda _: job())
+        )
+        yield ConcurrencyGate(self.statistics, partial(self.ledger.at, Stage.RUNNING), self.bring_forward)
+        self.database = DatabaseGate(self.statistics, world.clock, self.wake, takes_turns=False)
+        self.database.guard(self)
+        yield self.database
+        limiters = [self._make_limiter(permits)] if {"max_running", "breaker"} & {*self.reasons} else []
+        yield from limiters
+        if "child" in self.reasons:
+            yield self._make_child_gate()
+        yield RateGate(self.rates)
+        yield from map(LastCheck, limiters)
+
+    def _make_limiter(self, permits: int) -> MaxRunningLimiter:
+        world = self.world
+        store = SqliteLimits(world.folder / "limits.db", LimitStoreOptions(create=True))
+        store.start()
+        world.cleanup.callback(store.close)
+        services = {
+            "calls": InlineClient(store, self.calls.append),
+            "settler": self,
+            "consumer": lambda: self,
+            "queues": {},
+            "timer": world.timer,
+            "clock": world.clock,
+            "call_soon": self.calls.append,
+            "resume": self.resume,
+            "family": "family",
+        }
+        if "breaker" in self.reasons:
+            limit = KeyedLimit(HELD, WHOLE_TASK, breaker=BreakerRule(1, 60.0))
+            limiter = TimedLimiter(breakers=Breakers(store, self.app.settings, world.timer), **services)
+            opened = Breaker(opened_at=time.time(), until=time.time() + 3_600, pause=3_600, limit=1)
+            store.swap_breaker(limit.side("celery", (), {}, {}).key, "", opened.text, 3_600, is_open=True)
+        else:
+            limit = KeyedLimit(HELD, WHOLE_TASK, count=permits)
+            limiter = MaxRunningLimiter(**services)
+        limiter.limit(HELD, limit)
+        limiter.start()
+        return limiter
+
+    def _make_child_gate(self) -> Gate:
+        placement = Placement(
+            limits=ChildLimits(lambda: 2, None, may_spread=False),
+            profiles={HELD: Profile(HELD, "process", moved=True, known=True)},
+            file=ProfileFile(self.world.folder / "profiles"),
+            backend=get_backend("threads"),
+            timer=FakeTimer(self.world.clock),
+        )
+        return ChildGate(
+            pool=SimpleNamespace(acquire=object),
+            placement=placement,
+            statistics=self.statistics,
+            may_spread=False,
+            timer=self.world.timer,
+            restart=None,
+        )
+
+    # --- the loop
+
+    def step(self) -> None:
+        self.pool.step()
+        self.prefetch.apply(self.source, self.dispatcher.deferred)
+        self.pacing.update(self.source)
+        self.source.pump()
+        self.pool.step(only_new=True)
+        while self.calls or self.idle_calls:
+            (self.calls or self.idle_calls).popleft()()
+            self.pool.step(only_new=True)
+
+    def receive(self, message: TaskMessage, delivery: Delivery) -> None:
+        self.received += 1
+        request = Request(message, self.app.tasks[message.task], delivery, self.world.clock.monotonic(), False)
+        self.ledger.add(request)
+        for hook in self.middleware.returned.on_received:
+            hook(request)
+        self.dispatcher.admit(request)
+
+    def divert(self, request: Request, answer) -> None:
+        self.dispatcher.divert(request, answer)
+
+    def bring_forward(self, stats, choose) -> Request:
+        return self.scheduler.bring_forward(stats, choose)
+
+    def wake(self) -> None:
+        self.scheduler.wake()
+
+    def resume(self, request: Request) -> None:
+        self.scheduler.resume(request)
+
+    @property
+    def waiting(self) -> list[Request]:
+        return self.ledger.at(Stage.WAITING)
+
+    def run_body(self, request: Request, run) -> None:
+        clock, is_held = self.world.clock, request.name == HELD
+        self.world.starts.append((clock.monotonic(), self, request))
+        uses_database, uses_pool = is_held and "database" in self.reasons, is_held and "pool" in self.reasons
+        if uses_pool and self.connections >= 2:
+            run.on_pool_wait(1)
+            while self.connections >= 2:
+                pause()
+            run.on_pool_wait(-1)
+        self.connections += uses_database or uses_pool
+        if uses_database:
+            self.database.on_database_entered(run)
+        end = clock.monotonic() + request.args[0] - STEP / 2
+        while (is_held and self.world.is_locked) or clock.monotonic() < end:
+            pause()
+        self.connections -= uses_database or uses_pool
+        if uses_database:
+            self.database.on_database_left(run)
+
+    # --- as the settler
+
+    def settle(self, request: Request, outcome) -> None:
+        for hook in self.middleware.returned.on_outcome:
+            hook(request, outcome)
+        self.outcomes[request.id] = outcome
+        request.delivery.ack()
+        request.move(Move.SETTLE)
+        self.ledger.remove(request)
+
+    def move_request(self, request: Request, outgoing, published=None) -> None:
+        publish = partial(self.world.publish, request.message, outgoing.routing_key)
+        if outgoing.delay:
+            self.world.parked += 1
+            self.world.timer.call_later(outgoing.delay, publish)
+        else:
+            publish()
+        request.delivery.ack()
+        self.ledger.remove(request)
+        if published is not None:
+            published()
+
+    # --- as the consumer
+
+    def consumes(self, queue: str) -> bool:
+        return True
+
+    def fetch(self, queue: QueueSpec, count: int, origin: str) -> int:
+        count = min(count, len(self.world.queues[queue.name]))
+        for _ in range(count):
+            self.source.deliver(queue.name, origin)
+        return count
+
+    # --- as Django's pool
+
+    def report_to(self, listener) -> None:
+        pass
+
+    def free_permits(self) -> int:
+        return 2 - self.connections
+
+    def has_waiters(self) -> bool:
+        return False
+
+    def has_overflow(self) -> bool:
+        return False
