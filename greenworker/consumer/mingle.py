@@ -4,6 +4,9 @@ Celery clients only broadcast these commands, so a node that was not listening h
 therefore asks every time its listener connects, not just at startup. Tasks wait up to one second for the replies. If
 the listener finds no other nodes, nothing is asked and tasks do not wait.
 
+Nodes that start together answer each other before they know anything. Their replies say so, and the sync goes on until
+a node that has finished its own has replied.
+
 A list of revokes can have 2 MB. So greenworker's nodes reply with only the checksum of a long list, and this node then
 fetches the lists that differ from its own, from a few of them. Celery's nodes always reply with the whole list.
 
@@ -38,8 +41,8 @@ logger = logging.getLogger(__name__)
 
 SYNC_TIMEOUT = 1.0  # seconds that tasks wait for replies; the same as in Celery
 REPLY_TIMEOUT = 5.0  # seconds to keep listening, because late replies are still useful
-# Seconds that tasks wait for further replies after the first, if the broker cannot count the nodes. Every node receives
-# all revokes and has synced at its own startup, so the first reply is almost always complete.
+# Seconds that tasks wait for further replies after the first from a synced node, if the broker cannot count the nodes.
+# Every node receives all revokes, so that reply is almost always complete.
 EXTRA_REPLY_TIMEOUT = 0.1
 FETCH_TIMEOUT = 2.0  # seconds; less than REPLY_TIMEOUT, so that there is time to ask another node
 MAX_FETCHES = 3  # long lists fetched in one sync
@@ -62,6 +65,7 @@ class Mingle(ConsumerStep[Consumer]):
 
     def create(self, consumer: Consumer) -> None:
         self._thread = LoopThread("mingle", lambda: self._run(consumer))
+        self._revocations = consumer.parts.revocations
         self._others: int | None = 0
         self._unshared: list[str] = []  # this node's revokes from before the sync, which others may lack
         self._checksum = 0  # of all its revokes from before the sync
@@ -94,6 +98,7 @@ class Mingle(ConsumerStep[Consumer]):
         """Start a sync when the listener has connected. ``others`` is the number of other nodes, or None if unknown."""
         self._others = others
         if others != 0:
+            self._revocations.is_syncing = True
             self._synced.clear()
             self._thread.start()
 
@@ -106,6 +111,7 @@ class Mingle(ConsumerStep[Consumer]):
             if not self._thread.stopping:
                 logger.warning("Cannot sync revoked tasks from other nodes: %s", exc)
         finally:
+            self._revocations.is_syncing = False
             self._synced.set()
 
     def _ask(self, consumer: Consumer) -> None:
@@ -173,8 +179,16 @@ class Mingle(ConsumerStep[Consumer]):
         has_predecessor = consumer.parts.handover.shares(own)
         own_name_replies = 0  # this node also replies if it has a mailbox
         enough_at = end = time.monotonic() + REPLY_TIMEOUT
+
+        def is_complete() -> bool:
+            if self._revocations.is_syncing:
+                return False
+            if others is None:
+                return bool(known) and known <= answered | {own}
+            return len(answered) >= others
+
         with asking(connection, request, REPLY_TIMEOUT, consumer.parts.settings.broker.accept) as receive:
-            while not (known and known <= answered | {own} if others is None else len(answered) >= others):
+            while not is_complete():
                 now = time.monotonic()
                 if now >= enough_at:
                     self._synced.set()
@@ -185,6 +199,7 @@ class Mingle(ConsumerStep[Consumer]):
                         own_name_replies += name == own
                         if own_name_replies == 2 and has_predecessor:  # whose state file this process has read
                             answered.add(own)
+                            self._revocations.is_syncing = False
                         elif own_name_replies == 2:
                             logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
@@ -192,7 +207,9 @@ class Mingle(ConsumerStep[Consumer]):
                             self._exchange(consumer, name, answer)
                             answered.add(name)
                             known.update(_strings(answer.get("nodes")))
-                if answered and others is None:
+                            if not answer.get("syncing"):
+                                self._revocations.is_syncing = False
+                if others is None and not self._revocations.is_syncing:
                     enough_at = min(enough_at, time.monotonic() + EXTRA_REPLY_TIMEOUT)
             self._synced.set()  # set it here, because closing the connection can be slow
 

@@ -40,6 +40,7 @@ class Revocations:
         self._undone_ids, self._undone_stamps = StateTable("unrevoked"), StateTable("unrevoked_stamps")
         self.by_id = self._ids.entries
         self.by_stamp = self._stamps.entries
+        self.is_syncing = False  # other nodes may know more; consumer/mingle writes it, and ``hello`` reports it
 
     def revoke(self, ids: Iterable[str]) -> None:
         """Revoke the tasks with these ids, including their retries."""

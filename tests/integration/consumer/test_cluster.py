@@ -26,7 +26,7 @@ def test_mixed_cluster_shares_gossip_revokes_and_elections(broker: str, open_sce
         for worker, other in (one, "two"), (two, "one"):
             worker.wait_for_line(f"joined: {re.escape(node(other))}")
             worker.wait_for_line(f"joined: {CELERY_NODE}")
-            worker.wait_for_line(f"Synced with {CELERY_NODE}: 1 revoked task")
+            worker.wait_for_line(r"Synced with \S+: 1 revoked task")  # from Celery's node, or through the other one
         scene.celery.send_task("shop.note", (1,), task_id="unwanted", queue="ours")
         _elect_with_celery(scene, 2)
 

@@ -83,6 +83,35 @@ def test_mingle_step_keeps_start_stop_contract(make_consumer: MakeConsumer, monk
         stress_step(Mingle, make_consumer, asks)
 
 
+@pytest.mark.parametrize("counted", [1, None], ids=["counted", "not counted"])
+def test_mingle_waits_for_a_node_that_has_synced(counted: int | None, make_consumer: MakeConsumer) -> None:
+    """A node that started after the count replies first, and knows neither the old node nor its revoke."""
+    consumer = make_consumer()
+    step = consumer.blueprint.step("mingle")
+    requests: list[dict] = []
+    with closing(open_any(consumer.parts.settings.broker.url, ConnectionOptions())) as connection:
+        mailbox = make_mailbox()(connection)
+
+        def reply(name: str, **answer: object) -> None:
+            mailbox.Node(name).reply({name: answer}, ticket=requests[0]["ticket"], **requests[0]["reply_to"])
+
+        with mailbox.Node("old@lab", channel=connection.default_channel).Consumer() as listener:
+            listener.register_callback(lambda body, message: requests.append(body))
+            step._begin(counted)
+            connection.drain_events(timeout=30)
+        try:
+            assert consumer.parts.revocations.is_syncing
+            reply("new@lab", revoked=["seen"], nodes=["new@lab"], syncing=True)
+            wait_until(consumer.parts.revocations.listing)
+            assert not step._synced.wait(2 * mingle.EXTRA_REPLY_TIMEOUT), "tasks must still wait"
+            reply("old@lab", revoked=["unwanted"])
+            assert step._synced.wait(30)
+        finally:
+            step.stop(consumer)
+    assert "unwanted" in consumer.parts.revocations.by_id
+    assert not consumer.parts.revocations.is_syncing
+
+
 @pytest.mark.parametrize(
     ("revoked", "learned"), [(["a", 5], ["a"]), ({"a": 12.5}, ["a"]), (5, []), (None, [])], ids=repr
 )
