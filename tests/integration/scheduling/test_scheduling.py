@@ -144,14 +144,17 @@ def test_a_rate_holds_after_a_stall(open_scene: OpenScene, broker: str, pool: st
 
 
 def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScene) -> None:
-    """Each query takes twice the pool's timeout."""
+    """The queries hold their connections until the pool's timeout has passed for a task that waits."""
     scene = open_scene("redis")
     worker = start(scene, "first", "-c", "20")
-    scene.send("query", 2.0, count=8)
+    warning = "Tasks keep waiting because no connection became free in SQLAlchemy's QueuePool of 4"
+    lock = scene.folder / "lock"
+    lock.touch()
+    scene.send("query", count=8)
+    worker.wait_for_line(warning)
+    lock.unlink()
     wait_until(lambda: len(scene.ids("end")) == 8, 30, "all tasks", lambda: worker.output)
-    assert (
-        worker.output.count("Tasks keep waiting because no connection became free in SQLAlchemy's QueuePool of 4") == 1
-    )
+    assert worker.output.count(warning) == 1
 
 
 @pytest.mark.parametrize("task", quick_only(["ask", "ask_in_child"], "ask"))
