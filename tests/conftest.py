@@ -35,7 +35,7 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # ignored under nohup; un
     signal.signal(signal.SIGHUP, lambda *_: None)
 
 MISSING_PREFIX = "not here: "  # prefix of the skip reason when a broker is missing
-
+RABBITMQ = pytest.StashKey[RabbitMQ]()  # the shared one, once it has started
 
 # The unit tests that start an interpreter for each case, and so are not in the fast tier
 NOT_FAST = (
@@ -129,15 +129,25 @@ def skip_or_fail(request: pytest.FixtureRequest, reason: str | None) -> None:
 
 
 @pytest.fixture(scope="session")
-def rabbitmq_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitMQ | None]:
+def rabbitmq_session(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RabbitMQ | None]:
     """A private RabbitMQ for the whole run, started on first use. None if it is not installed."""
     if rabbitmq_support.missing():
         yield None
         return
     server = RabbitMQ(tmp_path_factory.mktemp("rabbitmq"))
     server.start()
+    pytestconfig.stash[RABBITMQ] = server
     yield server
     server.stop()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _discard_vhosts(pytestconfig: pytest.Config) -> None:
+    """Delete the queues that earlier files have left on the shared RabbitMQ."""
+    if RABBITMQ in pytestconfig.stash:
+        pytestconfig.stash[RABBITMQ].discard_vhosts()
 
 
 @pytest.fixture(scope="session")

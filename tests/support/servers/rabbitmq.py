@@ -70,6 +70,7 @@ class RabbitMQ:
         self._config = config
         self._process: subprocess.Popen[bytes] | None = None
         self._vhosts = itertools.count(1)
+        self._used_vhosts: list[str] = []
         self._callers = itertools.count(1)
 
     @property
@@ -147,7 +148,16 @@ class RabbitMQ:
             f"ok = rabbit_auth_backend_internal:set_permissions("
             f'<<"guest">>, <<"{name}">>, <<".*">>, <<".*">>, <<".*">>, <<"tests">>).'
         )
+        self._used_vhosts.append(name)
         return self.url_of(name)
+
+    def discard_vhosts(self) -> None:
+        """Delete what ``new_vhost`` has made, in the background. 500 idle quorum queues use 10 % of a core."""
+        if not self._used_vhosts:
+            return
+        names = ", ".join(f'<<"{name}">>' for name in self._used_vhosts)
+        self._used_vhosts.clear()
+        self.evaluate(f'spawn(fun() -> [catch rabbit_vhost:delete(V, <<"tests">>) || V <- [{names}]] end), ok.')
 
     def delete_vhost(self, url: str) -> None:
         """Delete a virtual host. A test that leaves many messages must, or they slow down all later tests."""
