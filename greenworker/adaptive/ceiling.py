@@ -34,7 +34,8 @@ CHECK_DIVISOR = 3  # of the limit
 
 MAX_CLUSTER = 24  # failures
 EVIDENCE = 7.0  # a log-likelihood ratio; by chance, about one failure in a thousand completes such a cluster
-COINCIDENCE = 0.1  # the same as a probability, for a failure that comes just where it was expected
+DENSE = 3  # attempts per failure; at a load that has never worked, such a cluster needs half the evidence
+COINCIDENCE = 0.1  # the highest probability that chance has put a failure just where it was expected
 MIN_USUAL = 0.002  # shares of failures, like the next two
 COMMON = 0.02
 MAX_UNCHECKED = 0.05
@@ -95,14 +96,16 @@ class Chance:
         self.recent.append((number, load))
         if 0 < (number + 1 - self.expected_at) * self.usual < COINCIDENCE:
             return load
-        needed = EVIDENCE / 2 if is_new_load and self.usual < COMMON else EVIDENCE
         first = last = number
         lowest = load
         for count, (other, other_load) in enumerate(nearest, 1):
             first = min(first, other)
             last = max(last, other)
             lowest = min(lowest, other_load)
-            if _evidence(count, max(count, last - first), _with_margin(self.usual)) > needed:
+            attempts = max(count, last - first)
+            looks_like_hard_limit = is_new_load and self.usual < COMMON and attempts <= DENSE * count
+            needed = EVIDENCE / 2 if looks_like_hard_limit else EVIDENCE
+            if _evidence(count, attempts, _with_margin(self.usual)) > needed:
                 return max(lowest, math.ceil(HEADROOM * load))
         return 0
 

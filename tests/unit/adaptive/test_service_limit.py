@@ -57,6 +57,12 @@ def test_random_refusals_do_not_reduce_throughput(share, refusal):
     assert mean(Backlog(seed, task=server.call).run(20).rate() for seed in range(6)) > 0.75 * FULL_RATE
 
 
+def test_scattered_refusals_among_the_first_calls_set_no_limit():
+    numbers = itertools.count(1)
+    server = Server(refuses=lambda run: next(numbers) in {10, 13, 23, 27, 36} and ("HTTP 503",))
+    assert Backlog(task=server.call).run(3).lines == []
+
+
 def test_a_hard_limit_is_found_among_random_refusals():
     server = Server(capacity=20, refuses=lambda run: run.dice.random() < 0.03 and ("HTTP 502",))
     backlog = Backlog(task=server.call).run(120)
