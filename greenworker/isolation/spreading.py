@@ -5,8 +5,9 @@ Rules:
 * A name is *spread* when the event loop is saturated, a core is idle, and much of the loop's time goes to that name's
   runs, which do little else than compute. In a saturated loop, a wait for the other runs looks like any other. So if
   the runs seem to wait, a sample in a child decides, by the same share of CPU time that it takes to stay there.
-* It stays so only while the children finish more of its runs than the loop did, mostly by computing. So the end of a
-  backlog, runs that hang and children that are busy with other names all bring it back.
+* It stays so only while the children finish more of its runs than the loop did, and compute for most of their
+  time or, if they take turns at a lock, as much as the loop could. So the end of a backlog, runs that hang and children
+  that are busy with other names all bring it back.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ RESAMPLE_DELAY = 600.0  # after a sample has mostly waited
 ADVICE_DELAY = 30.0
 
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
+FULL_LOOP = 0.8  # cores; about the most that the loop can give to tasks
 MIN_LOOP_SHARE = 0.25
 MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
 MAX_RUNNING = 6  # tasks of a name at once; with more, they mostly wait, even if too few have ended to show it
@@ -82,6 +84,7 @@ class Spreader:
         self, profiles: Mapping[str, Profile], now: float, measure: Callable[[], tuple[float, float]] = measure
     ) -> None:
         self.sampled: dict[str, RunTotals] = {}  # the names that the loop was seen running in this interval
+        self.needs_extra_child = False  # one for each core has left gaps; otherwise another would only slow the runs
         self._profiles = profiles
         self._measure = measure
         self.review_at, self._measured = now + INTERVAL, measure()
@@ -120,6 +123,10 @@ class Spreader:
         self.review_at, self._measured, self.sampled = now + INTERVAL, self._measure(), {}
         busy, idle = ((new - old) / elapsed for old, new in zip(before, self._measured, strict=True))
         could_use_cores = busy >= SATURATED and idle >= IDLE_CORES
+        if not self._spread:
+            self.needs_extra_child = False
+        elif idle >= IDLE_CORES and any(spread.was_busy for spread in self._spread.values()):
+            self.needs_extra_child = True
         for name, spread in list(self._spread.items()):
             if now - spread.since >= spread.period:
                 self._judge(name, spread, now, has_backlog)
@@ -141,7 +148,8 @@ class Spreader:
             return
         if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu and runs.running <= MAX_RUNNING:
             period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
-            spread = SpreadName(runs.count / elapsed, period, now, RunTotals())
+            whole_runs = max(1, runs.count - 1)  # the first has begun earlier, which matters if there are few
+            spread = SpreadName(whole_runs / elapsed, period, now, RunTotals())
             if runs.cpu >= MIN_CPU_SHARE * runs.seconds:
                 self._begin(profile, spread)
             else:
@@ -167,9 +175,12 @@ class Spreader:
         runs, profile = spread.runs, self._profiles[name]
         is_faster = runs.count > spread.green_rate * (now - spread.since)
         is_undecided = has_backlog and not spread.was_busy
+        cores = runs.cpu / (now - spread.since)
         spread.since, spread.runs, spread.was_busy = now, RunTotals(), has_backlog
-        computes = runs.cpu >= max(MIN_CPU_SHARE * runs.seconds, MIN_CPU * runs.count)
-        if (is_faster or is_undecided) and computes and not profile.moved:
+        computes = runs.cpu >= MIN_CPU_SHARE * runs.seconds
+        would_fill_loop = has_backlog and cores >= (FULL_LOOP / 2 if is_undecided else FULL_LOOP)
+        gains = (is_faster or is_undecided) and (computes or would_fill_loop)
+        if gains and runs.cpu >= MIN_CPU * runs.count and not profile.moved:
             return
         del self._spread[name]
         profile.spread = False

@@ -196,7 +196,8 @@ class ChildGate(Gate, Middleware):
             return True
         is_only_spread = profile.spread and not profile.moved
         if is_only_spread:
-            return busy <= cpus  # one more than there are CPUs fills the gaps between its short runs
+            has_extra_child = self._spreader is not None and self._spreader.needs_extra_child
+            return busy < cpus + has_extra_child
         if needs_child and busy < self._limits.baseline:
             return True
         return sum(self._loads.values()) + profile.load <= cpus + 0.5

@@ -28,10 +28,10 @@ class Machine:
             self._advance(INTERVAL, busy, idle, has_backlog=False)
         return self.report.spread
 
-    def in_children(self, rate, *, cpu=0.01, wall=0.012, has_backlog=True) -> bool:
+    def in_children(self, rate, *, cpu=0.01, wall=0.012, idle=0.0, has_backlog=True) -> bool:
         for _ in range(int(rate * JUDGE_INTERVAL)):
             self.spreader.add_child_run("report", wall, cpu)
-        self._advance(JUDGE_INTERVAL, 0.1, 0.0, has_backlog)
+        self._advance(JUDGE_INTERVAL, 0.1, idle, has_backlog)
         return self.report.spread
 
     def _advance(self, seconds, busy, idle, has_backlog) -> None:
@@ -82,6 +82,25 @@ def test_sample_in_a_child_shows_whether_runs_have_only_waited_for_each_other(wa
     assert machine.report.needs_sample
     assert machine.in_children(3, cpu=0.016, wall=wall) == is_spread
     assert not machine.report.needs_sample
+
+
+def test_runs_that_take_turns_at_a_lock_stay_in_children() -> None:
+    machine = Machine()
+    assert machine.green(cpu=0.0625, wall=0.15)
+    assert all(machine.in_children(14, cpu=0.0625, wall=0.21) for _ in range(5))
+    assert not machine.in_children(14, cpu=0.02, wall=0.21)
+
+
+def test_an_extra_child_runs_only_if_the_others_leave_a_core_partly_idle() -> None:
+    machine = Machine()
+    assert machine.green()
+    needs = []
+    for idle in (0.9, 0.1, 0.6, 0.0):  # at first, the children are starting
+        assert machine.in_children(160, idle=idle)
+        needs.append(machine.spreader.needs_extra_child)
+    assert needs == [False, False, True, True]
+    assert not machine.in_children(20, has_backlog=False)
+    assert machine.green() and not machine.spreader.needs_extra_child
 
 
 def test_task_that_uses_gevent_is_not_spread() -> None:

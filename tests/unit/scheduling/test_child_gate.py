@@ -100,5 +100,5 @@ def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path, name: str, 
 def test_spread_tasks_that_wait_for_a_core_hold_no_other_below_the_baseline(tmp_path: Path) -> None:
     gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, may_spread=False, baseline=6))
     batch = Batch(time.monotonic())
-    assert [ask(gate, Task("spread"), batch) for _ in range(3)] == [None, None, SPARE_CORE]
+    assert [ask(gate, Task("spread"), batch) for _ in range(2)] == [None, SPARE_CORE]
     assert ask(gate, Task("heavy"), batch) is None
