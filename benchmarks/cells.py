@@ -7,7 +7,20 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from benchmarks import django_tasks, fairness, fleet, hazards, live, memory, mixed, overload, rates, scraping, waiting
+from benchmarks import (
+    django_tasks,
+    fairness,
+    fleet,
+    hazards,
+    live,
+    memory,
+    mixed,
+    order,
+    overload,
+    rates,
+    scraping,
+    waiting,
+)
 from benchmarks.contenders import CONTENDERS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
@@ -117,6 +130,17 @@ def fair_cells() -> dict[str, Cell]:
                 shown=[each.text for each in goals],
             )
     return cells
+
+
+def order_cell(broker: str) -> Cell:
+    who = "greenworker (default, 2 processes)"
+    return Cell(
+        f"The starts of 1,500 tasks of 53 ms on {broker}: `--processes 2` and prefork `-c 32`",
+        partial(order.burst, broker=BROKERS[broker], count=1_500, cpu_seconds=0.003),
+        (who, PREFORK_32),
+        (Goal(order.P95, read(who, order.P95), most=32),),
+        shown=(order.MEDIAN, order.P95),
+    )
 
 
 def beats(other: str, name: str, least: float, floor: str) -> tuple[Goal, Goal]:
@@ -535,6 +559,8 @@ CELLS = {
         "processors with Redis and the client. On a slow machine this rate saturates prefork, whose delay then is "
         "mostly time in the queue.",
     ),
+    "order-redis": order_cell("Redis"),
+    "order-rabbitmq": order_cell("RabbitMQ"),
     **fair_cells(),
     "events": Cell(
         "Empty tasks on RabbitMQ, with task events (-E)",

@@ -116,6 +116,7 @@ CONTENDERS = {
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery_customers")
     ),
     "greenworker (default)": Contender(environment="greenworker", command=MIXED, all_processors=True),
+    "greenworker (default, 2 processes)": Contender("greenworker", f"{MIXED} --processes 2", all_processors=True),
     "greenworker (green)": Contender(
         environment="greenworker", command=f"{MIXED} --isolation green", all_processors=True
     ),

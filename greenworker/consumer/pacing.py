@@ -9,6 +9,9 @@ The count covers:
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
 them. It grows at once, with a margin, and shrinks rarely, because a change takes round trips on RabbitMQ.
 
+With ``--processes``, each would then work on its own stretch of a backlog. So there a process takes only what it starts
+in ORDER_HORIZON, and tasks start nearly in the order of their queue, as in prefork.
+
 A multiplier of 1 with late acks is Celery's recipe for long tasks. With ``concurrency = auto``, the count then covers
 only the tasks that may run at present.
 """
@@ -26,7 +29,7 @@ from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch
 from greenworker.consumer.strategy import Intake
 from greenworker.execution.request import Stage
-from greenworker.scheduling.look_ahead import MIN_KEPT, LookAhead, Returning
+from greenworker.scheduling.look_ahead import MIN_IN_ORDER, MIN_KEPT, ORDER_HORIZON, LookAhead, Returning
 from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work
@@ -39,6 +42,7 @@ MIN_POLL = 0.001  # seconds; with ``disable_prefetch``, the shortest wait before
 
 # The count shrinks rarely, and only by much, because each change takes round trips on RabbitMQ.
 SHRINK_INTERVAL = 5.0  # seconds between two chances to shrink
+ORDERED_SHRINK_DELAY = 1.0  # the same in one of several processes, while tasks wait
 SHRINK_THRESHOLD = 0.8  # it shrinks only to this fraction of itself, or less
 
 
@@ -75,7 +79,7 @@ class Pacer:
         Return the seconds after which to call this again even if no message arrives or is settled.
         """
         free = max(0, load.slots - load.running)
-        ahead = max(self._min_ahead(load.slots), self._recently_finished(now, load.finished))
+        ahead = self._ahead(now, load)
         # Those that have just started may be about to be acked early, so they count from the next update.
         fresh = max(0, load.started - self._started)
         self._started = load.started
@@ -105,6 +109,9 @@ class Pacer:
         # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
         return INTERVAL if free else SLOW_INTERVAL
 
+    def _ahead(self, now: float, load: Load) -> int:
+        return max(self._min_ahead(load.slots), self._recently_finished(now, load.finished))
+
     def _min_ahead(self, slots: int) -> int:
         if self._is_cautious:
             return MIN_KEPT
@@ -121,6 +128,32 @@ class Pacer:
             samples.popleft()
         since, before = samples[0]
         return round((finished - before) * HORIZON / max(HORIZON, now - since))
+
+
+class OrderedPacer(Pacer):
+    """The pacer for one of several processes. ``shrink_delay`` is the least time between its cuts of the count."""
+
+    def __init__(self, slots: int, shrink_delay: float) -> None:
+        super().__init__(slots)
+        self._shrink_delay = shrink_delay
+        self._cut_at = -math.inf
+        self._loads: deque[tuple[float, Load]] = deque()
+        self.count = MIN_IN_ORDER
+
+    def _ahead(self, now: float, load: Load) -> int:
+        loads = self._loads
+        loads.append((now, load))
+        while len(loads) > 1 and loads[1][0] <= now - ORDER_HORIZON:
+            loads.popleft()
+        earlier = loads[0][1]
+        started = load.started - earlier.started
+        if started >= earlier.waiting:  # none has waited long, so the round trip to the broker may be the limit
+            return max(MIN_IN_ORDER, 2 * started)
+        ahead = max(MIN_IN_ORDER, started)
+        if now >= self._cut_at + self._shrink_delay and self.count > load.unacked + 2 * ahead:
+            self.count = load.unacked + ahead
+            self._cut_at = now
+        return ahead
 
 
 class Pacing:
@@ -163,15 +196,29 @@ class Pacing:
         self._prefetch.paced = None
         self._limits = {}
         if may_change and not is_fixed:
-            is_cautious = is_auto and not (can_release or self._disabled)
-            self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
+            if self._keeps_order():
+                self._pacer = OrderedPacer(parts.pool.size, 0.0 if can_release else ORDERED_SHRINK_DELAY)
+            else:
+                is_cautious = is_auto and not (can_release or self._disabled)
+                self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
             self._is_strict = is_auto and not self._disabled and self.has_recipe_for_long_tasks()
             if self._is_strict:
                 self._floor = baseline_of(parts.settings).concurrency
                 self._pacer.count = self._floor
             self._prefetch.paced = self._pacer.count
         if may_change and not self._disabled:
-            self._look_ahead = LookAhead(self._returning, parts.prefetch_bytes // 2, is_fixed=is_fixed)
+            self._look_ahead = LookAhead(
+                self._returning,
+                parts.prefetch_bytes // 2,
+                is_fixed=is_fixed,
+                keeps_order=isinstance(self._pacer, OrderedPacer),
+            )
+
+    def _keeps_order(self) -> bool:
+        """Return whether other processes of this worker share its queues, and there is an order to keep."""
+        has_siblings = (self._parts.settings.worker.processes or 1) > 1
+        is_polled = self._returning is Returning.NEVER  # a few messages for each poll would be too slow
+        return has_siblings and not (is_polled or self._disabled or self._parts.services.fair is not None)
 
     def has_recipe_for_long_tasks(self) -> bool:
         """Return whether the multiplier is 1, and any task is acked late."""

@@ -11,6 +11,8 @@ help, it must leave them on the broker. Rules:
 * A prefetch that quick tasks have earned may still bring it many slow ones. It publishes those again once their queue
   is empty: other workers then lack work, and the order is kept.
 * But if tasks wait for results and none finishes, their subtasks may be behind the backlog. The worker then takes it.
+* One of several processes would spoil the queue's order by taking a backlog. It leaves one that is moving on the
+  broker, as prefork does, unless that has lasted for ORDER_PATIENCE in a queue with several task names.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from greenworker.scheduling.scheduler import Backlog
-from greenworker.scheduling.waits import RATE, SLOT
+from greenworker.scheduling.waits import QUOTA, RATE, SLOT
 
 # Seconds of work. Nothing is returned below twice HOLD_TIME, so that an uneven rate does not send messages to and fro.
 HOLD_TIME = 8.0
@@ -31,6 +33,11 @@ SHARED_HOLD_TIME = 50.0
 MIN_RETURNABLE = 2  # messages that are kept, however slow their tasks
 MIN_KEPT = 8  # the same where none can be returned; prefork takes four for each child
 RUNNING_DIVISOR = 8  # the worker also keeps this part of the running tasks, which may end together
+
+# In one of several processes
+ORDER_HORIZON = 0.05  # seconds of work
+MIN_IN_ORDER = 4  # messages
+ORDER_PATIENCE = 10.0  # seconds
 
 MAX_LOOK_AHEAD = 2_000  # messages
 GROWTH_FACTOR = 4  # of the held messages, from one review to the next
@@ -71,6 +78,7 @@ class Plan:
 class HeldQueue:
     """A queue from which the worker holds tasks."""
 
+    held_since: float
     delivered_at: float
     crowding: set[str] = field(default_factory=set)  # the task names that the worker has had too many of
     stalled: set[str] = field(default_factory=set)  # the task names that have stalled while waiting for results
@@ -86,10 +94,14 @@ class HeldQueue:
 class LookAhead:
     """Makes a Plan from the scheduler's backlogs, a few times a second.
 
-    With ``is_fixed``, the user has chosen the prefetch, and so how many tasks may wait for a slot.
+    With ``is_fixed``, the user has chosen the prefetch, and so how many tasks may wait for a slot. A worker
+    ``keeps_order`` if it is one of several processes.
     """
 
-    def __init__(self, returning: Returning, max_bytes: int, *, is_fixed: bool = False) -> None:
+    def __init__(
+        self, returning: Returning, max_bytes: int, *, is_fixed: bool = False, keeps_order: bool = False
+    ) -> None:
+        self._keeps_order = keeps_order
         self._returning = returning
         self._max_bytes = max_bytes
         self._is_fixed = is_fixed
@@ -121,13 +133,15 @@ class LookAhead:
         for row in backlogs:
             by_queue[row.queue].append(row)
         held = {queue: [row for row in rows if self._is_held(row, len(rows))] for queue, rows in by_queue.items()}
-        self._queues = {queue: self._queues.get(queue) or HeldQueue(now) for queue in held if held[queue]}
+        self._queues = {queue: self._queues.get(queue) or HeldQueue(now, now) for queue in held if held[queue]}
         plan = Plan()
         unsettled = functools.cache(count_unsettled)
         for queue, state in self._queues.items():
             arrivals = {row.task: row.received - self._received.get(row.task, 0) for row in by_queue[queue]}
             old_extra = state.extra
-            if self._returning is Returning.RELEASE:
+            if self._stays_in_order(state, held[queue], task_names=len(arrivals)):
+                room = self._follow(state, held[queue], plan)
+            elif self._returning is Returning.RELEASE:
                 room = self._look(state, held[queue], arrivals, plan, is_full=is_full)
             else:
                 room = self._keep(state, held[queue], arrivals, plan)
@@ -185,6 +199,29 @@ class LookAhead:
         """Return how many of a name's runs have ended per second, in the last ``seconds``."""
         since, ended = next(sample for sample in self._ended if sample[0] >= self._now - seconds)
         return (row.ended - ended.get(row.task, 0)) / max(SAMPLE_INTERVAL, self._now - since)
+
+    # --- one of several processes -----------------------------------------------------------------------------------
+
+    def _stays_in_order(self, state: HeldQueue, held: Sequence[Backlog], task_names: int) -> bool:
+        """Return whether to leave the rest of a backlog on the broker, and keep what is here."""
+        if not self._keeps_order or any(row.awaits_results for row in held):
+            return False
+        waited = max(row.waited for row in held)
+        if waited >= ORDER_PATIENCE or any(not row.running or row.held_by in {RATE, QUOTA} for row in held):
+            return False  # it is not moving
+        has_excess = any(row.waiting > max(MIN_KEPT, self._allowance(row, 2 * HOLD_TIME)) for row in held)
+        if has_excess and waited >= HELD_AFTER:
+            return False
+        return task_names == 1 or self._now < state.held_since + ORDER_PATIENCE
+
+    def _follow(self, state: HeldQueue, held: Sequence[Backlog], plan: Plan) -> int | None:
+        """Like ``_look``, but it only limits the queue, so that other queues are not held up."""
+        if self._now < state.held_since + HELD_AFTER:
+            return None  # a concurrency limit may still be rising quickly
+        kept = max(MIN_IN_ORDER, round(sum(self._rate(row, HOLD_TIME) for row in held) * 2 * ORDER_HORIZON))
+        state.extra = _steady(state.extra, kept)
+        plan.extra += state.extra
+        return kept - sum(row.waiting for row in held)
 
     # --- brokers that take messages back ----------------------------------------------------------------------------
 

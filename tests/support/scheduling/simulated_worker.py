@@ -99,6 +99,7 @@ class World:
         self.workers: list[Worker] = []
         self.starts: list[tuple[float, Worker, Request]] = []
         self.deliveries = self.parked = 0
+        self.processes = 1  # what each worker's settings say
         self.is_locked = False  # no running task ends
         self.are_suspects = False  # held tasks were running at two crashes
         self.cleanup = ExitStack()
@@ -320,7 +321,10 @@ class Worker:
     def _make_parts(self) -> SimpleNamespace:
         settings = SimpleNamespace(
             worker=SimpleNamespace(
-                disable_prefetch=False, has_auto_concurrency=self.pool.size > self.baseline, prefetch_multiplier=2
+                disable_prefetch=False,
+                has_auto_concurrency=self.pool.size > self.baseline,
+                prefetch_multiplier=2,
+                processes=self.world.processes,
             ),
             broker=SimpleNamespace(url=["redis://" if self.world.can_release else "amqp://"]),
             origin=lambda section, key: SimpleNamespace(is_default=True),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.consumer.pacing import INTERVAL, MIN_AHEAD, Load, Pacer
+from greenworker.consumer.pacing import INTERVAL, MIN_AHEAD, Load, OrderedPacer, Pacer
 
 ROUND_TRIP = 0.01  # seconds; one step of the simulation
 
@@ -128,3 +128,27 @@ def test_without_look_ahead_prefetch_covers_only_the_slots() -> None:
         assert pacer.count == 1
     pacer.update(20, Load(4, running=2, unacked=2), 4)
     assert pacer.count == 4
+
+
+@each_ack
+@pytest.mark.parametrize("shrink_delay", [0.0, 1.0])
+def test_one_of_several_processes_fills_its_pool_and_holds_little_more(late: bool, shrink_delay: float) -> None:
+    dice = random.Random(0)
+    worker = Simulation(late, lambda: dice.uniform(0.5, 1.5), slots=200)
+    worker.pacer = OrderedPacer(200, shrink_delay)
+    worker.run(0.25)
+    assert worker.running == 200
+    worker.run(3)
+    samples = [(worker.step(), worker.running, worker.waiting) for _ in range(1_000)]
+    assert min(running for _, running, _ in samples) >= 195
+    assert max(waiting for _, _, waiting in samples) <= 60
+    if shrink_delay:
+        assert worker.changes <= 3 * worker.now
+
+
+@each_ack
+def test_one_of_several_processes_takes_many_quick_tasks_in_a_round_trip(late: bool) -> None:
+    worker = Simulation(late, lambda: 0.0)
+    worker.pacer = OrderedPacer(1_000, 0.0)
+    worker.run(1)
+    assert worker.finished > 0.8 * 1_000 / ROUND_TRIP

@@ -26,9 +26,10 @@ def reasons(*names: str, but: tuple[str, ...] = ()) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("reason", [each for each in names or FLOWING + STOPPING if each not in but])
 
 
-@pytest.fixture(params=[True, False], ids=["redis", "rabbitmq"])
+@pytest.fixture(params=["redis", "rabbitmq", "redis-processes", "rabbitmq-processes"])
 def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
-    world = World(tmp_path, can_release=request.param)
+    world = World(tmp_path, can_release="redis" in request.param)
+    world.processes = 2 if "processes" in request.param else 1
     with world.cleanup:
         yield world
 
@@ -49,6 +50,28 @@ def test_a_backlog_starts_in_order_and_at_full_speed(world: World, reason: str) 
     started = world.started()
     assert 55 <= len(started) <= 66
     assert started == [f"{HELD}-{number}" for number in range(len(started))]
+
+
+@reasons("slots", "limit", "memory", "database", "pool", "child")
+def test_processes_start_a_backlog_nearly_in_order(world: World, reason: str) -> None:
+    world.processes = 3
+    for _ in range(world.processes):
+        world.start_worker(reason)
+    tasks = world.send(HELD, 600, seconds=0.2)
+    world.run(15)
+    assert len(world.started()) >= 400
+    assert max(abs(tasks.index(task) - place) for place, task in enumerate(world.started())) <= 24
+
+
+@reasons("limit", "database", "child")
+def test_one_of_several_processes_looks_past_a_backlog_that_does_not_move(tmp_path: Path, reason: str) -> None:
+    world = World(tmp_path, can_release=True)
+    world.processes = 2
+    world.is_locked = True
+    with_backlog(world, reason, seconds=0)
+    tasks = world.send(OTHER, seconds=0)
+    world.run(look_ahead.ORDER_PATIENCE + look_ahead.LOOK_TIME)
+    assert world.started(OTHER) == tasks
 
 
 @reasons(*FLOWING, but=("quarantine",))
@@ -163,6 +186,8 @@ def test_slow_tasks_that_follow_quick_ones_go_back_in_order(world: World, quick:
     second = world.start_worker("database")
     world.run(45)
     assert second.pool.busy == 2
+    if world.can_release and len(first.waiting) > 90:  # it is looking ahead just now
+        world.run(look_ahead.LOOK_TIME + 0.5)
     assert len(first.waiting) <= 2 * look_ahead.MIN_KEPT
     assert not any(request.returned for _, _, request in world.starts)
     queued = [each.message.id for each in sorted(world.queues["celery"])]
@@ -176,6 +201,7 @@ def test_a_task_that_waits_at_a_later_gate_gives_up_its_permit(world: World, rea
     world.run(HOLD_TIMEOUT + 1)
     before = len(world.starts)
     world.start_worker("max_running", permits=4)
+    world.workers.reverse()  # the first in the list takes the new messages
     world.send(HELD, 20, seconds=1_000)
     world.run(5)
     assert before < len(world.starts) == 4
