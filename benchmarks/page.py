@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from html import escape
 
-from benchmarks import live, record
+from benchmarks import fairness, live, record
 from benchmarks.cells import (
     ALL_CORES,
     CELLS,
@@ -79,7 +79,7 @@ and 2.7 times Celery's best in the first two rows (medians of five rounds).
 About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
 largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
 rest is Django, requests, psycopg and gevent.
-{kept}{overload}{hazards}{live}
+{kept}{overload}{hazards}{live}{fair}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
@@ -151,6 +151,16 @@ which most of this traffic exceeds. These rounds leave the CPUs mostly idle, and
 
 {table}
 """
+FAIR = """
+## Customers take turns
+
+A Celery project runs {slots} tasks at once with [`fair`](../how-to/fairness.md). A small customer's wait is measured
+once the backlog is sorted.
+
+| Benchmark | Figure | greenworker | `scripts/bench` |
+|---|---|---:|---|
+{rows}
+"""
 
 
 def files(cells: Mapping[str, Measured]) -> dict[str, Callable[[], str]]:
@@ -171,9 +181,10 @@ def write() -> None:
 
 def _page(cells: Mapping[str, Measured]) -> str:
     measured = {name: cells[name] for name in CELLS if name in cells and _has_enough_rounds(cells[name])}
+    fair = {name: cell for name, cell in measured.items() if name.startswith("fair-")}
     django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
     overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
-    others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
+    others = {name: cell for name, cell in measured.items() if name not in {*django, *overload, *fair}}
     hazards = {name: cell for name, cell in overload.items() if LOST in cell.medians().get(NO_FLAGS, ())}
     traffic = {name: cell for name, cell in overload.items() if live.P95 in cell.medians().get(NO_FLAGS, ())}
     overload = {name: cell for name, cell in overload.items() if name not in hazards and name not in traffic}
@@ -183,6 +194,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
         live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
+        fair=FAIR.format(rows="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         django="\n".join(_django_rows(django)),
         most_children=_most_children(django),
@@ -245,6 +257,15 @@ def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         rates = {who: number(each[TASKS]) for who, each in cell.medians().items()}
         figures = [rates.get(who, "failed") for who in CELLS[name].contenders]
         yield f"| {_title(name, cell)} | {' | '.join(figures)} | `{name}` |"
+
+
+def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    for name, cell in measured.items():
+        title = _title(name, cell)
+        for medians in cell.medians().values():
+            for unit, figure in medians.items():
+                yield f"| {title} | {unit} | {number(figure)} | `{name}` |"
+                title = ""
 
 
 def _overload_rows(
