@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks import (
+    cores,
     django_tasks,
     fairness,
     fleet,
@@ -42,6 +43,8 @@ SAME_SLOTS = "greenworker (Django, 32)"
 ALWAYS_SHARED = "greenworker (Django, always)"
 ONLY_ORM = "greenworker (Django, only ORM)"
 SMALL_WORKER = "greenworker (Django, idle)"
+EIGHT_PROCESSES = "greenworker (--processes 8)"
+EIGHT_CHILDREN = "greenworker (--processes 8, tasks in children)"
 DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
 PREFORK = "celery (Django, prefork, {})".format
 THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
@@ -242,6 +245,21 @@ def kept_cell(title: str, task: str, baseline: str, counts: tuple[int, int], lea
     )
 
 
+def cores_cell(title: str, *variants: str, large: bool) -> Cell:
+    prefork = "celery (-c 8)"
+    return Cell(
+        title,
+        partial(cores.eight_processes, large=large),
+        (EIGHT_PROCESSES, *variants, prefork),
+        (
+            Goal("times prefork's memory at the start", ratio(EIGHT_PROCESSES, prefork, cores.AT_START), most=1),
+            Goal("times its memory after the tasks", ratio(EIGHT_PROCESSES, prefork, cores.AFTER_TASKS), most=1),
+            Goal("times its CPU time to start", ratio(EIGHT_PROCESSES, prefork, cores.START_CPU), most=2),
+        ),
+        once=True,
+    )
+
+
 def over_older_commit(medians: Medians) -> float:
     """greenworker's successful tasks a second, over those of the first commit that ``--against`` names."""
     older = next((who for who in medians if "@" in who), "")  # KeyError if there is none
@@ -346,6 +364,8 @@ CELLS = {
         (SMALL_WORKER, "greenworker (Django, green)", PREFORK(1)),
         (Goal("times the memory of prefork -c 1", ratio(SMALL_WORKER, PREFORK(1), mixed.PSS), most=1),),
     ),
+    "cores": cores_cell("The Django project with 100 MB more to import", EIGHT_CHILDREN, large=True),
+    "cores-small": cores_cell("The Django project as it is, with one model", large=False),
     "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
     "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),
     "report": overload_cell("8 ms of CPU time between four queries", AS_GOOD_AS_PREFORK, "report", 1_500),

@@ -86,6 +86,11 @@ CONTENDERS = {
     "greenworker (Django, only ORM)": replace(_SHOP, is_baseline=True),
     "greenworker (Django, idle)": _LEAN_SHOP,
     "greenworker (Django, green)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --isolation green"),
+    "greenworker (--processes 8)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --processes 8"),
+    "greenworker (--processes 8, tasks in children)": replace(
+        _LEAN_SHOP, command=f"{_SHOP.command} --processes 8 --isolation process -c 8"
+    ),
+    "celery (-c 8)": Contender("celery-django", f"celery {SHOP} -c 8", package="celery", processes=8),
     "greenworker (django.tasks)": Contender(
         "greenworker",
         "greenworker worker -A benchmarks.apps.native_django.settings -l WARNING",

@@ -12,6 +12,7 @@ from benchmarks.cells import (
     CELLS,
     DJANGO,
     DJANGO_POOLS,
+    EIGHT_PROCESSES,
     NO_FLAGS,
     OURS,
     PREFORK,
@@ -20,6 +21,7 @@ from benchmarks.cells import (
     over_best_celery,
 )
 from benchmarks.contenders import SHOP_POOLS
+from benchmarks.cores import AFTER_TASKS, AT_START, START_CPU
 from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
 from benchmarks.mixed import PSS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
@@ -79,7 +81,7 @@ and 2.7 times Celery's best in the first two rows (medians of five rounds).
 About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
 largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
 rest is Django, requests, psycopg and gevent.
-{kept}{overload}{hazards}{live}{fair}
+{cores}{kept}{overload}{hazards}{live}{fair}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
@@ -110,6 +112,15 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
   and the Django projects.
 
 Measured on {places}.
+"""
+CORES = """
+## Eight processes
+
+The worker [imports the project once](../how-to/several-workers.md#using-all-cores-of-one-machine) and forks its
+processes. Forks share less memory as they run, so it is measured again after 20,000 ORM updates. It is that of all
+processes (PSS). "Tasks in children" gives each of the eight a child process, which runs all its tasks.
+
+{table}
 """
 KEPT = """
 ## Tasks that keep their connection
@@ -190,12 +201,16 @@ def _page(cells: Mapping[str, Measured]) -> str:
     overload = {name: cell for name, cell in overload.items() if name not in hazards and name not in traffic}
     kept = {name: cell for name, cell in django.items() if SAME_SLOTS in cell.contenders}
     django = {name: cell for name, cell in django.items() if name not in kept}
+    eight = {name: cell for name, cell in others.items() if EIGHT_PROCESSES in cell.contenders}
+    others = {name: cell for name, cell in others.items() if name not in eight}
+    eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
         live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
         fair=FAIR.format(rows="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
+        cores=CORES.format(table="\n".join(eight_rows)) if eight else "",
         django="\n".join(_django_rows(django)),
         most_children=_most_children(django),
         kept=KEPT.format(rows="\n".join(_kept_rows(kept))) if kept else "",
@@ -269,10 +284,10 @@ def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
 
 
 def _overload_rows(
-    measured: Mapping[str, Measured], units: tuple[str, ...] = (SUCCEEDED, FAILED, RUN_TIME)
+    measured: Mapping[str, Measured], units: tuple[str, ...] = (SUCCEEDED, FAILED, RUN_TIME), subject: str = "Task"
 ) -> Iterator[str]:
     """A row for each task and worker."""
-    yield f"| Task | Worker | {' | '.join(units)} | `scripts/bench` |"
+    yield f"| {subject} | Worker | {' | '.join(units)} | `scripts/bench` |"
     yield f"|---|---|{'---:|' * len(units)}---|"
     for name, cell in measured.items():
         title = _title(name, cell)

@@ -305,6 +305,10 @@ class Client(ABC):
         """Close the connections and stores that the App opened. They are reopened on next use."""
         self._resources.close()
 
+    def after_fork(self) -> None:
+        """Take a new identity, in a worker process that was forked from a template."""
+        self._reply_to = str(uuid.uuid4())
+
     def __enter__(self) -> Self:
         return self
 

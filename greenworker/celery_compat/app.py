@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 import sys
+import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -65,6 +66,12 @@ class CeleryApp(CeleryClient):
     def import_tasks(self) -> None:
         """Import all task modules, as Celery's worker does. Import errors propagate."""
         self.celery.loader.init_worker()
+
+    def after_fork(self) -> None:
+        """See Client.after_fork. Celery caches the names of its reply queues."""
+        super().after_fork()
+        vars(self.celery).pop("oid", None)
+        self.celery._local = threading.local()
 
     def use_settings(self, settings: Settings) -> Settings:
         """See App.use_settings. Tasks are registered here because their options depend on the settings."""

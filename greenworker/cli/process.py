@@ -6,6 +6,7 @@ import argparse
 import atexit
 import contextlib
 import grp
+import logging
 import os
 import pwd
 import re
@@ -20,7 +21,7 @@ from greenworker.base.records import record
 from greenworker.errors import UsageError
 from greenworker.green.base import Backend
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, block_signals
-from greenworker.service.logs import set_up
+from greenworker.service.logs import LogHandler, set_up
 from greenworker.settings.early import is_supervised, supervisor_descriptor
 from greenworker.settings.model import LogSettings
 
@@ -245,6 +246,10 @@ class LogFile:
         except OSError as exc:
             raise UsageError(f"[log] file: cannot write {self._path}: {exc.strerror}") from None
 
+    def switch_to(self, name: str) -> None:
+        """Write the next lines to another file."""
+        self._path = Path(name)
+
     def _open(self) -> TextIO:
         return self._path.open("a", encoding="utf-8", errors="backslashreplace")
 
@@ -277,3 +282,11 @@ def set_up_logging(settings: LogSettings, backend: Backend, hostname: str) -> No
     """Log to ``[log] file``, or else to stderr. Raise UsageError if the file cannot be opened."""
     stream: Any = None if settings.file is None else LogFile(node_path(settings.file, hostname))
     set_up(settings, backend, stream)
+
+
+def switch_log_file(settings: LogSettings, hostname: str) -> None:
+    """Log to the file of the node ``hostname``, and keep whatever else the project has set up."""
+    handler = logging.lastResort
+    stream: object = handler.stream if isinstance(handler, LogHandler) else None
+    if settings.file is not None and isinstance(stream, LogFile):
+        stream.switch_to(node_path(settings.file, hostname))

@@ -55,6 +55,7 @@ def run(namespace: argparse.Namespace) -> int:
             partial(_report_ready, invocation, count),
             {STARTED_VARIABLE: "yes"},
             SystemdNotifier.from_environ(invocation.environ),
+            can_preload=True,
         )
         with (
             http_server(settings, supervisor, invocation.environ),

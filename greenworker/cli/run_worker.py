@@ -9,9 +9,9 @@ import logging
 import os
 import resource
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import greenworker
 from greenworker.app.app import App
@@ -19,9 +19,17 @@ from greenworker.app.remote.purge import Purge
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
-from greenworker.cli.detach import detached_output, finish_detaching, report_loaded
+from greenworker.cli.detach import DETACHED_VARIABLE, detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
-from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
+from greenworker.cli.process import (
+    STARTED_VARIABLE,
+    Invocation,
+    node_path,
+    pid_file,
+    prepare,
+    set_up_logging,
+    switch_log_file,
+)
 from greenworker.cli.project import (
     app_config_file,
     app_name,
@@ -40,7 +48,7 @@ from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
-from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
+from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
@@ -56,11 +64,29 @@ from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
 
+if TYPE_CHECKING:
+    from greenworker.worker.process.template import TemplateRequest
+
 logger = logging.getLogger(__name__)
 
 # As in the systemd unit. A much higher limit slows down programs that close every possible descriptor.
 OPEN_FILES = 65_536
 FILES_PER_SLOT = 2  # for tasks that hold a connection or two
+
+
+class LoadedProject(NamedTuple):
+    """The imported app, and the warnings about its objects, which cannot be found once a fork has frozen them."""
+
+    app: App
+    warnings: Sequence[str] = ()
+
+
+class Forked(BaseException):
+    """Unwinds a new fork of the template to where a worker gets its identity, which is in ``environ``."""
+
+    def __init__(self, project: LoadedProject, environ: Mapping[str, str]) -> None:
+        self.project = project
+        self.environ = environ
 
 
 def run(namespace: argparse.Namespace) -> int:
@@ -73,6 +99,22 @@ def run(namespace: argparse.Namespace) -> int:
     if invocation.is_preflight:
         _run_preflight(namespace, settings)
         return EXIT_OK
+    try:
+        return _run_node(namespace, settings, invocation, None)
+    except Forked as forked:
+        project = forked.project
+        for environ in os.environ, invocation.environ:
+            environ.pop(HANDOVER_VARIABLE, None)
+            environ.update(forked.environ)
+    os.environ[DETACHED_VARIABLE] = invocation.environ.get(DETACHED_VARIABLE, "")
+    project.app.after_fork()
+    return _run_node(namespace, settings, invocation, project)
+
+
+def _run_node(
+    namespace: argparse.Namespace, settings: Settings, invocation: Invocation, project: LoadedProject | None
+) -> int:
+    """Take a node name, import the project unless it is given, and run the worker."""
     identity = WorkerIdentity.from_environ(os.environ)
     numbered = identity is not None and not identity.alone
     handover = Handover(os.environ if numbered else {})
@@ -84,7 +126,13 @@ def run(namespace: argparse.Namespace) -> int:
             pid_file(pid_path and node_path(pid_path, node_name.name)),
             detached_output(invocation, settings.log.file, node_name.name),
         ):
-            return _run(namespace, node_name, invocation, identity, handover)
+            if project is None:
+                project = _import_project(namespace, node_name, invocation, identity)
+            else:
+                switch_log_file(settings.log, node_name.name)
+            if project is None:
+                return EXIT_OK
+            return _run(namespace, node_name, invocation, identity, handover, project=project)
     except NameTakenError as exc:
         other = node_name.after_conflict(exc, os.environ)
     # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
@@ -92,18 +140,19 @@ def run(namespace: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def _run(
-    namespace: argparse.Namespace,
-    node_name: NodeName,
-    invocation: Invocation,
-    identity: WorkerIdentity | None,
-    handover: Handover,
-) -> int:
+def _import_project(
+    namespace: argparse.Namespace, node_name: NodeName, invocation: Invocation, identity: WorkerIdentity | None
+) -> LoadedProject | None:
+    """Set up logging and import the project. Return None if a signal has cancelled a restart that this needed.
+
+    If the supervisor wants a template, start one, and raise Forked in each of its forks.
+    """
     settings = node_name.settings
     backend = get_backend(settings.worker.pool)
     set_up_logging(settings.log, backend, node_name.name)
     for flag, reason in ignored_flags(namespace).items():
         logger.warning("%s has no effect here: %s", flag, reason)
+    template = _template_request(settings)
     try:
         app = _load(settings, namespace.extra)
     except AppError as exc:
@@ -112,12 +161,55 @@ def _run(
             raise
         _wait_for_change(invocation.cwd, exc)
         invocation.reexec(node_name.exec_environ())
-        return EXIT_OK
+        return None
     if (file := app_config_file(app, namespace)) is not None:
         # The file may set the pool, logging and other things that must be known before the app is imported.
         invocation.reexec({**node_name.exec_environ(), CONFIG_VARIABLE: file})
-        return EXIT_OK
+        return None
     use_native_handler_locks(backend)
+    if template is None:
+        return LoadedProject(app)
+    from greenworker.cli.preload import import_ahead, wants_preload  # lazy: a single process needs no template
+
+    del invocation.environ[TEMPLATE_VARIABLE]
+    if not wants_preload(app, settings):
+        template.decline()
+        return LoadedProject(app)
+    project = LoadedProject(app, socketio_warnings())
+    import_ahead(app, settings)
+    app.close()  # its connections reopen on demand
+    if environ := template.accept(close=_own_descriptors(node_name, identity)):
+        raise Forked(project, environ)
+    return project
+
+
+def _template_request(settings: Settings) -> TemplateRequest | None:
+    descriptor = os.environ.pop(TEMPLATE_VARIABLE, None)
+    if descriptor is None:
+        return None
+    from greenworker.worker.process.template import TemplateRequest  # lazy: a single process needs none
+
+    return TemplateRequest(int(descriptor), get_backend(settings.worker.pool))
+
+
+def _own_descriptors(node_name: NodeName, identity: WorkerIdentity | None) -> list[int]:
+    """Return the descriptors that a fork of this worker must close."""
+    descriptors = node_name.lock, None if identity is None else identity.descriptor
+    return [each for each in descriptors if each is not None]
+
+
+def _run(
+    namespace: argparse.Namespace,
+    node_name: NodeName,
+    invocation: Invocation,
+    identity: WorkerIdentity | None,
+    handover: Handover,
+    *,
+    project: LoadedProject,
+) -> int:
+    app = project.app
+    settings = node_name.settings
+    backend = get_backend(settings.worker.pool)
     app.node_alias = node_name.alias
     settings = app.begin_worker(settings)
     check_broker_directory(settings)
@@ -125,10 +217,9 @@ def _run(
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
-    library_warnings = socketio_warnings()  # before the fork server freezes the project's objects
+    library_warnings = project.warnings or socketio_warnings()  # before the fork server freezes the project's objects
     _raise_open_file_limit(settings.worker.slots.maximum)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
-    own_descriptors = node_name.lock, None if identity is None else identity.descriptor
     controller = WorkController(
         app,
         settings,
@@ -137,7 +228,7 @@ def _run(
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
-        make_fork_server=partial(_make_fork_server, close=[each for each in own_descriptors if each is not None]),
+        make_fork_server=partial(_make_fork_server, close=_own_descriptors(node_name, identity)),
     )
     if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
         from greenworker.integrations.django.connections import share_connections  # lazy: only Django projects need it

@@ -11,6 +11,7 @@ number of running tasks. Nothing is synced: the page cache survives a crash of t
 from __future__ import annotations
 
 import fcntl
+import functools
 import logging
 import marshal
 import mmap
@@ -31,8 +32,12 @@ logger = logging.getLogger(__name__)
 FREE, SESSION, ACK_SENT, ACK_STORED, STARTED = range(5)
 
 _HEADER = struct.Struct("<BBII")  # state, log2 of the block's size, length and CRC of the data
-# A POSIX lock does not exclude the process that holds it, so a process recognizes its own files by this suffix.
-_OWN_SUFFIX = f".{uuid4().hex[:12]}.inflight"
+
+
+@functools.cache
+def _suffix_of(pid: int) -> str:
+    """Return the suffix by which a process recognizes its own files. A POSIX lock does not exclude its holder."""
+    return f".{uuid4().hex[:12]}.inflight"
 
 
 class InflightEntry:
@@ -66,7 +71,7 @@ class InflightFile:
             if flags & os.O_CREAT:
                 os.ftruncate(self._fd, mmap.PAGESIZE)
             self.map = mmap.mmap(self._fd, 0)
-            self._path = path.rename(path.with_suffix("").with_suffix(_OWN_SUFFIX))
+            self._path = path.rename(path.with_suffix("").with_suffix(_suffix_of(os.getpid())))
         except (OSError, ValueError):
             os.close(self._fd)
             raise
@@ -89,7 +94,7 @@ class InflightFile:
         except OSError:  # no worker of this user can have written there; the StateDB step reports the directory
             return
         for path in paths:
-            if path.name.endswith(_OWN_SUFFIX):
+            if path.name.endswith(_suffix_of(os.getpid())):
                 continue
             try:
                 yield cls(path)

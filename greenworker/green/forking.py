@@ -4,6 +4,7 @@
   are moved to the new loop.
 * The fork server and its children keep the loop, so that the queues, locks and sockets that the app created at import
   still work. That is safe because no task has run yet.
+* So do the template and the workers that it forks. There, the threads that libraries restart after a fork keep running.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ import stat
 import time
 from collections.abc import Callable
 from functools import partial
+from types import FrameType
 from typing import Any
 
-from greenlet import getcurrent, settrace
+from greenlet import getcurrent, greenlet, settrace
 
 from greenworker.green.base import Backend
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.unpatching import is_undone, referrers
 
 READ, WRITE = 1, 2  # libev's events
@@ -29,6 +32,7 @@ SOCKET_SLOTS = ("hub", "_read_event", "_write_event")  # of gevent's sockets
 
 class _ForkState:
     keeps_hub = False  # true during ``fork_keeping_hub``; ``os.register_at_fork`` cannot pass arguments
+    find_watchers: Callable[[Any], list[Any]] | None = None  # set during ``fork_worker``
 
 
 def patch_fork(pool: str) -> None:
@@ -41,6 +45,13 @@ def _abandon_greenlets(pool: str) -> None:
 
     The parent's greenlets are frozen: if they were garbage-collected, their ``finally`` clauses would run in the child.
     """
+    if _ForkState.find_watchers is not None:  # now, because the hooks of libraries follow, and may enter the loop
+        HUB_PROCESS.pid = os.getpid()
+        if pool == "gevent":
+            import gevent
+
+            gevent.reinit()
+            _stop_watchers(_ForkState.find_watchers(gevent.get_hub().loop), ("io", "timer"))
     gc.freeze()
     if pool == "eventlet":  # its sockets and locks look up the hub whenever they wait
         from eventlet import hubs
@@ -115,14 +126,40 @@ def fork_keeping_hub(backend: Backend, *, again: bool = False) -> int:
 
         gevent.reinit()
         if not again:
-            _stop_watchers(gevent.get_hub().loop)
+            _stop_watchers(referrers(gevent.get_hub().loop), ("io", "timer", "child"))
     return pid
 
 
-def _stop_watchers(loop: Any) -> None:
-    for each in referrers(loop):
+def fork_worker(backend: Backend, *, again: bool) -> int:
+    """Like ``fork_keeping_hub``, for a process that stays patched, and is or forks a worker.
+
+    ``again`` means that this process came from such a fork, so that its frozen objects need not be searched.
+    """
+    if backend.name == "gevent":
+        importlib.import_module("gevent.resolver.thread")  # as above
+    _ForkState.keeps_hub = True
+    _ForkState.find_watchers = gc.get_referrers if again else referrers
+    try:
+        return posix.fork()
+    finally:
+        _ForkState.keeps_hub = False
+        _ForkState.find_watchers = None
+
+
+def other_green_threads(backend: Backend) -> list[FrameType | None]:
+    """Return where each green thread but the caller is waiting, or None for one that has no frame yet."""
+    if not backend.green:
+        return []
+    time.sleep(0.001)  # lets those start that have only been spawned
+    hub = backend.hub()
+    greenlets = [each for each in gc.get_objects() if issubclass(type(each), greenlet)]
+    return [each.gr_frame for each in greenlets if each.parent is hub and not each.dead]
+
+
+def _stop_watchers(objects: list[Any], names: tuple[str, ...]) -> None:
+    for each in objects:
         kind = type(each)
-        if kind.__name__ in ("io", "timer", "child") and kind.__module__.startswith("gevent."):
+        if kind.__name__ in names and kind.__module__.startswith("gevent."):
             each.stop()
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.waits import poll_until
 
 FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
@@ -35,17 +36,17 @@ class _Holder(NamedTuple):
 
 def patch_file_locks() -> None:
     """Replace ``fcntl.flock`` and ``fcntl.lockf``."""
-    native_flock, native_lockf, pid = fcntl.flock, fcntl.lockf, os.getpid()
+    native_flock, native_lockf = fcntl.flock, fcntl.lockf
     locks = _TaskLocks()
 
     def flock(fd: Any, operation: int, /) -> None:
-        run = current_run() if os.getpid() == pid else None
+        run = current_run() if os.getpid() == HUB_PROCESS.pid else None
         if run is None:
             return native_flock(fd, operation)
         return locks.apply(run, fd, WHOLE_FILE, operation, lambda fd: native_flock(fd, operation | fcntl.LOCK_NB))
 
     def lockf(fd: Any, operation: int, length: int = 0, start: int = 0, whence: int = 0, /) -> Any:
-        run = current_run() if os.getpid() == pid else None
+        run = current_run() if os.getpid() == HUB_PROCESS.pid else None
         kind = TYPES.get(operation & ~fcntl.LOCK_NB)
         if run is None or kind is None:
             return native_lockf(fd, operation, length, start, whence)

@@ -21,6 +21,7 @@ from typing import Any
 
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import call_uncounted
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.waits import Waits, poll_until
 
 PIPE_BYTES = 65_536  # a pipe's default capacity
@@ -60,9 +61,13 @@ def _keep_exit_statuses(reaped: dict[int, int]) -> None:
         if len(reaped) > MAX_REAPED:
             del reaped[next(iter(reaped))]
 
+    def stop_unless_worker() -> None:
+        if watcher.active and os.getpid() != HUB_PROCESS.pid:
+            watcher.stop()
+
     watcher = gevent.get_hub().loop.child(0, ref=False)
     watcher.start(record)
-    os.register_at_fork(after_in_child=lambda: watcher.active and watcher.stop())
+    os.register_at_fork(after_in_child=stop_unless_worker)
     if os.getpid() != 1:  # in a container without an init, nobody else would reap orphans
         gevent.signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # until the next such watcher is made
 

@@ -9,7 +9,6 @@ Rules:
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Iterable
 from functools import partial
 from pkgutil import resolve_name
@@ -44,9 +43,8 @@ class Registry:
         """Adapt each library to green threads once it is imported. Call right after monkey-patching."""
         if pool not in GREEN_POOLS:
             return
-        hub_thread = threading.get_native_id()
         for row in self._rows(Kind.GREEN):
-            patch_when_imported(row.module, partial(self._adapt, row.name, pool, hub_thread))
+            patch_when_imported(row.module, partial(self._adapt, row.name, pool))
 
     def observe_calls(self) -> None:
         """Install the hooks of each client once it is imported. Idempotent."""
@@ -87,10 +85,10 @@ class Registry:
     def _rows(self, kind: Kind) -> list[Integration]:
         return [row for row in INTEGRATIONS.values() if row.kind is kind and not self.is_off(row.name)]
 
-    def _adapt(self, name: str, pool: str, hub_thread: int) -> None:
+    def _adapt(self, name: str, pool: str) -> None:
         from greenworker.integrations.drivers.threads import DriverThreads  # lazy: other pools do not need it
 
-        self.install(name, DriverThreads(get_backend(pool), hub_thread))
+        self.install(name, DriverThreads(get_backend(pool)))
 
     def _decline(self, name: str, error: Exception) -> None:
         self.states[name] = DECLINED

@@ -26,7 +26,7 @@ from functools import partial
 from itertools import takewhile
 from pathlib import PurePath
 from types import NoneType, SimpleNamespace
-from typing import Any
+from typing import Any, ClassVar
 from uuid import UUID
 
 from greenworker.execution.middleware import Hook, Middleware
@@ -55,6 +55,8 @@ class StartContext(Middleware):
     """Restores in each task's slot what ``capture`` found. Disabled, and free, if it found nothing."""
 
     runs_in_child = True
+    # See ``survey_for_template``. The names of all modules are one string, so that reading them copies no pages.
+    _template: ClassVar[tuple[StartContext, str] | None] = None
 
     def __init__(self, *, keep: bool = False) -> None:
         """With ``keep``, only a slot's first task gets that state. The others get what the one before has left."""
@@ -71,6 +73,13 @@ class StartContext(Middleware):
     def uses_hook(self, hook: Hook) -> bool:
         return self._keep if hook is Middleware.after_run else super().uses_hook(hook)
 
+    @classmethod
+    def survey_for_template(cls) -> None:
+        """Survey the modules once for all workers that will be forked from this process."""
+        context = cls()
+        context.survey_modules(())
+        cls._template = context, "\n".join(sys.modules)
+
     def survey_modules(self, task_modules: Collection[str]) -> None:
         """Note which modules may have thread-locals, so that ``capture`` reads only those and any newer ones.
 
@@ -79,15 +88,20 @@ class StartContext(Middleware):
         """
         kinds = _local_classes()
         packages = {name.partition(".")[0] for name in task_modules}
-        for name, module in list(sys.modules.items()):
-            members = _attributes(module)
+        names = self._modules(packages)
+        self._last_surveyed = next(reversed(sys.modules))
+        for name in names:
+            members = _attributes(sys.modules.get(name))
             has_local = any(issubclass(type(value), kinds) for value in members.values())
             is_per_thread = name.partition(".")[0] in PER_THREAD_PACKAGES
             if not is_per_thread and (has_local or _is_projects(name, members, packages)):
                 self._surveyed.append(name)
-            self._last_surveyed = name
 
-    def _modules(self) -> list[str]:
+    def _modules(self, packages: Collection[str]) -> list[str]:
+        if self._template is not None and not self._last_surveyed:
+            template, all_names = self._template
+            own = [name for name in all_names.split("\n") if name.partition(".")[0] in packages]
+            return list(dict.fromkeys([*template._modules(()), *own]))
         # No Python code runs in this expression, so no other thread can import a module meanwhile.
         newer = list(takewhile(self._last_surveyed.__ne__, reversed(sys.modules)))
         return [*self._surveyed, *reversed(newer)]
@@ -135,7 +149,7 @@ class StartContext(Middleware):
                 yield f"context variable {variable.name}"
 
     def _capture_locals(self, packages: Collection[str]) -> Iterator[str]:
-        for name, local, is_own in _find_locals(self._modules(), packages):
+        for name, local, is_own in _find_locals(self._modules(packages), packages):
             for attribute, value in _local_values(local).items():
                 if not _is_plain(value):
                     # Libraries reconnect in each thread, and so does a subclass's __init__.

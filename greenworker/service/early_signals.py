@@ -37,6 +37,13 @@ def record_early_signals() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, DEFERRED_SIGNALS)
 
 
+def forget_early_signals() -> None:
+    """Forget the signals recorded so far. In a forked process, they were meant for another."""
+    for handler in map(signal.getsignal, DEFERRED_SIGNALS):
+        if isinstance(handler, EarlySignals):
+            handler.received.clear()
+
+
 def block_signals() -> None:
     """Block these signals across an exec, until the new program calls ``record_early_signals``."""
     signal.pthread_sigmask(signal.SIG_BLOCK, DEFERRED_SIGNALS)

@@ -36,6 +36,8 @@ from greenworker.settings.urls import broker_of
 logger = logging.getLogger(__name__)
 
 FAMILY_VARIABLE = "_GREENWORKER_FAMILY"  # environment variable: an id shared by all workers of one supervisor
+TEMPLATE_VARIABLE = "_GREENWORKER_TEMPLATE"  # environment variable: the socket for a template, if one is wanted
+TEMPLATE_MESSAGE_BYTES = 65_536
 REPORT_INTERVAL = 1.0  # seconds
 MIN_RELOAD_TIME = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
 START_INTERVAL = 0.1  # the report interval until the worker is ready, so that readiness is noticed quickly
@@ -83,7 +85,12 @@ class WorkerIdentity:
     @classmethod
     def from_environ(cls, environ: Mapping[str, str]) -> WorkerIdentity | None:
         """Return the identity that a supervisor assigned to this process, or None if it is unsupervised."""
-        return cls(*map(int, environ[WORKER_IDENTITY_VARIABLE].split())) if is_supervised(environ) else None
+        return cls.parse(environ[WORKER_IDENTITY_VARIABLE]) if is_supervised(environ) else None
+
+    @classmethod
+    def parse(cls, text: str) -> WorkerIdentity:
+        """Return the identity in the value of its environment variable."""
+        return cls(*map(int, text.split()))
 
     def environ(self) -> dict[str, str]:
         """Return the environment variables that pass this identity to the worker."""

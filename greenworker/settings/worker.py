@@ -137,6 +137,13 @@ class WorkerSettings:
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
     )
+    preload: bool | None = optional(
+        Boolean(),
+        "Import the project once and fork the worker processes, which then share its memory. If the import leaves a "
+        "connection or thread that cannot be forked, the log names it, and each process imports the project. Has no "
+        "effect with fewer than two processes, or with reload.",
+        default_note="yes for a Celery project, unless a pool other than prefork is named",
+    )
     max_tasks: int | None = optional(
         Integer(1, 1_000_000_000),
         "Replace a worker process after it has run this many tasks. Requires [worker] processes.",

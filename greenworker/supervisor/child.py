@@ -10,14 +10,13 @@ import math
 import os
 import signal
 import socket
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from greenworker.service.ipc import REPORT_INTERVAL, Report, WorkerIdentity
 
@@ -30,8 +29,19 @@ _REPORT_FIELDS = {field.name for field in fields(Report)}
 _TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
+
+class Process(Protocol):
+    """What the supervisor needs of ``subprocess.Popen``."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+
+    def send_signal(self, signum: int, /) -> None: ...
+
+
 # Starts a worker process, given extra environment variables and the file descriptors to inherit.
-Spawn = Callable[[Mapping[str, str], Sequence[int]], "subprocess.Popen[bytes]"]
+Spawn = Callable[[Mapping[str, str], Sequence[int]], Process]
 
 
 class Child:
@@ -59,6 +69,7 @@ class Child:
         self.metrics: Mapping[str, Any] = {}
         self.blocked: Mapping[str, Any] | None = None
         self.stopping = self.suspected = False
+        self.has_consumed = False  # it has been ready at least once
         self.retired_at = math.inf
         self._on_metrics = on_metrics
         self._pending: dict[int, Future[Any]] = {}  # by request id
@@ -68,9 +79,12 @@ class Child:
         self.socket, child_socket = socket.socketpair()
         self.socket.setblocking(False)
         with child_socket:
-            self._process = spawn(
-                {**environ, **WorkerIdentity(index, count, child_socket.fileno()).environ()}, (child_socket.fileno(),)
-            )
+            identity = WorkerIdentity(index, count, child_socket.fileno())
+            try:
+                self._process = spawn({**environ, **identity.environ()}, (identity.descriptor,))
+            except OSError:
+                self.socket.close()
+                raise
         self.pid = self._process.pid
         self.started_at = self.busy_at = self.reported_at = time.monotonic()
         self._cpu_time = 0.0  # CPU time at the last sample
@@ -113,6 +127,7 @@ class Child:
         else:
             known = {name: value for name, value in message.items() if name in _REPORT_FIELDS}
             self.report, self.blocked = Report(**known), None
+            self.has_consumed |= self.report.ready
             self.busy_at = self.reported_at = time.monotonic()
 
     def ask(self, command: str, /, **arguments: Any) -> Future[Any]:

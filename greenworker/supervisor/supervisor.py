@@ -39,6 +39,7 @@ from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPLACED, 
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.supervisor.child import Child, Spawn
+from greenworker.supervisor.template import Template, TemplateError
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +74,8 @@ class Supervisor:
     """The supervisor's loop and state.
 
     ``spawn`` starts a worker process. ``read_settings`` reloads the settings, or raises SettingsError.
-    ``later_environ`` is added to the environment of every worker except the very first.
+    ``later_environ`` is added to the environment of every worker except the very first. ``can_preload`` says that
+    the processes of ``spawn`` answer a request for a template.
     """
 
     settings: Settings
@@ -83,11 +85,13 @@ class Supervisor:
     later_environ: dict[str, str]
     service: SystemdNotifier
     on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None  # see Child
+    can_preload: bool = False
     last_report: Report = field(default_factory=Report)  # this and the next two may be read by any thread
     last_iteration_at: float = 0.0
     exits: int = 0  # worker processes that have exited
     _reload_requested: bool = False
     _single_worker: bool = field(init=False)
+    _template: Template = field(init=False)
     _family: str = field(default_factory=lambda: uuid4().hex)
     _records: list[WorkerRecord] = field(init=False)
     _children: list[Child] = field(default_factory=list)  # all that have not exited yet
@@ -112,10 +116,12 @@ class Supervisor:
         # replaced if it dies. A reload does not change this mode.
         self._single_worker = self.settings.worker.processes is None
         self._records = [WorkerRecord() for _ in range(self._count)]
+        self._template = Template(self.spawn)
 
     def run(self) -> int:
         """Run until shutdown, and return the exit code."""
         self._stop_on_hangup = on_terminal()  # check now: the terminal may be gone later
+        self._renew_template()
         with _signals() as signal_fd:
             while self._children or not self._stopping:
                 self.run_once(signal_fd)
@@ -130,21 +136,31 @@ class Supervisor:
             self._reload_requested = False
             self._reload()
         readers: list[Any] = [signal_fd, *(child.socket for child in self._children)]
+        if self._template.socket is not None:
+            readers.append(self._template.socket)
         if signal_fd in select.select(readers, [], [], POLL_INTERVAL)[0]:
             for signum in os.read(signal_fd, 64):
                 self.handle_signal(signal.Signals(signum))
+        self._template.read()
         for child in tuple(self._children):
             was_ready = child.report.ready
+            was_reloading = child.report.reloading
             child.read()
+            if child.report.reloading and not was_reloading:  # its replacement must not go back to older code
+                self._template.discard()
             if self._paused and child.report.ready and not was_ready:
                 child.send_signal(signal.SIGTSTP)
             if child.exit_code is not None:
                 self._on_exit(child, child.exit_code)
-        if os.getpid() == 1:
+        if os.getpid() == 1 or self._template.adopts_orphans:
             self._reap_orphans()
 
+    def _renew_template(self) -> None:
+        if self.can_preload and not self._single_worker:
+            self._template.configure(self.settings)
+
     def _reap_orphans(self) -> None:
-        """Reap the processes that tasks have left behind. In a container without an init, we become their parent."""
+        """Reap the processes that tasks have left behind. We adopt them as a container's init, or to preload."""
         with contextlib.suppress(ChildProcessError):  # there are no children
             while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if any(child.pid == exited.si_pid for child in self._children):
@@ -220,6 +236,7 @@ class Supervisor:
 
     def _stop(self, signum: signal.Signals) -> None:
         self._stopping = True
+        self._template.discard()
         self._stopping_since = self._stopping_since or time.monotonic()
         self._signal_all(signum)
 
@@ -237,6 +254,7 @@ class Supervisor:
             self._signal_all(signal.SIGHUP)
             return
         logger.warning("Reloading: replacing the workers one at a time")
+        self._renew_template()
         self._records += [WorkerRecord() for _ in range(self._count - len(self._records))]
         self._recycle_queue = deque(index for index, record in enumerate(self._records) if record.child is not None)
         self._outdated = tuple(self._children)
@@ -249,6 +267,8 @@ class Supervisor:
         for other in self._children:
             with contextlib.suppress(OSError):  # it has exited too, or is hung; each new worker checks at start-up
                 other.ask(WORKER_EXITED)
+        if not child.has_consumed:  # the template may be at fault
+            self._template.discard()
         self.exits += 1
         self._started_by_exited += child.report.started
         record = self._records[child.index] if child.index < len(self._records) else WorkerRecord()
@@ -317,6 +337,7 @@ class Supervisor:
             self._recycle_queue
             and self._ready
             and not any(record.successor for record in self._records)
+            and not self._template.is_loading
             and self._may_recycle()
         ):
             self._recycle(self._recycle_queue.popleft())
@@ -337,6 +358,8 @@ class Supervisor:
         return False
 
     def _start(self, index: int, record: WorkerRecord) -> Child | None:
+        if self._template.is_loading:
+            return None
         older = [child for child in self._children if child.index == index]
         number = next(number for number in itertools.count() if all(child.number != number for child in older))
         try:
@@ -344,7 +367,11 @@ class Supervisor:
             if older:
                 environ = environ | handover_environ(number, (child.pid for child in older), older[-1].report.name)
             count = 0 if self._single_worker else self._count
-            child = Child(index, count, self.spawn, {FAMILY_VARIABLE: self._family, **environ}, self.on_metrics)
+            environ = {FAMILY_VARIABLE: self._family, **environ}
+            child = Child(index, count, self._template.start_worker, environ, self.on_metrics)
+        except TemplateError as exc:
+            logger.warning("%s; the next worker imports the project", exc)
+            return self._start(index, record)
         except OSError as exc:
             record.failures += 1
             record.start_at = time.monotonic() + MAX_RESTART_DELAY

@@ -43,6 +43,7 @@ from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
 from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.forking import close_django_connections
 from greenworker.integrations.registry import registry
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
@@ -79,11 +80,7 @@ def make_fork_server(worker: WorkController, close: Iterable[int], serve: Callab
 
 
 def _before_fork() -> None:
-    if uses_django():  # all children would share the connections
-        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
-            connection.close()
-            if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
-                connection.close_pool()
+    close_django_connections()  # all children would share them
     freeze_and_trim_memory()  # or each process would keep a copy of what only the imports needed
 
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 import signal
+from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgpack
+import psutil
 import pytest
 from celery import Celery
 
@@ -37,8 +39,18 @@ AGENTS = (
 TIMEOUT = 90.0
 AT_ONCE = 2  # which a worker on two cores starts without having earned more
 MODES = {"gevent": ["-P", "gevent"], "eventlet": ["-P", "eventlet"], "children": ["--isolation", "process"]}
+FORKED = ["--processes", "2", "-c", "4"]
+MODES |= {"forked": FORKED, "forked eventlet": [*FORKED, "-P", "eventlet", "--worker-preload"]}
 RUNS = {"proj.fetch": 1, "proj.meet": AT_ONCE + 1, "proj.send": 1, "proj.endless": 1}
 NEW_RELIC_LOOKUPS = ("aws", "azure", "azureappservice", "azurefunction", "docker", "gcp", "kubernetes", "pcf")
+
+
+def leave_only_forks(worker: Worker) -> None:
+    """Have the process that has imported the project replaced."""
+    worker.wait_for_line("all 2 worker processes are ready", TIMEOUT)
+    assert "Preloaded" in worker.output
+    min(psutil.Process(worker.pid).children(), key=psutil.Process.create_time).terminate()
+    worker.wait_for_line(r"@\S+ ready$", TIMEOUT, count=3)
 
 
 @dataclass
@@ -49,6 +61,7 @@ class Project:
     certificates: Certificates
     http: Sink
     https: Sink
+    nodes: int = 1
 
     @contextmanager
     def worker(self, agent: Sequence[str], environ: Mapping[str, str], *arguments: str) -> Iterator[Worker]:
@@ -71,6 +84,9 @@ class Project:
             launcher=[str(agents / "bin" / agent[0]), *agent[1:]] if agent else (),
             start_timeout=TIMEOUT,
         ) as worker:
+            if list(arguments[: len(FORKED)]) == FORKED:
+                self.nodes = 2
+                leave_only_forks(worker)
             yield worker
             assert worker.stop(timeout=TIMEOUT) == 0
             for complaint in (
@@ -86,7 +102,8 @@ class Project:
         """Run the tasks in RUNS."""
         with Celery("client", broker=self.broker, backend=self.backend, set_as_current=False) as client:
             assert client.send_task("proj.fetch", [f"https://127.0.0.1:{self.https.server_port}"]).get(TIMEOUT) == 200
-            (services,) = client.control.broadcast("services", reply=True, limit=1, timeout=TIMEOUT)[0].values()
+            replies = client.control.broadcast("services", reply=True, limit=self.nodes, timeout=TIMEOUT)
+            services = ChainMap(*(each for reply in replies for each in reply.values()))
             observed = services[f"127.0.0.1:{self.https.server_port}"]
             assert (observed["tasks"], observed["running"], observed["refusals"]) == (["proj.fetch"], 0, 0)
             results = [client.send_task("proj.meet", [AT_ONCE]) for _ in range(AT_ONCE)]
@@ -150,6 +167,8 @@ def check_opentelemetry_spans(project: Project) -> None:
         ("redis", ["-P", "eventlet"], False),
         ("redis", MODES["children"], False),
         ("redis", ["--processes", "1"], False),
+        ("redis", MODES["forked"], False),
+        ("rabbitmq", MODES["forked eventlet"], False),
     ],
 )
 def test_opentelemetry(

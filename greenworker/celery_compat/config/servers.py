@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from celery.app import backends
+
 from greenworker.app.services import connection_options, driver_for
 from greenworker.broker.connection import KOMBU_PREFIX, with_url_parameters
 from greenworker.broker.drivers import driver_class_for
@@ -89,6 +91,12 @@ def with_broker(settings: Settings, celery: Any) -> Settings:
     url = tuple(_with_driver(url, celery) for url in urls)
     broker = replace(broker, url=url, **_layout(settings, celery))
     return replace(settings, broker=broker, worker=worker, make_kombu=partial(_make_kombu, celery))
+
+
+def import_clients(settings: Settings, celery: Any) -> str:
+    """Import the project's kombu transport and result backend without connecting, and return the broker's URL."""
+    backends.by_url(celery.backend_cls or celery.conf.result_backend, celery.loader)
+    return with_broker(settings, celery).broker.url[0]
 
 
 def _make_kombu(celery: Any, url: str, **options: Any) -> Any:

@@ -290,6 +290,11 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     return merged.result()
 
 
+def is_for_prefork(settings: Settings, celery: Any) -> bool:
+    """Return whether Celery would use its prefork pool, before the project's settings are merged."""
+    return _celery_pool(_Merged(settings), conf.explicit_settings(celery)) == PREFORK
+
+
 def _celery_pool(merged: _Merged, project: Any) -> str:
     """Return the name of the pool that Celery would use."""
     if not merged.is_unset("worker", "pool"):

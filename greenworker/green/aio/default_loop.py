@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,6 +22,7 @@ from greenlet import getcurrent
 
 from greenworker.base.current import CurrentRun, current_run
 from greenworker.green.aio.runners import BoundCoroutine, SharedLoop, StepRunner
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.task_runs import at_run_end, run_of_slot
 
 
@@ -155,13 +155,12 @@ def patch_get_event_loop() -> None:
     original_get = policy_class.get_event_loop
     original_set = policy_class.set_event_loop
     creates_loops = sys.version_info < (3, 14)
-    pid = os.getpid()
     main_loop: Any = None
 
     def set_event_loop(policy: Any, loop: Any) -> None:
         nonlocal main_loop
         original_set(policy, loop)
-        is_main_thread = getcurrent().parent is None and _thread.get_native_id() == pid
+        is_main_thread = getcurrent().parent is None and _thread.get_native_id() == HUB_PROCESS.pid
         if is_main_thread:
             main_loop = loop
 
@@ -169,8 +168,9 @@ def patch_get_event_loop() -> None:
         nonlocal main_loop
         if policy._local._loop is not None:
             return policy._local._loop
+        is_in_task = run_of_slot() is not None and _thread.get_native_id() == HUB_PROCESS.pid
         # nest_asyncio replaces the methods of a loop's class.
-        if run_of_slot() is not None and _thread.get_native_id() == pid and "nest_asyncio" not in sys.modules:
+        if is_in_task and "nest_asyncio" not in sys.modules:
             # Python 3.14 would raise. Each task would then set a new loop, where under prefork only the first does.
             is_new = main_loop is None or main_loop.is_closed()
             if is_new:

@@ -41,6 +41,7 @@ from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.aio.polling import patch_polling
 from greenworker.green.aio.turns import Turns
 from greenworker.green.base import Backend
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
 from greenworker.green.task_runs import run_of_slot
@@ -370,13 +371,15 @@ class NativeExecutor:
         self._backend = backend
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._thread_context: Callable[[], AbstractContextManager[None]] | None = None  # set on first use
+        self._pid = HUB_PROCESS.pid  # the worker whose hub that context uses
         self._lock = backend.original("_thread", "allocate_lock")()  # guards the next two
         self._calls: deque[Callable[[], None]] = deque()
         self._count = 0
 
     def run(self, loop: Any, function: Callable[[], Any]) -> asyncio.Future[Any]:
         """Call ``function`` in a thread, and return a future of ``loop`` for its result or exception."""
-        if self._thread_context is None:
+        if self._thread_context is None or self._pid != HUB_PROCESS.pid:
+            self._pid = HUB_PROCESS.pid
             self._thread_context = self._backend.share_with_threads(HubCalls(self._backend).share)
         future: asyncio.Future[Any] = loop.create_future()
         call = partial(self._work, loop, future, function)

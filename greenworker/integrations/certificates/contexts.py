@@ -65,7 +65,7 @@ class LazyRoots:
     """The replacements for the methods of ``SSLContext``, and the directories of this process."""
 
     def __init__(self, backend: Backend) -> None:
-        self._threads = DriverThreads(backend, threading.get_native_id())
+        self._threads = DriverThreads(backend)
         self._parsing = threading.Semaphore(PARSING_THREADS)
         self._seen: deque[int] = deque(maxlen=MAX_BUNDLES)  # the hashes of recent bundles
         self._bundles: list[tuple[bytes, Directory | None]] = []  # None if it cannot have one

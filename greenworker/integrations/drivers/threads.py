@@ -24,6 +24,7 @@ from greenlet import getcurrent
 
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend, HubCaller
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.integrations.drivers.transactions import TransactionOwner
 
 logger = logging.getLogger("greenworker.green.libraries.threads")  # the released name
@@ -33,16 +34,22 @@ CANCEL_TIMEOUT = 2.0  # seconds for each step of ending an interrupted call
 
 
 class DriverThreads:
-    """The threads of one driver. ``hub_thread`` is the native id of the thread that runs the tasks."""
+    """The threads of one driver."""
 
-    def __init__(self, backend: Backend, hub_thread: int) -> None:
+    def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        self._hub_thread = hub_thread
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._native_queue = backend.original("_queue", "SimpleQueue")
         self._empty = backend.original("_queue", "Empty")
         self.native_lock = backend.original("_thread", "allocate_lock")
         self._idle: list[Any] = []  # the inbox of each idle thread; whoever removes one decides what the thread does
+        os.register_at_fork(after_in_child=self._forget_threads)
+
+    def _forget_threads(self) -> None:
+        if os.getpid() == HUB_PROCESS.pid:
+            self._idle.clear()
+            vars(self).pop("hub_calls", None)
+            vars(self).pop("_caller", None)
 
     @cached_property
     def hub_calls(self) -> HubCalls:
@@ -54,7 +61,7 @@ class DriverThreads:
 
     def can_wait(self) -> bool:
         """Return whether the caller can wait in the hub. Not in other threads, forked processes or the hub itself."""
-        return threading.get_native_id() == self._hub_thread and getcurrent() is not self.backend.hub()
+        return threading.get_native_id() == HUB_PROCESS.pid and getcurrent() is not self.backend.hub()
 
     def start(self, function: Callable[[], Any]) -> ThreadCall:
         """Start ``function`` in a thread, with the caller's contextvars."""

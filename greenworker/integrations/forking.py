@@ -1,0 +1,59 @@
+"""Prepares libraries for a fork of the worker, and resets them in the new process."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from greenworker.integrations.django.release import uses_django
+
+
+def close_django_connections() -> None:
+    """Close this thread's database connections, and Django's pools. They reopen on demand."""
+    if uses_django():
+        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+            connection.close()
+            if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
+                connection.close_pool()
+
+
+def _close_sqlalchemy(pool: Any) -> None:
+    is_async = isinstance(pool, getattr(sys.modules["sqlalchemy.pool"], "AsyncAdaptedQueuePool", ()))
+    if pool.checkedin() and not pool.checkedout() and not is_async:
+        pool.dispose()
+
+
+def _close_redis(pool: Any) -> None:
+    try:
+        pool.disconnect(inuse_connections=False)
+    except TypeError:  # older versions of BlockingConnectionPool; their connections reopen all the same
+        pool.disconnect()
+
+
+# The module and class of each pool, and how to close its idle connections
+POOLS: tuple[tuple[str, str, Callable[[Any], None]], ...] = (
+    ("sqlalchemy.pool", "QueuePool", _close_sqlalchemy),
+    ("redis", "ConnectionPool", _close_redis),
+    ("urllib3", "PoolManager", lambda manager: manager.clear()),  # requests and boto3
+)
+
+
+def close_idle_connections() -> None:
+    """Close the connections that the project's import has opened, where their library reopens them on demand."""
+    close_django_connections()
+    for module, name, close in POOLS:
+        if pool_class := getattr(sys.modules.get(module), name, None):
+            for each in gc.get_objects():
+                if pool_class in type(each).__mro__:  # isinstance would evaluate lazy proxies
+                    close(each)
+
+
+def reset_libraries() -> None:
+    """Renew what libraries do not renew by themselves in a forked worker."""
+    # Celery, kombu and projects reset their connection pools in these hooks, which prefork's children run too.
+    if run_hooks := getattr(sys.modules.get("multiprocessing.util"), "_run_after_forkers", None):
+        run_hooks()
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()

@@ -1,0 +1,256 @@
+"""Worker processes that are forked from one import of the project."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import psutil
+import pytest
+from celery.utils.nodenames import worker_direct
+
+from tests.conftest import skip_or_fail
+from tests.support.celery_compat.celery_versions import install
+from tests.support.polling import wait_until
+from tests.support.programs import PROGRAMS, load_program
+from tests.support.scene import OpenScene, Scene, node
+from tests.support.servers.agent_sink import open_sink
+from tests.support.servers.postgres import Postgres, missing
+from tests.support.tiers import quick_only
+from tests.support.worker import REPOSITORY, Worker
+
+TIMEOUT = 60.0
+NODES = ("worker", "worker-2", "worker-3")  # the first imports, and the others are forks
+NODE_READY = r"@\S+ ready$"
+MODES = {
+    "default": (),
+    "children": ("--isolation", "process"),
+    "eventlet": ("-P", "eventlet", "--worker-preload"),
+    "threads": ("-P", "threads", "--worker-preload"),
+}
+
+
+class Project:
+    """The program ``preload/project``, on three processes."""
+
+    def __init__(self, scene: Scene) -> None:
+        self.scene = scene
+        (scene.folder / "proj.py").write_text(load_program("preload/project"))
+        self.write_extra("use = lambda: 'old'")
+
+    def write_extra(self, source: str) -> None:
+        (self.scene.folder / "extra.py").write_text(source)
+
+    @contextmanager
+    def worker(self, *arguments: str, **environ: str) -> Iterator[Worker]:
+        environ |= {"BROKER": self.scene.url, "BACKEND": self.scene.results_url, "no_proxy": "*"}
+        arguments = ("--processes", "3", "-c", "6", *arguments)
+        with self.scene.worker(app="proj", arguments=arguments, environ=environ) as worker:
+            worker.wait_for_line("all 3 worker processes are ready", TIMEOUT)
+            yield worker
+
+    def send(self, task: str, name: str) -> Any:
+        return self.scene.celery.send_task(f"proj.{task}", queue=worker_direct(node(name)))
+
+    def run_on_each(self, task: str) -> list[Any]:
+        return [self.send(task, name).get(TIMEOUT) for name in NODES]
+
+    def pid_of(self, name: str) -> int:
+        return self.send("describe", name).get(TIMEOUT)["pid"]
+
+    def pids(self, event: str) -> list[int]:
+        lines = map(str.split, (self.scene.folder / "events").read_text().splitlines())
+        return sorted(int(pid) for pid, noted in lines if noted == event)
+
+
+@pytest.fixture
+def project(open_scene: OpenScene) -> Project:
+    return Project(open_scene("redis", results="redis"))
+
+
+def template_of(worker: Worker, count: int = 1) -> int:
+    return int(re.findall(r"template process (\d+)", worker.wait_for_line("Preloaded", TIMEOUT, count=count))[0])
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+@pytest.mark.parametrize("mode", quick_only(MODES, "default"))
+def test_processes_share_the_import_and_nothing_else(project: Project, mode: str) -> None:
+    with project.worker(*MODES[mode], "--logfile", "%n%I.log") as worker:
+        described = project.run_on_each("describe")
+        family = psutil.Process(worker.pid).children(recursive=True)
+        assert worker.stop() == 0
+    assert len(project.pids("import")) == 1
+    for key in described[0]:
+        assert len({each[key] for each in described}) == 3, key
+    workers = project.pids("celeryd_init")
+    assert len(set(workers)) == 3
+    for event in "worker_init", "worker_ready", "worker_shutdown":
+        assert project.pids(event) == workers
+    assert project.pids("worker_process_init") == sorted(each["pid"] for each in described)
+    for name in NODES:
+        assert (project.scene.folder / f"{name}.log").read_text().count("all running tasks finished") == 1
+    wait_until(lambda: not any(is_running(each.pid) for each in family))
+
+
+def test_killed_fork_is_replaced_without_an_import_and_its_task_is_reported(project: Project) -> None:
+    with project.worker() as worker:
+        held = project.send("hold", "worker-2")
+        wait_until(lambda: project.pids("hold"), TIMEOUT)
+        assert project.send("is_held", "worker-2").get(TIMEOUT), "file locks are per task in a fork too"
+        (pid,) = project.pids("hold")
+        os.kill(pid, signal.SIGKILL)
+        worker.wait_for_line(rf"worker process {pid} exited \(by SIGKILL\)")
+        assert "WorkerLost" in repr(held.get(TIMEOUT, propagate=False))
+        assert project.pid_of("worker-2") != pid
+        assert len(project.pids("import")) == 1
+
+
+@pytest.mark.parametrize("signum", quick_only([signal.SIGKILL, signal.SIGSTOP], signal.SIGKILL))
+def test_lost_template_costs_no_task_and_is_replaced(project: Project, signum: signal.Signals) -> None:
+    with project.worker() as worker:
+        held = project.send("hold", "worker-2")
+        wait_until(lambda: project.pids("hold"), TIMEOUT)
+        os.kill(template_of(worker), signum)
+        os.kill(project.pid_of("worker-3"), signal.SIGKILL)
+        assert is_running(template_of(worker, 2))
+        assert not psutil.pid_exists(template_of(worker))
+        (project.scene.folder / "release").touch()
+        assert [held.get(TIMEOUT)] == project.pids("hold")
+        assert project.run_on_each("use") == ["old"] * 3
+
+
+@pytest.mark.full
+def test_nothing_outlives_a_killed_supervisor(project: Project) -> None:
+    with project.worker() as worker:
+        family = [each.pid for each in psutil.Process(worker.pid).children(recursive=True)]
+        assert template_of(worker) in family
+        worker.send(signal.SIGKILL)
+        wait_until(lambda: not any(map(is_running, family)), TIMEOUT)
+
+
+def test_reload_imports_new_code_once_and_survives_broken_code(project: Project) -> None:
+    with project.worker() as worker:
+        old = project.pids("worker_init")
+        project.write_extra("1 / 0")
+        worker.send(signal.SIGHUP)
+        worker.wait_for_line("keeping the old workers", TIMEOUT)
+        assert project.run_on_each("use") == ["old"] * 3
+        project.write_extra("use = lambda: 'newer'")
+        worker.send(signal.SIGHUP)
+        wait_until(lambda: not any(map(is_running, old)), TIMEOUT)
+        assert project.run_on_each("use") == ["newer"] * 3
+        assert len(project.pids("import")) == 3
+        assert not psutil.pid_exists(template_of(worker))
+
+
+@pytest.mark.full
+def test_process_that_has_restarted_itself_is_not_replaced_with_older_code(project: Project) -> None:
+    with project.worker() as worker:
+        project.write_extra("use = lambda: 'newer'")
+        pid = project.pid_of("worker-2")
+        os.kill(pid, signal.SIGHUP)
+        worker.wait_for_line(NODE_READY, TIMEOUT, count=4)
+        os.kill(pid, signal.SIGKILL)
+        worker.wait_for_line(NODE_READY, TIMEOUT, count=5)
+        assert project.run_on_each("use") == ["old", "newer", "old"]
+
+
+@pytest.mark.full
+def test_recycled_processes_are_forks_with_the_same_names(project: Project) -> None:
+    with project.worker("--worker-max-tasks", "1"):
+        old = [project.pid_of(name) for name in NODES]
+        wait_until(lambda: not any(map(is_running, old)), TIMEOUT)
+        assert project.run_on_each("use") == ["old"] * 3
+        assert len(project.pids("import")) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("arguments", "extra"),
+    [
+        (["--worker-preload=no"], ""),
+        (["-P", "gevent"], ""),
+        ([], "from proj import app; app.conf.worker_pool = 'threads'"),
+    ],
+)
+def test_each_process_imports_a_project_that_is_not_for_forking(
+    project: Project, arguments: list[str], extra: str
+) -> None:
+    project.write_extra(extra)
+    with project.worker(*arguments) as worker:
+        assert len(project.pids("import")) == 3
+        assert "Not preloading" not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("preload", [False, True])
+def test_own_app_is_preloaded_only_on_request(open_scene: OpenScene, preload: bool) -> None:
+    scene = open_scene("sqlite", results=True, worker={"processes": 2})
+    with scene.worker(arguments=["--worker-preload"] if preload else []) as worker:
+        worker.wait_for_line("all 2 worker processes are ready", TIMEOUT)
+        assert [scene.outcome(each) for each in scene.send("add", 1, 2, count=50)] == [3] * 50
+        assert ("Preloaded" in worker.output) == preload
+
+
+@pytest.mark.parametrize("mode", quick_only(["default", "eventlet", "threads"], "default"))
+def test_what_cannot_be_forked_is_named_and_keeps_working(project: Project, mode: str) -> None:
+    project.write_extra(load_program("preload/hazards"))
+    with project.worker(*MODES[mode]) as worker:
+        assert project.run_on_each("use") == [True] * 3
+        assert len(project.pids("import")) == 3
+        (warning,) = re.findall("Not preloading.*", worker.output)
+    for hazard in (
+        "a thread in extra.refresh",
+        "a socket on 127.0.0.1:",
+        "a connection to 127.0.0.1:",
+        "asyncio loop",
+        "cache.db",
+        "the temporary directory",
+        "the subprocess",
+    ):
+        assert hazard in warning
+
+
+@pytest.mark.parametrize("mode", quick_only(MODES, "default"))
+def test_libraries_that_connect_at_import_reconnect(
+    request: pytest.FixtureRequest, project: Project, mode: str
+) -> None:
+    skip_or_fail(request, missing())
+    project.write_extra(load_program("preload/connections"))
+    with Postgres(30) as server, open_sink() as sentry:
+        dsn = f"http://key@127.0.0.1:{sentry.server_port}/1"
+        with project.worker(*MODES[mode], DATABASE=server.url("postgresql+psycopg2"), SENTRY=dsn):
+            assert len(project.pids("import")) == 1
+            results = project.run_on_each("use")
+        assert len({value for result in results for value in result}) == 12
+        for event, *_ in results:
+            assert sum(event.encode() in body for body in sentry.bodies("/envelope")) == 1
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("mode", ["default", "eventlet"])
+@pytest.mark.parametrize(("at_import", "imports"), [("", 1), ("yes", 3)])
+def test_grpcio_and_numpy(project: Project, mode: str, at_import: str, imports: int) -> None:
+    project.write_extra(load_program("preload/with_grpcio"))
+    libraries = [install(name, [name], 250.0) for name in ("grpcio", "numpy")]
+    environ = {"PYTHONPATH": os.pathsep.join(map(str, [*libraries, REPOSITORY])), "AT_IMPORT": at_import}
+    command = [sys.executable, PROGRAMS / "libraries/grpc_server.py", "1"]
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ) as server,
+        project.worker(*MODES[mode], SERVER=f"127.0.0.1:{int(server.stdout.readline())}", **environ),
+    ):
+        assert len(set(project.run_on_each("use"))) == 3
+        assert len(project.pids("import")) == imports
