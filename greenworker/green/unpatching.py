@@ -81,6 +81,12 @@ def recording(modules: Iterable[ModuleType]) -> Iterator[None]:
             _State.patches.append(Patch(owner, name, native, green, members))
 
 
+def patch_attribute(owner: Any, name: str, function: Callable[..., Any]) -> None:
+    """Replace a function or method outside ``recording``, and record that."""
+    _State.patches.append(Patch(owner, name, vars(owner).get(name, MISSING), function, frozenset()))
+    setattr(owner, name, function)
+
+
 def on_undo(callback: Callable[[], object]) -> None:
     """Have ``undo`` call ``callback``, once it has restored the modules."""
     _State.callbacks.append(callback)

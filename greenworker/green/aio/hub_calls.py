@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from greenworker.green.base import Backend, SlotHandle
+from greenworker.green.unpatching import patch_attribute
 
 POLL_INTERVAL = 1.0  # seconds between checks that the hub is still serving calls
 
@@ -67,7 +68,7 @@ class HubCalls:
     def share(self, owner: Any, *names: str) -> None:
         """Patch the named functions or methods of ``owner`` so that they always run in the hub."""
         for name in names:
-            setattr(owner, name, self._forward_to_hub(getattr(owner, name)))
+            patch_attribute(owner, name, self._forward_to_hub(getattr(owner, name)))
 
     def _forward_to_hub(self, original: Callable[..., Any]) -> Callable[..., Any]:
         thread_ident, hub_thread, call = self._thread_ident, self._hub_thread, self.call
