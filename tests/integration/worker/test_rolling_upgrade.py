@@ -1,4 +1,4 @@
-"""A worker of the previous release hands over to this version, with every kind of waiting task on the broker."""
+"""A worker of the previous release hands over to this version, with its waiting tasks and all that it has stored."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from collections import Counter
 
 import pytest
 
-import greenworker
+from benchmarks.services import Service
 from greenworker.app.remote.survey import survey
+from greenworker.base.resources import cpu_count
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.repository.released import RELEASES, released
-from tests.support.scene import BROKERS, OpenScene, Scene
-from tests.support.worker import REPOSITORY, run
+from tests.support.scene import BROKERS, OpenScene, Scene, node
+from tests.support.worker import REPOSITORY, Worker, run
+
+pytestmark = pytest.mark.full
 
 DELAY = 60.0  # seconds; time enough for the upgrade
 SECTIONS = {
@@ -24,6 +27,17 @@ SECTIONS = {
     "limit shop.limited*": {"shared": "yes", "max_running": "1 per argument account", "running_scope": "cluster"},
     "limit shop.metered*": {"shared": "yes", "rate_limit": "1/s per argument account", "rate_scope": "cluster"},
 }
+
+
+def start(scene: Scene, version: str, kind: str, **sections: object) -> Worker:
+    """Start the "old" or the "new" version, for a project of the kind "celery" or "own"."""
+    (scene.folder / "shop.py").write_text(load_program("rolling_upgrade/shop"))
+    environ = {"KIND": kind, "BROKER": scene.url, "BACKEND": scene.results_url}
+    if version == "old":
+        folders = (released(RELEASES[-1], scene.folder), scene.folder, REPOSITORY)
+        environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
+    [worker] = scene.start(version, environ=environ, **sections)
+    return worker
 
 
 def send(scene: Scene, task: str, count: int, *args: object, **options: object) -> list[str]:
@@ -47,21 +61,16 @@ def starts(scene: Scene, ids: list[str]) -> list[dict]:
     return [line for line in scene.notes(*ids) if line["event"] == "start"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("broker", BROKERS)
 @pytest.mark.parametrize("kind", ["celery", "own"])
 def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
     kind: str, broker: str, open_scene: OpenScene
 ) -> None:
     scene = open_scene(broker, app="shop:app", results="redis", **SECTIONS)
-    (scene.folder / "shop.py").write_text(load_program("rolling_upgrade/shop"))
-    environ = {"KIND": kind, "BROKER": scene.url, "BACKEND": scene.results_url}
-    previous = RELEASES[-1]
-    path = os.pathsep.join(map(str, (released(previous, scene.folder), scene.folder, REPOSITORY)))
 
     # The old worker keeps one delayed task in its memory, and leaves tasks of each kind on the broker.
-    [old] = scene.start("old", environ={**environ, "PYTHONPATH": path}, worker={"deferred_limit": 1})
-    assert f"greenworker {previous}" in old.output
+    old = start(scene, "old", kind, worker={"deferred_limit": 1})
+    assert f"greenworker {RELEASES[-1]}" in old.output
     command(scene, "control", "pause_task", "shop.paused*")
     due_at = time.time() + DELAY
     delayed = scene.fill("shop.plain", count=5, countdown=DELAY) + scene.fill("shop.plain.child", countdown=DELAY)
@@ -75,7 +84,7 @@ def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
     wait_until(lambda: survey(scene.client, nodes=False).side_queues, what="the side queues")
 
     # Both run for a while, and then the old one stops.
-    [new] = scene.start("new", environ=environ)
+    new = start(scene, "new", kind)
     plain = send(scene, "plain", 20)
     paused += send(scene, "paused", 5)
     wait_until(lambda: len(starts(scene, plain)) == len(plain), what="the tasks for both workers")
@@ -95,11 +104,80 @@ def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
         wait_until(lambda result=result: result.state == "SUCCESS", what=f"the result of {task_id}")
     assert new.stop() == 0
     assert Counter(line["id"] for line in starts(scene, everything)) == Counter(everything)
-    assert {line["version"] for line in starts(scene, delayed + paused + failed)} == {greenworker.__version__}
-    assert {line["version"] for line in starts(scene, limited)} == {previous, greenworker.__version__}
+    assert {line["version"] for line in starts(scene, delayed + paused + failed)} == {"new"}
+    assert {line["version"] for line in starts(scene, limited)} == {"old", "new"}
     assert min(line["at"] for line in starts(scene, delayed)) >= due_at
     assert max(itertools.accumulate(1 if each == "start" else -1 for each in scene.events(*limited))) == 1
     times = [line["at"] for line in starts(scene, metered)]
     assert max(times) - min(times) >= len(metered) - 3  # the first start may be late, after a child's start-up
     assert (scene.waiting(), scene.parked(), failed_ids(scene)) == (0, 0, set())
     assert "Traceback" not in new.output
+
+
+@pytest.mark.parametrize("broker", BROKERS)
+def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broker: str, open_scene: OpenScene) -> None:
+    scene = open_scene(broker, app="shop:app", results=True if broker == "sqlite" else "redis", **SECTIONS)
+    old = start(scene, "old", "own")
+    imports = send(scene, "import_pages", 1)
+
+    def wait_for_pages(version: str) -> None:
+        def has_pages(task_id: str) -> bool:
+            return [line["version"] for line in scene.notes(task_id)[-3:]] == [version] * 3
+
+        wait_until(lambda: all(map(has_pages, imports)), 60.0, f"pages from the {version} worker")
+
+    wait_for_pages("old")
+    new = start(scene, "new", "own")
+    assert old.stop() == 0
+    wait_for_pages("new")
+    start(scene, "old", "own")
+    assert new.stop() == 0
+    wait_for_pages("old")
+    (scene.folder / "enough").touch()
+    for task_id in imports:
+        pages = scene.outcome(task_id)
+        assert [line["page"] for line in scene.notes(task_id)] == list(range(pages))
+
+
+def test_learned_limits_and_isolation_survive_an_upgrade_and_a_rollback(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", app="shop:app", results="redis")
+
+    def limit_of(version: str, host: str) -> int | None:
+        return scene.client.control.inspect(node(version), 20.0).services()[host]["limit"]
+
+    with Service(capacity=3 * cpu_count()).running() as host:
+        old = start(scene, "old", "celery")
+        for task_id in scene.send("shop.notify", host, count=50 * cpu_count()):
+            scene.outcome(task_id)
+        assert scene.run("shop.compute") == old.pid
+        wait_until(lambda: scene.run("shop.compute") != old.pid, 60.0, "the move to a child")
+        assert old.stop() == 0
+        [saved] = scene.folder.rglob("services-*.json")
+        learned = json.loads(saved.read_text())[host]["ceiling"]
+
+        for version in ("new", "old"):
+            worker = start(scene, version, "celery")
+            assert scene.run("shop.compute") != worker.pid
+            scene.run("shop.notify", host)
+            assert limit_of(version, host) == learned
+            assert worker.stop() == 0
+            assert "Traceback" not in worker.output
+
+
+@pytest.mark.parametrize("broker", BROKERS)
+def test_an_old_worker_runs_the_tasks_that_were_parked_for_their_turn(broker: str, open_scene: OpenScene) -> None:
+    """The key of ``max_running`` implies ``fair``, so these side queues appear without any new setting."""
+    limit = {"limit shop.limited": {"max_running": "10 per argument account"}}
+    scene = open_scene(broker, app="shop:app", results="redis", **limit)
+    new = start(scene, "new", "celery", worker={"concurrency": 2})
+    ids = scene.send_each("shop.limited", [(None, account) for account in "abc" for _ in range(100)])
+
+    def is_parked() -> bool:
+        return any("in turns" in side.task for side in survey(scene.client, nodes=False).side_queues)
+
+    wait_until(is_parked, 60.0, "the backlog to be parked")
+    old = start(scene, "old", "celery")
+    assert new.stop() == 0
+    scene.wait_notes(2 * len(ids), *ids, timeout=100.0)
+    assert Counter(line["id"] for line in starts(scene, ids)) == Counter(ids)
+    assert "Traceback" not in old.output + new.output

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.worker import REPOSITORY
 
-COMMITS = {"0.1.0": "e9318fd", "0.2.0": "f77a41f", "0.3.0": "5720cf40", "0.4.0": "e91f66e7"}  # oldest first
-RELEASES = tuple(COMMITS)
+COMMITS = {"0.1.0": "e9318fd", "0.2.0": "f77a41f", "0.3.0": "5720cf40", "0.4.0": "e91f66e7", "0.5.0": "bdcba386"}
+RELEASES = tuple(COMMITS)  # oldest first
 
 
 def released(version: str, folder: Path) -> Path:
