@@ -42,6 +42,7 @@ NOT_FAST = (
     *("cli/commands/test_config", "cli/test_output", "execution/test_coroutines", "green/", "pool/test_slots"),
     *("pool/test_throws", "scripts/", "settings/test_reference", "supervisor/test_supervisor", "testing/", "watchdog/"),
     "worker/process/test_signals",
+    *("app/test_types", "integrations/test_catalog", "test_public_api"),  # these need more than the extra test-fast
 )
 
 # Slow tests that share no worker with the rest of their file, and so need not run in the same process

@@ -1,4 +1,5 @@
 # The full tier: soak, fuzz and kill tests, systemd, a RabbitMQ cluster and older Celery versions.
+# It takes the newest version of each dependency, to show a release that breaks us before anyone updates the lock.
 name: Nightly
 
 on:
@@ -14,3 +15,4 @@ jobs:
     uses: ./.github/workflows/tests.yml
     with:
       full: true
+      dependencies: newest

@@ -12,6 +12,10 @@ on:
         description: Run the full tier instead, on the oldest Python
         type: boolean
         default: false
+      dependencies:
+        description: The versions to install, locked or newest
+        type: string
+        default: locked
 
 permissions:
   contents: read
@@ -25,6 +29,8 @@ jobs:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.full && 330 || 60 }}
+    env:
+      DEPENDENCIES: ${{ inputs.dependencies || 'locked' }}
     strategy:
       fail-fast: false
       matrix:
@@ -43,6 +49,9 @@ jobs:
           persist-credentials: false
       - name: Let root read the runner's checkout with git
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Run the fast tier while only its own requirements are installed
+        if: ${{ matrix.python == '3.14' }}
+        run: scripts/test --fast
       # The threshold of the benchmark in .ci/run was measured on Python 3.11.
       - if: ${{ !inputs.full && matrix.python == '3.11' }}
         run: .ci/run

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 import psycopg2
 
+from tests.support.servers.conda import in_conda
 from tests.support.servers.rabbitmq import free_port
 
 RESERVED = 3  # connections reserved for the superuser, which the test uses to inspect the server
@@ -21,6 +22,8 @@ USER, DATABASE = "shop", "shop"
 
 def _binaries() -> Path | None:
     """Find the newest binaries. Debian has one folder per version, and none is on the PATH."""
+    if postgres := in_conda("bin/postgres"):
+        return postgres.parent
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     return found[-1].parent if found else None
 

@@ -14,8 +14,10 @@ import time
 from functools import cached_property
 from pathlib import Path
 
+from tests.support.servers.conda import in_conda
+
 # Debian's wrapper in /usr/sbin insists on /var/lib/rabbitmq. scripts/test-brokers sets this to another release.
-BINARIES = Path(os.environ.get("TEST_RABBITMQ", "/usr/lib/rabbitmq/bin"))
+BINARIES = Path(os.environ.get("TEST_RABBITMQ") or in_conda("lib/rabbitmq/sbin") or "/usr/lib/rabbitmq/bin")
 START_TIMEOUT = 100.0
 STOP_TIMEOUT = 30.0
 CONTROL_TIMEOUT = 60.0
@@ -123,7 +125,7 @@ class RabbitMQ:
 
     def evaluate(self, expression: str) -> str:
         """Evaluate an Erlang expression, ending in a dot, in the broker. With ``erl_call`` this takes milliseconds."""
-        erl_call = shutil.which("erl_call")
+        erl_call = shutil.which(in_conda("lib/erlang/bin/erl_call") or "erl_call")
         if erl_call is None:
             return self.ctl("eval", expression)
         address = f"127.0.0.1:{self._distribution_port}"
