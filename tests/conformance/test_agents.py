@@ -45,10 +45,9 @@ RUNS = {"proj.fetch": 1, "proj.meet": AT_ONCE + 1, "proj.send": 1, "proj.endless
 NEW_RELIC_LOOKUPS = ("aws", "azure", "azureappservice", "azurefunction", "docker", "gcp", "kubernetes", "pcf")
 
 
-def leave_only_forks(worker: Worker) -> None:
-    """Have the process that has imported the project replaced."""
+def replace_first_process(worker: Worker) -> None:
+    """Have the first process replaced, so that with preloading only forks are left."""
     worker.wait_for_line("all 2 worker processes are ready", TIMEOUT)
-    assert "Preloaded" in worker.output
     min(psutil.Process(worker.pid).children(), key=psutil.Process.create_time).terminate()
     worker.wait_for_line(r"@\S+ ready$", TIMEOUT, count=3)
 
@@ -86,7 +85,9 @@ class Project:
         ) as worker:
             if list(arguments[: len(FORKED)]) == FORKED:
                 self.nodes = 2
-                leave_only_forks(worker)
+                replace_first_process(worker)
+                can_fork = "DD_TRACE_AGENT_URL" not in environ
+                assert ("Preloaded" if can_fork else "ddtrace, which can deadlock") in worker.output
             yield worker
             assert worker.stop(timeout=TIMEOUT) == 0
             for complaint in (

@@ -23,7 +23,6 @@ from greenworker.green.unpatching import GREEN_MODULES
 
 # These modules start their threads again after a fork.
 RESTARTING_MODULES = (
-    "ddtrace.internal.",
     "gevent.threadpool",
     "greenworker.integrations.drivers.threads",
     "opentelemetry.sdk.",
@@ -47,6 +46,8 @@ class ForkHazards:
         gc.collect()  # which closes what the project has dropped
         found = [*self._threads(), *self._descriptors(), *_objects()]
         found += [f"the subprocess {pid}" for pid in child_pids(os.getpid()) if pid not in self._children]
+        if "ddtrace" in sys.modules:  # 4.16 can hang for ever in the first span of a template's fork
+            found.append("ddtrace, which can deadlock after repeated forks")
         return list(dict.fromkeys(found))
 
     def _threads(self) -> Iterator[str]:
