@@ -222,6 +222,7 @@ def test_a_call_that_asyncio_cancels_earns_no_concurrency(shared):
     assert shared.inspect("concurrency")["green.swallow_cancel"]["limit"] == cpu_count()
 
 
+@pytest.mark.timeout(240)  # three commands and a browser, one after the other
 def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, request):
     with Service(capacity=3 * cpu_count()).running() as host:
         lost = shared.run("green.alert", host, count=40 * cpu_count()).count(False)

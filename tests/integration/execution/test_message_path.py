@@ -17,6 +17,7 @@ ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",
 }  # only where RabbitMQ limits prefetch per consumer: version 4 and later
+PERIODIC = {"consumer/queues"}  # entered every 20 ms, which on a busy machine is between any two messages
 
 # Each run records the package files that were entered since the previous run. Those are the files that settle one
 # message and deliver the next.
@@ -43,7 +44,7 @@ def documented(heading: str) -> set[str]:
 
 def test_plain_message_passes_through_documented_files_only(open_scene: OpenScene, tmp_path: Path) -> None:
     (tmp_path / "traced.py").write_text(TASKS)
-    path = modules_entered(open_scene("rabbitmq", app="traced:app", log={"tasks": "DEBUG"})) - ARRANGING
+    path = modules_entered(open_scene("rabbitmq", app="traced:app", log={"tasks": "DEBUG"})) - ARRANGING - PERIODIC
     assert len(path) <= MAX_FILES, sorted(path)
     assert path == documented("What it does")
 

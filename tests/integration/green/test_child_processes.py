@@ -28,6 +28,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.timing  # the event loop is never blocked for a second
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 def test_tasks_start_processes(pool: str, tmp_path: Path) -> None:
     urls = {

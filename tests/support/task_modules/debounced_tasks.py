@@ -16,7 +16,7 @@ def refresh(self: Any, product: str | None, version: int = 0, retries: int = 0) 
     note(id=self.request.id, product=product, version=version)
     logging.getLogger("shop").warning("Refreshing")
     hold = Path(os.environ[VARIABLE]).with_name(f"hold-{product}")
-    wait_until(lambda: not hold.exists(), 60)
+    wait_until(lambda: not hold.exists(), 900)  # as long as a test may take
     if self.request.retries < retries:
         raise self.retry(countdown=0)
     return product

@@ -24,7 +24,8 @@ def test_publisher_reconnects_after_disconnect(pool: str, rabbitmq: RabbitMQ) ->
             pause = 0.15
             while not stop.wait(pause):
                 proxy.cut()
-                pause *= 1.2  # back off, so that connecting eventually succeeds on a slow machine
+                if proxy.accepted:  # the program may take seconds to start
+                    pause *= 1.2  # back off, so that connecting eventually succeeds on a slow machine
 
         thread = threading.Thread(target=cut_now_and_then)
         thread.start()
