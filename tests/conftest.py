@@ -19,6 +19,7 @@ from tests.support.servers import rabbitmq as rabbitmq_support
 from tests.support.servers import redis_server as redis_support
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
+from tests.support.tiers import apply_quick_cases
 
 if TYPE_CHECKING:
     from tests.support.scene import OpenScene, Scene
@@ -59,6 +60,15 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Apply ``quick_cases`` while all cases of a test are known: the command line may select only one."""
+    cases = yield
+    if cases and isinstance(cases, list):
+        apply_quick_cases(cases)
+    return cases
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest deselects by marker
