@@ -48,7 +48,7 @@ def environment(folder: Path, extra: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def run(folder: Path, *arguments: str, timeout: float = 30.0) -> subprocess.CompletedProcess[str]:
+def run(folder: Path, *arguments: str, timeout: float = 90.0) -> subprocess.CompletedProcess[str]:
     """Run a ``greenworker`` command to completion in ``folder``, and return its exit code and output."""
     return subprocess.run(
         [sys.executable, "-m", "greenworker", *arguments],

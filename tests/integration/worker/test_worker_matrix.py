@@ -52,6 +52,7 @@ def check_cell(scene: Scene, cell: list[str]) -> None:
     cell[2] = loop + (", kombu's hub" if loop == "asynloop" else ", no hub")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("pool", "broker"), quick_only(product(POOLS, SERVERS), *QUICK_CELLS))
 def test_pool_runs_tasks_on_broker(
     pool: str, broker: str, open_scene: OpenScene, request: pytest.FixtureRequest
@@ -80,6 +81,7 @@ def skip_without(pool: str, capability: str) -> None:
         pytest.skip(f"pool/base.CAPABILITIES[{pool!r}]: {capability}=False")
 
 
+@pytest.mark.timing
 def test_pool_runs_tasks_on_embedded_broker(embedded: tuple[str, Scene], request: pytest.FixtureRequest) -> None:
     pool, scene = embedded
     cell = [pool, "sqlite", ""]

@@ -41,6 +41,7 @@ class Watched:
 @pytest.mark.parametrize(
     "broker", ["rabbitmq", *(pytest.param(broker, marks=pytest.mark.full) for broker in ("redis", "sqlite"))]
 )
+@pytest.mark.timing  # the client must send faster than the worker runs them
 def test_burst_grows_pool_and_is_measured_as_backlog(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker)
     watched = Watched(scene, {"class": AGENT}, autoscale="200,5")

@@ -14,10 +14,11 @@ results = make_driver([sys.argv[1]], ConnectionOptions()).result_store(ResultsOp
 results.start()
 got, most = set(), [0]
 ended = threading.Event()
+observer = redis.Redis.from_url(sys.argv[1])  # a new client for each poll would starve the others on a busy machine
 
 
 def connections():
-    return sum(client["name"] == "greenworker" for client in redis.Redis.from_url(sys.argv[1]).client_list())
+    return sum(client["name"] == "greenworker" for client in observer.client_list())
 
 
 def watch():
