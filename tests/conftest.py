@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.support.scene import OpenScene, Scene
 
 # Examples share two cores with real brokers, so a deadline would only measure the load from other processes.
-hypothesis.settings.register_profile("quick", deadline=None, max_examples=50)
+hypothesis.settings.register_profile("quick", deadline=None, max_examples=25)
 hypothesis.settings.register_profile("full", deadline=None, max_examples=2_000)
 hypothesis.settings.load_profile("quick")
 

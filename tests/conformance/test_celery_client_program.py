@@ -17,6 +17,7 @@ COUNT = 1_000
 KINDS = 7
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
 def test_a_celery_program_gets_all_its_results(broker: str, open_scene: OpenScene) -> None:
     """The program checks its own results. This test counts how often each task ran."""

@@ -156,6 +156,7 @@ def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return run_checks(CeleryWorker(folder, PROJECT, place, pool="prefork"), place, BETTER)
 
 
+@pytest.mark.quick_cases("fast path, auto", "Celery's tracer, process")
 @pytest.mark.timeout(240)  # longer than the client waits, so that a missing result is named
 @pytest.mark.parametrize(
     ("way", "variant"),
@@ -192,6 +193,7 @@ def test_every_check_matches_celery(
     way.assert_taken(folder, worker.pid)
 
 
+@pytest.mark.full
 def test_a_task_does_not_see_that_it_was_parked(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """Under ``auto``, a backlog is parked too. RabbitMQ's delay queues add the headers of a dead letter."""
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
@@ -205,6 +207,7 @@ def test_a_task_does_not_see_that_it_was_parked(request: pytest.FixtureRequest, 
     assert seen["headers"] == "{'mine': 1}"
 
 
+@pytest.mark.full
 def test_task_interrupted_by_shutdown_is_lost_or_requeued(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """Lost if its message was acked when it started, as Celery does by default. Then its chord fails, too."""
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())

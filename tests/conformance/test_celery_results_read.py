@@ -152,6 +152,7 @@ def test_a_task_that_never_ran_is_pending_and_times_out(pair: Pair) -> None:
     assert time.monotonic() - begun < 5
 
 
+@pytest.mark.quick_cases("celery reads ours")
 def test_many_results_reach_their_callers(pair: Pair) -> None:
     results = [pair.send("add", number, 1) for number in range(200)]
     assert [result.get(timeout=WAIT) for result in results] == [number + 1 for number in range(200)]

@@ -44,6 +44,7 @@ def test_beat_accepts_preload_options(tmp_path: Path, redis_url: str) -> None:
     assert (done.returncode, seen(done.stdout)) == (0, SEEN[:1]), done.stderr
 
 
+@pytest.mark.quick_cases("arguments0")
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -23,6 +23,8 @@ from tests.support.broker.leftovers import leftovers
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 
+pytestmark = pytest.mark.quick_cases("redis")
+
 PEER = "peer@lab"
 OURS = "ours@lab"
 LONG = 20.0  # seconds; nothing that is answered may take so long
@@ -111,6 +113,7 @@ def test_queues_and_pool_are_steered(node: Node) -> None:
     assert conf["worker.queues"] == "ours" and "guest:guest" not in str([conf, node.ours("report")])
 
 
+@pytest.mark.full
 def test_celerys_command_line(node: Node) -> None:
     def command_line(*arguments: str) -> str:
         command = [sys.executable, "-m", "celery", "-b", node.scene.url, *arguments]

@@ -35,6 +35,8 @@ from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.servers.proxy import Proxy
 
+pytestmark = pytest.mark.quick_cases("rabbitmq")
+
 NODE = "peer@lab"
 LONG = 20.0  # seconds; longer than any reply may take
 
@@ -246,6 +248,7 @@ def test_commands(peer: Peer, capsys: pytest.CaptureFixture[str], monkeypatch: p
     assert code == 0 and json.loads(out)["type"] == "worker-heartbeat"
 
 
+@pytest.mark.full
 def test_events_command_exits_on_interrupt_or_closed_pipe(peer: Peer) -> None:
     def started() -> subprocess.Popen[str]:
         return subprocess.Popen(

@@ -53,6 +53,7 @@ def test_tasks_use_celerys_own_tracer_and_backend(
     assert answers[:5] == ["6", "12", "2", "TimeLimitExceeded", "NotRegistered"]
 
 
+@pytest.mark.quick_cases("import")
 @pytest.mark.parametrize(
     ("packages", "change", "expected"),
     [

@@ -121,6 +121,7 @@ def test_workflow_has_the_same_outcome_as_with_celery(
     play(request.getfixturevalue(workers), client, case)
 
 
+@pytest.mark.quick_cases("fast path, green")
 @pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
 @pytest.mark.parametrize("way", CONFIGURATIONS, ids=str)
 def test_every_workflow_completes_in_a_celery_project(

@@ -43,6 +43,7 @@ def test_other_workers_take_over_within_a_lease(broker: str, request: pytest.Fix
         the_lock_is_free_or_its_task_runs_again(scene, locked.id, killed_at)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "broker", ["rabbitmq", *(pytest.param(name, marks=pytest.mark.full) for name in ("redis", "sqlite"))]
 )

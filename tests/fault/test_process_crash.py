@@ -35,6 +35,7 @@ def run_until_crash(worker: Worker) -> None:
         worker.kill()
 
 
+@pytest.mark.quick_cases("sqlite")
 @pytest.mark.parametrize(
     ("broker", "pool"),
     [
@@ -67,6 +68,7 @@ def test_the_next_start_accounts_for_every_task(open_scene: OpenScene, broker: s
     assert not inflight_files(scene)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["threads", pytest.param("solo", marks=pytest.mark.full)])
 def test_other_pools_run_an_early_acked_task_at_most_once(open_scene: OpenScene, pool: str) -> None:
     scene = open_scene("redis", app=APP, results=True, worker={"pool": pool, "concurrency": 1})
@@ -81,6 +83,7 @@ def test_other_pools_run_an_early_acked_task_at_most_once(open_scene: OpenScene,
     assert done not in worker.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
 def test_a_celery_project_fails_its_chords_and_calls_its_errbacks(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, app=APP, results="redis")
@@ -114,6 +117,7 @@ def test_the_supervisor_has_a_surviving_worker_release_the_messages(open_scene: 
         assert scene.wait_notes(2, late)[1]["pid"] != first["pid"]
 
 
+@pytest.mark.full
 def test_a_result_that_was_stored_before_the_crash_is_kept(open_scene: OpenScene) -> None:
     scene = open_scene("redis", app=APP, results="redis")
     (crash,) = scene.send("crash")
@@ -136,6 +140,7 @@ def test_an_errback_that_crashes_the_process_is_given_up(open_scene: OpenScene) 
     assert not inflight_files(scene)
 
 
+@pytest.mark.quick_cases("rabbitmq")
 @pytest.mark.parametrize(
     ("broker", "pool"),
     [("redis", "gevent"), ("rabbitmq", "gevent"), pytest.param("redis", "solo", marks=pytest.mark.full)],

@@ -104,6 +104,7 @@ def test_a_task_that_outlasts_its_lease_runs_once(pool: str, tmp_path: Path, red
     scene.close()
 
 
+@pytest.mark.full
 def test_a_task_waiting_for_its_eta_keeps_its_lease(tmp_path: Path, redis_url: str) -> None:
     scene = make_scene(tmp_path, redis_url, lease_timeout=1.0)
     with scene.worker("one"), scene.worker("two"):
@@ -115,6 +116,7 @@ def test_a_task_waiting_for_its_eta_keeps_its_lease(tmp_path: Path, redis_url: s
     scene.close()
 
 
+@pytest.mark.full
 def test_frozen_worker_loses_its_lease_and_notices(tmp_path: Path, redis_url: str) -> None:
     scene = make_scene(tmp_path, redis_url, concurrency=2)
     with scene.worker("one") as one:
@@ -150,6 +152,7 @@ def test_frozen_workers_messages_are_taken_over(tmp_path: Path, redis_url: str) 
     scene.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=full)])
 def test_redis_crash_causes_no_loss_or_duplicates(pool: str, tmp_path: Path) -> None:
     """With persistence the session survives, and tasks that finish meanwhile are acked when Redis is back."""
@@ -227,6 +230,7 @@ def test_disconnects_cause_no_loss_or_duplicates(pool: str, tmp_path: Path, redi
         print(f"{pool}: {len(cuts)} cuts")
 
 
+@pytest.mark.full
 def test_disconnects_do_not_duplicate_retries_or_dead_letters(tmp_path: Path, redis_url: str) -> None:
     with make_scene(tmp_path, redis_url, lease_timeout=20.0) as scene:
         proxy = scene.proxy()
@@ -245,6 +249,7 @@ def test_disconnects_do_not_duplicate_retries_or_dead_letters(tmp_path: Path, re
         assert scene.waiting("celery.dead") == 100
 
 
+@pytest.mark.full
 def test_shutdown_requeues_unstarted_tasks_in_order(tmp_path: Path, redis_url: str) -> None:
     scene = make_scene(tmp_path, redis_url, concurrency=2, prefetch_multiplier=10, shutdown_timeout="300ms")
     with scene.worker() as worker:

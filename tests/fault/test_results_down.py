@@ -115,6 +115,7 @@ def settles(count: Callable[[], int]) -> int:
     return seen[-1][1]
 
 
+@pytest.mark.full
 def test_a_worker_killed_between_store_and_ack_runs_the_task_again(
     store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
@@ -153,6 +154,7 @@ def test_a_worker_killed_while_results_wait_runs_the_tasks_again(
         wait_until(lambda: unacked(rabbitmq, scene.url) == 0 and scene.waiting() == 0, what="every ack")
 
 
+@pytest.mark.full
 def test_shutdown_with_pending_results_is_on_time_and_loses_nothing(
     store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:

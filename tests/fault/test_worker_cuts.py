@@ -120,6 +120,7 @@ def test_connection_frozen_for_longer_than_the_heartbeat(
     assert not set(counted(scene.ids("begin"))) & set(ids[-2:]), "the running tasks went on"
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_idle_worker_exits_promptly_when_its_broker_is_frozen(
     proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene
@@ -130,6 +131,7 @@ def test_idle_worker_exits_promptly_when_its_broker_is_frozen(
         assert worker.stop(timeout=9.0) == 0, "it would wait for 10 s if there had been acks"
 
 
+@pytest.mark.full
 def test_failover_list(proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
     scene = open_scene("classic", worker={"pool": "gevent"})
     dead = f"amqp://guest:guest@127.0.0.1:{free_port()}/nowhere"
@@ -208,6 +210,7 @@ def test_broker_killed_and_restarted(pool: str, kind: str, tmp_path: Path) -> No
         server.stop()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", pytest.param("threads", marks=full)])
 def test_reconnects_leak_nothing(pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
     scene = open_scene("classic", worker={"pool": pool, "concurrency": 10})

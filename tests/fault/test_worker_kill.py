@@ -42,6 +42,7 @@ def in_flight(lines: list[dict[str, Any]]) -> set[str]:
     return {each for each in begun if ended.get(each, killed_at) >= killed_at - UNPROVEN}
 
 
+@pytest.mark.full
 @pytest.mark.timing
 @pytest.mark.parametrize(("pool", "kind"), CELLS)
 def test_killed_worker_loses_nothing(pool: str, kind: str, open_scene: OpenScene) -> None:

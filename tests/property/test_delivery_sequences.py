@@ -385,6 +385,7 @@ class Sequence:
         assert len(self.bench.ledger) == self.bench.ledger.moving == self.dispatcher.deferred == 0
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("in_one_step", [False, True])
 def test_every_task_succeeds_once(in_one_step: bool) -> None:
     """``in_one_step``: whether a replacement is published and its delivery acked atomically."""

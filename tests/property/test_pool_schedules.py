@@ -10,6 +10,7 @@ import pytest
 from tests.support.greenproc import GREEN_POOLS, ROOT
 
 
+@pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_no_schedule_loses_a_slot_or_hits_the_wrong_job(pool: str) -> None:
     done = subprocess.run(

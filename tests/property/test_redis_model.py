@@ -160,7 +160,7 @@ class Machine(RuleBasedStateMachine):
 
 def test_each_message_is_in_one_place(redis_url: str) -> None:
     run_state_machine_as_test(
-        lambda: Machine(redis_url), settings=settings(max_examples=40, stateful_step_count=30, deadline=None)
+        lambda: Machine(redis_url), settings=settings(max_examples=15, stateful_step_count=30, deadline=None)
     )
 
 

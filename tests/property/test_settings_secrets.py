@@ -65,6 +65,7 @@ def outcome(arguments: list[str], environ: dict[str, str], command: object) -> s
     return shown.getvalue()
 
 
+@pytest.mark.quick_cases("[broker] url", "[http] token")
 @pytest.mark.parametrize("row", SECRETS, ids=lambda row: row.name)
 @pytest.mark.parametrize("command", [check_config, print_config])
 @settings(max_examples=12, deadline=None)  # five commands an example

@@ -33,6 +33,7 @@ def apply_quick_cases(cases: list[pytest.Function]) -> None:
     if len(others) < len(quick):
         for case in others:
             case.add_marker(pytest.mark.full)
+            case.add_marker(pytest.mark.variant)
     elif mark in cases[0].own_markers:
         names = [case.name for case in quick]
         raise ValueError(f"expected quick_cases of {cases[0].originalname} to name one of {names}, got {mark.args}")

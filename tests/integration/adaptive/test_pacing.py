@@ -56,6 +56,7 @@ def test_tasks_wait_for_a_connection_before_they_start(scene: Scene, worker: Wor
     assert backlog(scene, "hold_connection", 60).count(True) < 15
 
 
+@pytest.mark.quick_cases("sqlalchemy")
 @pytest.mark.parametrize("library", ["sqlalchemy", "redis", "blocking redis"])
 def test_tasks_do_not_pile_up_at_the_projects_own_pool(scene: Scene, worker: Worker, library: str) -> None:
     """Unpaced, nearly all would wait for it, with their time limits running."""

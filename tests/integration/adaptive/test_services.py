@@ -110,6 +110,7 @@ def test_the_destination_counts_and_not_the_proxy(shared, library):
     assert proxy not in shared.inspect("services")
 
 
+@pytest.mark.quick_cases("green")
 @places
 def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared, place):
     server = Service(is_mail=True, seconds=0.2)
@@ -125,6 +126,7 @@ def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared,
     assert refusals(shared, host) == 1
 
 
+@pytest.mark.quick_cases("green")
 @places
 def test_a_spent_quota_pauses_the_task_and_spares_its_retries(shared, place):
     service = Service(seconds=0.5, quota=30 * cpu_count(), quota_period=3_600)
@@ -136,6 +138,7 @@ def test_a_spent_quota_pauses_the_task_and_spares_its_retries(shared, place):
         assert all(each.get(60) for each in results)
 
 
+@pytest.mark.quick_cases("green")
 @places
 def test_one_accounts_refusals_set_no_limit_for_the_others(shared, place):
     with Service(seconds=0).running() as host:
@@ -222,6 +225,7 @@ def test_a_call_that_asyncio_cancels_earns_no_concurrency(shared):
     assert shared.inspect("concurrency")["green.swallow_cancel"]["limit"] == cpu_count()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(240)  # three commands and a browser, one after the other
 def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, request):
     with Service(capacity=3 * cpu_count()).running() as host:
@@ -268,6 +272,7 @@ def test_two_workers_share_a_small_service(shop):
         assert shop.run("green.notify", host, count=1_000).count(False) < 30
 
 
+@pytest.mark.full
 def test_the_own_app_has_the_same_rules_with_auto(open_scene):
     scene = open_scene("sqlite", app="own:app", results=True, worker={"concurrency": "auto"})
     (scene.folder / "own.py").write_text(load_program("services/own"))
@@ -287,6 +292,7 @@ def test_an_explicit_concurrency_observes_but_does_not_limit(shop):
         assert shop.inspect("services")[host]["limit"] is None
 
 
+@pytest.mark.full
 def test_observation_can_be_turned_off(shop):
     with Service(capacity=0).running() as host, shop.worker(worker={"observe_calls": "no"}):
         assert shop.run("green.notify", host) + shop.run("child.notify", host) == [False, False]

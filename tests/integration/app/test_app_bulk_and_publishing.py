@@ -27,6 +27,7 @@ def through(url: str, proxy: Proxy) -> str:
     return re.sub(r":\d+(?=/)", f":{proxy.port}", url)
 
 
+@pytest.mark.quick_cases("rabbitmq-cut")
 @pytest.mark.parametrize("after", ["resume", "cut"])
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_publishing_tasks_wait_for_broker_without_blocking_loop(
@@ -71,6 +72,7 @@ def test_publishing_tasks_wait_for_broker_without_blocking_loop(
                 assert proxy.accepted <= own + late + CONNECTIONS
 
 
+@pytest.mark.full
 @pytest.mark.timing
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_bulk_is_faster_than_a_loop(request: pytest.FixtureRequest, broker: str) -> None:

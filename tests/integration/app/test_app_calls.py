@@ -95,6 +95,7 @@ def test_call_times_out_without_result(worker: Worker) -> None:
     assert done.returncode == 69 and "there is no result after 100ms" in done.stderr
 
 
+@pytest.mark.full
 def test_purge_on_rabbitmq(rabbitmq_url: str, tmp_path: Path) -> None:
     with App("shop", broker=rabbitmq_url, results="none", settings=None) as app:
         app.use_settings(load_settings(environ={"GREENWORKER_BROKER_URL": rabbitmq_url, "HOME": str(tmp_path)}))
@@ -108,6 +109,7 @@ def test_purge_on_rabbitmq(rabbitmq_url: str, tmp_path: Path) -> None:
     assert run(tmp_path, "purge", "-b", "amqp://127.0.0.1:1//", "--force").returncode == 69
 
 
+@pytest.mark.full
 def test_call_on_rabbitmq(rabbitmq_url: str, tmp_path: Path) -> None:
     done = run(tmp_path, "call", "-b", rabbitmq_url, "shop.add", "2", "2")
     assert done.returncode == 0, done.stderr

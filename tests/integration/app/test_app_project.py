@@ -117,6 +117,7 @@ def serving(kind: str, folder: Path, url: str) -> Iterator[Running]:
         yield Running(client, folder / "notes")
 
 
+@pytest.mark.quick_cases("gevent-sqlite")
 @pytest.mark.parametrize(
     ("kind", "broker"),
     [

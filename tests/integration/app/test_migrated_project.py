@@ -45,6 +45,7 @@ def moved(source: str) -> str:
     return source
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
 def test_migrated_project_gives_same_results(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     sources = {path.relative_to(TUTORIAL): path.read_text() for path in TUTORIAL.rglob("*.py")}

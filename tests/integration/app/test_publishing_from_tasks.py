@@ -67,6 +67,7 @@ def memory_alarm(server: RabbitMQ) -> Iterator[None]:
         server.evaluate("rabbit_alarm:clear_alarm({resource_limit, memory, node()}).")
 
 
+@pytest.mark.quick_cases("celery")
 @pytest.mark.parametrize(
     ("kind", "acks_late", "pool", "outage"),
     [
@@ -96,6 +97,7 @@ def test_publish_survives_redis_restart(
             assert_all_done(scene, ids, kind)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "acks_late"),
     [pytest.param("celery", False, marks=pytest.mark.full), ("celery", True), pytest.param("app", True, marks=full)],
@@ -134,6 +136,7 @@ def test_short_publish_timeout_fails_calls_but_not_retries(open_scene: OpenScene
         assert scene.ids("done") == [retried]
 
 
+@pytest.mark.full
 def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: Path) -> None:
     """With another URL for writing, the project's own producer is used."""
     scene, gates = open_scene("rabbitmq"), {name: tmp_path / name for name in ("shop.parent", "shop.retry")}
@@ -156,6 +159,7 @@ def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: 
         assert sorted(scene.ids("done")) == sorted(ids)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broker", "kind"),
     [

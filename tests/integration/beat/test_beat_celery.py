@@ -88,6 +88,7 @@ def test_beat_process_is_restarted_and_exits_with_worker(tmp_path: Path, redis_u
         wait_until(lambda: not Path(f"/proc/{pid}").exists())
 
 
+@pytest.mark.full
 def test_beat_polls_custom_schedule_in_real_time_and_uses_project_logging(tmp_path: Path, redis_url: str) -> None:
     with BeatNode(tmp_path, app="project", files={"project.py": fill(OWN_SCHEDULE, url=redis_url)}) as beat:
         beat.wait_for_line("^asked project at import", count=2)

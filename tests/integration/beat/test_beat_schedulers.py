@@ -53,6 +53,7 @@ def test_scheduled_chains_and_groups_run(tmp_path: Path, redis_url: str) -> None
     assert "ERROR" not in worker.output
 
 
+@pytest.mark.full
 def test_embedded_beat_can_use_a_database_that_was_used_at_import(tmp_path: Path, redis_url: str) -> None:
     files = {"project.py": load_program("beat_schedulers/django_project")}
     with Worker(tmp_path, app="project", files=files, environ={"BROKER": redis_url}, arguments=["-B"]) as worker:
@@ -99,6 +100,7 @@ def test_beat_takes_the_flags_of_celery_beat(tmp_path: Path, redis_url: str) -> 
     assert not (tmp_path / "run/beat.pid").exists()
 
 
+@pytest.mark.full
 def test_sentry_gets_cron_check_ins(tmp_path: Path, redis_url: str) -> None:
     with Worker(tmp_path, arguments=["-B"], **project(tmp_path, "sentry", redis_url)) as worker:
         check_in = worker.wait_for_line("^check-in report in_progress", TIMEOUT).split()[-1]
@@ -111,6 +113,7 @@ def test_sentry_can_be_set_up_in_beat_init(tmp_path: Path, redis_url: str) -> No
         beat.wait_for_line("^check-in report in_progress", TIMEOUT)
 
 
+@pytest.mark.full
 def test_custom_sync_is_called_no_more_often_than_by_celery(tmp_path: Path, redis_url: str) -> None:
     with BeatNode(tmp_path, **project(tmp_path, "reloading", redis_url)) as beat:
         beat.wait_for_line("Sending due task often", TIMEOUT, count=5)

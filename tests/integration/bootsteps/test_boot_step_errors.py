@@ -48,6 +48,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.quick_cases("requires = ('pol',)")
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_step_definition_errors_are_reported_before_startup(project: Path, mistake: str) -> None:
     exit_code, text = MISTAKES[mistake]
@@ -60,6 +61,7 @@ def test_step_definition_errors_are_reported_before_startup(project: Path, mista
         assert "Traceback" not in ended.stderr
 
 
+@pytest.mark.quick_cases("raise ValueError('no licence today')")
 @pytest.mark.parametrize(
     ("fault", "exit_code", "text"),
     [

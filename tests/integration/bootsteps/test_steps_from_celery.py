@@ -15,6 +15,8 @@ from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, node
 from tests.support.worker import Worker
 
+pytestmark = pytest.mark.quick_cases("rabbitmq")
+
 PROJECT = "tests.support.projects.steps_app:app"
 
 

@@ -57,6 +57,7 @@ def small_redis(redis_url: str, tmp_path: Path) -> Iterator[str]:
         yield server.url()
 
 
+@pytest.mark.quick_cases("redis")
 def test_the_oldest_go_when_there_are_too_many_or_too_large(url: str) -> None:
     assert read(url) == []
     add(url, range(MAX_TASKS + 10))

@@ -136,6 +136,7 @@ def test_a_celery_client_can_sign(scene: Scene) -> None:
     wait_for(scene, "é from Celery", "chain 1", "chain 2", "chain 3", "group 1", "group 2")
 
 
+@pytest.mark.full
 def test_retried_dead_letter_has_valid_signature(scene: Scene) -> None:
     with app_with(scene, NEW) as app:
         app.send_task("tests.says", ("reject",))

@@ -113,6 +113,7 @@ def test_every_driver_scheme_is_tested() -> None:
     assert schemes <= {*AMQP, *REDIS, "sqlite"}
 
 
+@pytest.mark.quick_cases("redis+socket")
 @pytest.mark.parametrize(
     "target", quick_only([*AMQP, *REDIS, "sqlite"], "amqps", "redis+socket", "sentinel+tls"), indirect=True
 )
@@ -136,6 +137,7 @@ def check_project(worker: Worker, target: Target) -> None:
     assert "ERROR" not in worker.output
 
 
+@pytest.mark.quick_cases("sentinel")
 @pytest.mark.parametrize("target", quick_only([*AMQP, *REDIS], "pyamqp", "amqps", "rediss", "sentinel"), indirect=True)
 def test_celery_project_works_with_its_own_settings(target: Target, tmp_path: Path) -> None:
     environ = {"BROKER": target.celery["broker_url"], "SETTINGS": json.dumps(target.celery)}
@@ -153,6 +155,7 @@ def test_sentinel_with_unsupported_option_falls_back_to_kombu(target: Target, tm
     assert THROUGH_KOMBU in worker.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("target", quick_only(["amqps", *REDIS[1:]], "sentinel+tls"), indirect=True)
 def test_celery_project_works_with_urls_from_ini_file(target: Target, tmp_path: Path) -> None:
     ini = {"broker": {"url": target.url, **target.tls}, "results": {"url": target.results}}

@@ -46,6 +46,7 @@ def test_holder_that_waits_for_a_thread_does_not_deadlock(open_scene):
         wait_for_ends(scene, scene.send("pools.thread", count=3))
 
 
+@pytest.mark.full
 def test_limit_bounds_the_connections_also_after_a_waiting_task_was_interrupted(open_scene):
     scene = open_scene("redis")
     with worker_of(scene, 2) as worker:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import kombu
+import pytest
 from celery import group
 
 from tests.support.polling import wait_until
@@ -30,6 +31,7 @@ def test_waiting_messages_run_by_priority(open_scene: OpenScene) -> None:
     assert ran == sorted(sent, key=lambda item: (-item[0], item[1]))
 
 
+@pytest.mark.full
 def test_groups_run_and_share_their_id(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq")
     with scene.worker() as worker:

@@ -47,6 +47,7 @@ def test_tasks_run_and_unavailable_features_are_logged(tmp_path: Path) -> None:
         assert worker.stop() == 0
 
 
+@pytest.mark.full
 def test_tasks_start_before_backlog_is_fetched(tmp_path: Path) -> None:
     """Reading files never yields to other green threads."""
     folder = tmp_path / "queue"

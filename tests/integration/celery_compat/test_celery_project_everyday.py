@@ -71,6 +71,7 @@ def test_task_output_is_redirected_to_log(scene: Scene, worker: Worker) -> None:
     assert f"\n{node('worker')} ready\n" in worker.output
 
 
+@pytest.mark.full
 def test_task_output_is_unbuffered_without_redirection(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     with project_worker(scene, worker_redirect_stdouts=False) as worker:
@@ -110,6 +111,7 @@ def test_a_task_still_finishes_with_remap_sigterm(open_scene: OpenScene, how: st
     assert scene.events(task_id) == ["start", "end"]
 
 
+@pytest.mark.full
 def test_a_child_collects_garbage_as_often_as_prefork(open_scene: OpenScene) -> None:
     """With the worker's threshold, about 100 clients would be open at once."""
     scene = open_scene("redis")

@@ -69,6 +69,7 @@ def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
         assert "Traceback" not in shop.output
 
 
+@pytest.mark.full
 def test_hundreds_of_tasks_share_a_few_connections_to_a_database(
     tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
 ) -> None:

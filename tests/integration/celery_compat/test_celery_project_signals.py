@@ -164,6 +164,7 @@ def test_custom_boot_steps_run(record: Record) -> None:
     assert "alive" not in what[what.index("step stopped") :]
 
 
+@pytest.mark.full
 def test_boot_step_that_needs_celery_internals_is_named_in_error(redis_url: str, tmp_path: Path) -> None:
     names = ("PROJECT_BROKER", "PROJECT_BACKEND", "PROJECT_QUEUE", "PROJECT_JOURNAL", "PROJECT_NEEDS_CELERY")
     environ = dict(zip(names, (redis_url, redis_url, QUEUE, str(tmp_path / "journal"), "yes"), strict=True))

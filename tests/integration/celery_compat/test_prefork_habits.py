@@ -153,6 +153,7 @@ def test_stacks_show_the_coroutine(green: Project, kind: str) -> None:
     check_stack(green, kind)
 
 
+@pytest.mark.full
 def test_stacks_show_the_coroutine_in_a_child(open_project: OpenProject, redis_url: str) -> None:
     with open_project(redis_url, "--isolation process -c 1") as project:
         check_stack(project, "run")
@@ -162,6 +163,7 @@ def test_green_tasks_start_with_a_fresh_context(green: Project) -> None:
     assert [green.run("count_runs") for _ in range(3)] == [[1, 1]] * 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flags", ["--isolation process -c 1", pytest.param("prefork", marks=pytest.mark.full)])
 def test_a_child_keeps_its_context(open_project: OpenProject, redis_url: str, flags: str) -> None:
     with open_project(redis_url, flags) as project:

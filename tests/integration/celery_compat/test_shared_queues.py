@@ -91,6 +91,7 @@ def queue(request: pytest.FixtureRequest, open_scene: OpenScene) -> Queue:
     return Queue(open_scene(request.param, worker={"concurrency": 4}))
 
 
+@pytest.mark.full
 def test_tasks_from_celery_client_run_in_kombu_priority_order(queue: Queue) -> None:
     """On Redis, priority 0 is the highest, and there are four priority steps."""
     sent = [(priority, number) for number, priority in enumerate([9, 0, 5, 3, 6, 1, 8, 2, 7, 4] * 3)]
@@ -200,6 +201,7 @@ def test_messages_of_killed_greenworker_are_restored_by_celery(queue: Queue) -> 
         worker.kill()
 
 
+@pytest.mark.full
 def test_celery_does_not_restore_messages_held_by_live_greenworker(queue: Queue) -> None:
     """Their timestamps are renewed continually. Under Celery alone, these tasks would run a second time."""
     with queue.greenworker("one", {"lease_timeout": "3s"}):
@@ -212,6 +214,7 @@ def test_celery_does_not_restore_messages_held_by_live_greenworker(queue: Queue)
     assert Counter(queue.numbers("begin")) == dict.fromkeys(range(6), 1)
 
 
+@pytest.mark.full
 def test_messages_of_killed_celery_worker_are_restored_only_after_visibility_timeout(queue: Queue) -> None:
     with queue.celery_worker() as worker:
         for number in range(6):

@@ -74,6 +74,7 @@ def send(client: Celery, name: str, count: int, **options: object) -> ResultSet:
     return ResultSet([client.send_task(name, (number,), options) for number in range(count)], app=client)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("count", "database"),
     [

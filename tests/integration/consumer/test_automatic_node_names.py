@@ -102,6 +102,7 @@ def test_worker_renames_itself_if_name_is_taken_from_another_state_directory(sce
     assert paused(scene, THIRD)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
 def test_instance_name_is_node_name_unless_configured(make: Make, tmp_path: Path) -> None:
     mail, shop = make("mail", "mail", GREENWORKER_INSTANCE="mail"), make("shop", "shop", GREENWORKER_INSTANCE="shop")
@@ -111,6 +112,7 @@ def test_instance_name_is_node_name_unless_configured(make: Make, tmp_path: Path
         assert names(mail, shop) == [f"mail@{HOST}", f"till@{HOST}"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
 def test_configured_name_that_is_taken_is_an_error(make: Make, scene: Scene) -> None:
     with make("first"):

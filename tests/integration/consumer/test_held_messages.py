@@ -84,6 +84,7 @@ def test_the_recipe_for_long_tasks_stays_within_the_consumer_timeout(open_scene:
     assert "consumer_timeout" not in worker.output
 
 
+@pytest.mark.quick_cases("redis")
 @pytest.mark.parametrize(
     ("broker", "queue", "usual", "odd"),
     [

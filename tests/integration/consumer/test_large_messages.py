@@ -24,6 +24,7 @@ def most_at_once(scene: Scene, ids: list[str]) -> int:
     return most
 
 
+@pytest.mark.quick_cases("rabbitmq")
 @pytest.mark.parametrize(
     ("broker", "pool"),
     [

@@ -64,6 +64,7 @@ def test_revokes_are_synced_again_after_reconnect(broker: str, open_scene: OpenS
         assert scene.ids("end") == ["wanted"], worker.output
 
 
+@pytest.mark.full
 def test_revokes_are_synced_between_nodes_on_embedded_broker(open_scene: OpenScene) -> None:
     """The broker's file also stores revokes, so the test deletes them there."""
     scene = open_scene("sqlite", **SECTIONS)

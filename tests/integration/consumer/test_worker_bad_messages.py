@@ -24,6 +24,8 @@ from tests.support.broker.dead_letters import RawDeadLetter, wait_dead_letters
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 
+pytestmark = pytest.mark.quick_cases("redis")
+
 JSON = "application/json"
 MEGABYTE = 1_000_000
 
@@ -266,6 +268,7 @@ def test_max_body_bytes_applies_to_bodies_of_100_megabytes(broker: str, open_sce
     assert not scene.notes("110")
 
 
+@pytest.mark.full
 def test_deleted_queue_is_redeclared(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq", worker={"queues": "celery, other"})
     with scene.worker() as worker:

@@ -27,6 +27,7 @@ def left_once_asleep(scene: Scene, count: int) -> int:
     return scene.waiting()
 
 
+@pytest.mark.quick_cases("classic")
 @cases(("classic", False), ("redis", False), ("sqlite", True))
 def test_waiting_tasks_fill_the_pool_and_the_rest_stay_queued(broker: str, late: bool, open_scene: OpenScene) -> None:
     scene = open_scene(broker, app=LIGHT, task={"acks_late": late}, log={"level": "WARNING"})
@@ -42,6 +43,7 @@ def test_an_explicit_multiplier_is_not_paced(open_scene: OpenScene) -> None:
     assert left_once_asleep(scene, 200) == 50
 
 
+@pytest.mark.quick_cases("redis")
 @cases(("classic", True), ("redis", False), ("sqlite", False))
 def test_disable_prefetch_takes_only_what_can_start(broker: str, late: bool, open_scene: OpenScene) -> None:
     scene = open_scene(broker, app=LIGHT, task={"acks_late": late})

@@ -57,6 +57,7 @@ def fill(scene: Scene, count: int, *queues: str) -> None:
         scene.send("mark", queue, count=count, queue=queue)
 
 
+@pytest.mark.quick_cases("redis")
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 def test_queues_are_served_by_weight(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:
     """With weights of 3 to 1, the first 1,000 starts split 750 to 250, and stay near that ratio throughout."""
@@ -75,6 +76,7 @@ def test_queues_are_served_by_weight(pool: str, scene: Scene, marks: Marks, brok
     assert worst <= 3 * PREFETCH  # a broker stall lets the other queue's prefetch through, which evens out later
 
 
+@pytest.mark.quick_cases("sqlite")
 def test_strict_order_drains_queues_one_by_one(scene: Scene, marks: Marks) -> None:
     """Each queue is drained before the next one in the list starts, except for prefetched messages."""
     waiting = 300
@@ -106,6 +108,7 @@ def test_higher_priority_starts_first(scene: Scene, marks: Marks) -> None:
         assert abs(starts.index(priority) - expected.index(priority)) <= PREFETCH, f"priority {priority}"
 
 
+@pytest.mark.quick_cases("both")
 @pytest.mark.parametrize(
     ("arguments", "taken"),
     [
@@ -138,6 +141,7 @@ def check_taken(scene: Scene, arguments: list[str], taken: set[str]) -> None:
     }
 
 
+@pytest.mark.quick_cases("redis")
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])

@@ -32,6 +32,7 @@ SENT = 40
 TOLD = re.compile(r"(?P<place>.+): (?P<count>\d+) messages? deleted")
 
 
+@pytest.mark.quick_cases("redis")
 @pytest.mark.parametrize(
     ("broker", "workers"), [("rabbitmq", 2), ("redis", 1), pytest.param("sqlite", 1, marks=pytest.mark.full)]
 )

@@ -27,6 +27,8 @@ from tests.support.scene import BROKERS, OpenScene, Scene, counted
 from tests.support.servers.redis_server import RedisServer, client
 from tests.support.worker import Worker
 
+pytestmark = pytest.mark.quick_cases("rabbitmq")
+
 MAIL = "shop.mail.*"
 EARLY, LATE, CHILD, OTHER = "shop.mail.early", "shop.mail.late", "shop.mail.child", "shop.other"
 NUMBERS = itertools.count()
@@ -304,6 +306,7 @@ def ids_in_queue(scene: Scene) -> list[str]:
         return [each.envelope.headers["id"] for each in queue.browse()]
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_purge_works_on_a_redis_that_is_out_of_memory(
     tmp_path: Path, redis_url: str, open_scene: OpenScene, capsys: pytest.CaptureFixture[str]

@@ -24,6 +24,7 @@ def reason(result: AsyncResult) -> str:
     return str(caught.value)
 
 
+@pytest.mark.quick_cases("sqlite")
 def test_revoked_tasks_never_run(scene: Scene) -> None:
     with scene.worker() as worker:
         later = scene.call("tidy", countdown=30)

@@ -17,6 +17,7 @@ def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
     return open_scene(request.param, results=True, worker=worker, broker={"reconnect_delay": "0.1s"})
 
 
+@pytest.mark.quick_cases("redis")
 def test_runtime_changes_survive_reconnect_and_kill(scene: Scene) -> None:
     with scene.worker() as worker:
         scene.call_in_worker("consumer.add_queue", "extra")

@@ -16,6 +16,8 @@ from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 
+pytestmark = pytest.mark.quick_cases("rabbitmq")
+
 QUICK = {("redis", "celery"), ("rabbitmq", "native")}
 CASES = [
     pytest.param((broker, kind), id=f"{broker}-{kind}", marks=[] if (broker, kind) in QUICK else [pytest.mark.full])

@@ -55,6 +55,7 @@ def test_an_idle_worker_does_not_count_its_queues(shop):
     assert not (shop.scene.folder / "counted").exists()
 
 
+@pytest.mark.quick_cases("green")
 @pytest.mark.parametrize(("task", "state"), [("green", "All 4 slot(s)"), ("child", "All child processes")])
 def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
     gate = shop.scene.folder / task

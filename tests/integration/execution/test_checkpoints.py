@@ -66,6 +66,7 @@ def test_deploys_neither_wait_nor_repeat_work(open_scene: OpenScene, kind: str) 
         assert [(each["queue"], each["priority"], each["retries"]) for each in runs] == [("imports", 6, 0)] * 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", quick_only(BROKERS, "sqlite"))
 def test_second_worker_takes_over(open_scene: OpenScene, kind: str) -> None:
     scene = with_store(open_scene, kind)

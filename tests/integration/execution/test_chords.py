@@ -20,6 +20,8 @@ from tests.support.celery_compat.configurations import CONFIGURATIONS, Configura
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, counted
 
+pytestmark = pytest.mark.quick_cases("app, green", "fast path, auto")
+
 APP = "tests.support.task_modules.chord_tasks:app"
 KINDS = ("app", "project")
 KEY = "celery-taskset-meta-"

@@ -6,6 +6,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -49,6 +51,7 @@ def test_plain_message_passes_through_documented_files_only(open_scene: OpenScen
     assert path == documented("What it does")
 
 
+@pytest.mark.full
 def test_celery_task_on_redis_passes_through_documented_files(open_scene: OpenScene, tmp_path: Path) -> None:
     (tmp_path / "traced.py").write_text(
         TASKS.replace("from greenworker import App", "from celery import Celery as App")

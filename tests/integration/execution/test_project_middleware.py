@@ -150,6 +150,7 @@ class Fails(greenworker.TaskMiddleware):
 """
 
 
+@pytest.mark.quick_cases("worker")
 @pytest.mark.parametrize(
     ("command", "name", "text"),
     [("check-config", "Absent", "expected module:Class"), ("worker", "Fails", "its constructor failed: KeyError")],

@@ -200,6 +200,7 @@ def test_coroutines_run(cell: Scene) -> None:
     assert "in async_fail" in (failed.traceback or "")
 
 
+@pytest.mark.quick_cases("sqlite")
 def test_coroutines_and_green_tasks_publish_and_store_states_concurrently(cell: Scene) -> None:
     """The worker's connections, locks and stores are green, but coroutines run on native threads."""
     parents = [cell.call(name, number) for number in range(1, 31) for name in ("async_publishes", "publishes")]

@@ -12,6 +12,8 @@ from greenworker.errors import SoftTimeLimitExceeded, TimeLimitExceeded
 from tests.support.scene import Scene
 from tests.support.task_modules.hard_tasks import WAITS
 
+pytestmark = pytest.mark.quick_cases("sqlite")
+
 PROMPT = 0.1  # seconds by which a limit may be late for code that yields
 ROUNDS = 7  # the median of these runs is checked, because a shared machine may delay a single one
 

@@ -10,6 +10,7 @@ TIMEOUT = 60.0
 WARNING = "Flask-SocketIO has no async_mode"
 
 
+@pytest.mark.full
 def test_flask_socketio_without_a_mode_is_reported(tmp_path, monkeypatch):
     with Worker(tmp_path, app="chat", files={"chat.py": load_program("neighbors/chat")}) as worker:
         assert WARNING in worker.output

@@ -51,6 +51,7 @@ def worker(scene: Scene, certificates: Path, *arguments: str) -> Worker:
     return scene.worker(app="hooks:app", arguments=arguments, environ={**environ, "CERTIFICATES": str(certificates)})
 
 
+@pytest.mark.quick_cases("green")
 @places
 def test_verification_results_match_plain_process(scene: Scene, place: str, plain: Any) -> None:
     found = scene.call(place, "verdicts").get(timeout=90)

@@ -38,6 +38,9 @@ def test_random_is_seeded_again_after_the_import(scene: Scene) -> None:
     assert scene.run("draw") not in [seeded.random() for _ in range(1000)]
 
 
+@pytest.mark.quick_cases(
+    "with_sh", "with_pexpect", "with_timeout", "terminate_at_once", "billiard_pool", "multiprocessing_pool"
+)
 @pytest.mark.parametrize(
     ("name", "expected"),
     [

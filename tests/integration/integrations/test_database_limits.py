@@ -44,6 +44,7 @@ def connections_of(server: Postgres, user: str) -> int:
     return int(server.execute(f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{user}'")[0][0])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("driver", quick_only(["psycopg", "psycopg2"], "psycopg"))
 def test_a_prefork_sized_concurrency_gives_each_task_a_connection(
     open_scene: OpenScene, server: Postgres, driver: str
@@ -71,6 +72,7 @@ def concurrency_of(scene: Scene, task: str) -> dict:
     return reply[f"tests.{task}"]
 
 
+@pytest.mark.quick_cases("c 30")
 @pytest.mark.parametrize(
     ("flags", "database", "task", "count"),
     [
@@ -97,6 +99,7 @@ def test_as_many_tasks_have_a_connection_as_in_celery(
     assert "Cannot ask" not in worker.output
 
 
+@pytest.mark.full
 def test_with_gevent_djangos_pool_keeps_its_size_and_inspect_names_it(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     ids = start_waiting(scene, 2)
@@ -160,6 +163,7 @@ def test_with_always_tasks_return_their_connections_after_raw_sql(open_scene: Op
         wait_until(lambda: not server.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
 
 
+@pytest.mark.full
 def test_always_is_refused_with_django_tenants(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis", worker=ALWAYS)
     (scene.folder / "tenant_settings.py").write_text(TENANTS)

@@ -16,6 +16,8 @@ from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres
 from tests.support.worker import Worker, run
 
+pytestmark = pytest.mark.quick_cases("psycopg")
+
 __all__ = ["server"]
 
 GREEN, CHILD = (), ("--isolation", "process")
@@ -153,6 +155,7 @@ def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene:
         assert [scene.run("tests.count_in_session", then) for then in endings] == [1, 2, 3, 1, 2, 1, 1]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("receiver", "uses"), [("repeatable", [1, 2, 3, 1]), ("once", [1, 1, 1, 1])])
 def test_db_reuse_max_reuses_session_that_a_receiver_can_set_up_again(
     open_scene: OpenScene, server: Postgres, receiver: str, uses: list[int]

@@ -97,6 +97,7 @@ def test_tasks_are_sent_when_their_transaction_commits(site: Site) -> None:
     assert "Ran 0 tests" not in site.python("manage.py", "test", "transactions")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", quick_only(["sqlite", "redis"], "sqlite"))
 def test_duplicates_enqueued_before_the_first_worker_share_a_result(
     site: Site, broker: str, request: pytest.FixtureRequest

@@ -74,6 +74,7 @@ def client(folder: Path) -> App:
     return App("client", settings=load_settings(overrides=overrides, environ={}))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["django", *(pytest.param(kind, marks=pytest.mark.full) for kind in IN_FULL)])
 def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres, tmp_path: Path) -> None:
     """All run at once, use the ORM twice and succeed. The server refuses no connection."""
@@ -84,6 +85,7 @@ def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres,
     assert "connection slots" not in orders.log  # PostgreSQL logs this when it refuses a connection
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["django", pytest.param("async_django", marks=pytest.mark.full)])
 def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: Path) -> None:
     count = 10 * CONNECTIONS
@@ -105,6 +107,7 @@ def test_a_scoped_session_needs_no_release_setting(orders: Postgres, tmp_path: P
         assert [result.get(20.0) for result in sent] == [1] * count
 
 
+@pytest.mark.quick_cases("async_sqlalchemy")
 @pytest.mark.parametrize("kind", quick_only(RELEASES | ASYNC_RELEASES, "django", "async_sqlalchemy", "sqlalchemy"))
 def test_connection_is_released_however_task_ends(kind: str, orders: Postgres, tmp_path: Path) -> None:
     """More consecutive tasks than connections each open a transaction. All get a connection, and none leaks it.
@@ -114,7 +117,8 @@ def test_connection_is_released_however_task_ends(kind: str, orders: Postgres, t
     task, release = ("ends", RELEASES[kind]) if kind in RELEASES else ("async_ends", ASYNC_RELEASES[kind])
     with make_worker(tmp_path, orders, 1, release, pool_timeout=2.0), client(tmp_path) as app:
         hows = [how for how in ENDS for _ in range(3)]
-        sent = [app.send_task(f"database.{task}", (kind, how), time_limit=0.3) for how in hows]
+        limits = {how: 0.3 for how, error in ENDS.items() if error == "TimeLimitExceeded"}
+        sent = [app.send_task(f"database.{task}", (kind, how), time_limit=limits.get(how)) for how in hows]
         for result in sent:
             result.get(30.0, propagate=False)
         assert [type(result.result).__name__ for result in sent] == [ENDS[how] for how in hows]

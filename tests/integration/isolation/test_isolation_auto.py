@@ -122,6 +122,7 @@ def test_isolation_decision_survives_kill(open_scene: OpenScene, kind: str, pool
         assert worker.pid not in [scene.run("compute", 0.0), scene.run("fork", False), scene.run("fork", False)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "arguments", "celery"),
     [
@@ -140,6 +141,7 @@ def test_tasks_stay_green_by_default_and_the_warning_names_the_option(
         assert scene.run("pinned_process") != worker.pid
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis", *(pytest.param(each, marks=full) for each in ("rabbitmq", "sqlite"))])
 def test_a_backlog_for_children_takes_no_slots_or_prefetch_from_green_tasks(
     open_scene: OpenScene, tmp_path: Path, broker: str

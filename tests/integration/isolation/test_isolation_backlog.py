@@ -27,6 +27,7 @@ def ids_of(scene: Scene, event: str) -> list[str]:
     return [line["id"] for line in scene.journal.lines() if line["event"] == event]
 
 
+@pytest.mark.full
 def test_one_slow_run_does_not_defer_the_fast_ones_behind_it(scene: Scene) -> None:
     ids = scene.send_each("compute", [(1.0,), (1.0,), *[(0.0,)] * 198])
     for each in ids:
@@ -34,6 +35,7 @@ def test_one_slow_run_does_not_defer_the_fast_ones_behind_it(scene: Scene) -> No
     assert sorted(each for each in ids_of(scene, "received") if each in ids) == sorted(ids)
 
 
+@pytest.mark.quick_cases("by_priority")
 @pytest.mark.parametrize(
     ("name", "urgent"), [("by_priority", {"priority": 0}), ("by_queue", {"priority": 6, "queue": "urgent"})]
 )

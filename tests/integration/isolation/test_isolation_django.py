@@ -63,6 +63,7 @@ def test_children_use_the_orm(scene: Scene, server: Postgres, pool: str, databas
     assert "Traceback" not in worker.output
 
 
+@pytest.mark.full
 def test_a_child_keeps_a_working_connection_with_db_reuse_max(scene: Scene, server: Postgres) -> None:
     with django_worker(scene, server, "gevent", {}, DB_REUSE_MAX="100"):
         first = scene.run("tests.session")
@@ -100,6 +101,7 @@ def test_children_do_not_use_worker_connection_pool(scene: Scene, server: Postgr
         assert [scene.outcome(each) for each in ids] == [None] * len(ids)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full), "eventlet"])
 @pytest.mark.parametrize("when", ["idle", pytest.param("exit", marks=full)])
 def test_errors_and_spans_are_sent_once(scene: Scene, server: Postgres, pool: str, when: str) -> None:

@@ -24,6 +24,7 @@ def test_one_task_per_child_gives_each_task_a_fresh_process(open_scene: OpenScen
         assert scene.run("pinned_green") == worker.pid
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("idle", [0, pytest.param(IDLE_TIMEOUT + 2, marks=full)])
 def test_concurrency_of_one_has_one_process_from_the_start(open_scene: OpenScene, idle: float) -> None:
     scene = open_scene("redis", results="redis")

@@ -12,6 +12,8 @@ from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.tiers import quick_only
 
+pytestmark = pytest.mark.quick_cases("celery")
+
 SETUPS = [
     ("celery", "gevent"),
     ("app", "eventlet"),

@@ -44,6 +44,7 @@ def test_tasks_run_in_children_unless_their_option_says_otherwise(scene: Scene) 
     assert scene.run("pinned_green") == worker.pid
 
 
+@pytest.mark.full
 def test_doctor_distinguishes_cpu_bound_from_waiting_tasks(open_scene: OpenScene) -> None:
     """This is how a project that migrates from prefork learns which tasks can go green."""
     scene = open_scene("sqlite", results=True)

@@ -137,6 +137,7 @@ def test_last_call_outlives_its_worker(new_shop: Shop, signum: signal.Signals) -
     new_shop.assert_superseded(desks[-1:])
 
 
+@pytest.mark.full
 def test_call_runs_if_store_has_lost_it(new_shop: Shop) -> None:
     new_shop.start("worker")
     ids = new_shop.burst("lamp", task="slow")

@@ -93,6 +93,7 @@ def test_limit_recovers_after_redis_loses_permits(request: pytest.FixtureRequest
         assert max(running[-100:]) == 2
 
 
+@pytest.mark.full
 def test_stopping_worker_releases_permits_and_keeps_side_queue_listed(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -36,6 +36,7 @@ def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LimitScene
         yield scene
 
 
+@pytest.mark.quick_cases("redis")
 def test_purge_revoke_and_expiry_release_the_lock(scene: LimitScene, caplog: pytest.LogCaptureFixture) -> None:
     once = scene.app.tasks["limits.once"]
     caplog.set_level(logging.INFO, "greenworker")
@@ -95,6 +96,7 @@ def purged_by_others(scene: Scene, count: int) -> None:
         assert connection.default_channel.queue_purge("celery") == count
 
 
+@pytest.mark.full
 def test_lock_of_task_run_by_celery_worker_is_stale_once_task_ends(open_scene: OpenScene, tmp_path: Path) -> None:
     """Celery's workers, like older greenworkers, release no locks. Only a task that they still hold is a duplicate."""
     scene = open_scene("rabbitmq", results="redis")

@@ -106,6 +106,7 @@ def demand(port):
     return None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "install",
     [False, pytest.param(True, marks=[pytest.mark.full, pytest.mark.timeout(600)])],

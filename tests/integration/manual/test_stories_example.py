@@ -33,6 +33,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
             server.wait(10.0)
 
 
+@pytest.mark.full
 def test_story_is_streamed_cancelled_and_finished(url: str, tmp_path: Path) -> None:
     with Browser(tmp_path / "browser") as browser:
         browser.open(url)

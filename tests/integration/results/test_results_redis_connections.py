@@ -248,6 +248,7 @@ def knows_a_replica(sentinel: RedisServer) -> bool:
     return bool(answer)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 def test_a_thousand_greenlets_share_ten_connections(pool: str, own: RedisServer) -> None:
     """All greenlets store a result and wait for one at the same time. Redis reports the connection count."""

@@ -170,6 +170,7 @@ def test_a_thousand_waits_share_one_connection(rabbitmq: RabbitMQ, rabbitmq_url:
     )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("url", "kind"),
     quick_only(product(BROKERS, ["unpatched", "gevent", "eventlet"]), ("rabbitmq", "unpatched"), ("redis", "gevent")),

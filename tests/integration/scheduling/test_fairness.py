@@ -54,6 +54,7 @@ def scene(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
         yield scene
 
 
+@pytest.mark.quick_cases("total-cap")
 @pytest.mark.parametrize(
     ("broker", "limit", "options"),
     [
@@ -103,6 +104,7 @@ def test_lone_customer_uses_all_slots_and_keeps_its_order(scene: FairScene) -> N
     assert peak_concurrency([line for line in lines if line["id"] in ids[200:]]) == 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis"])
 def test_nothing_is_parked_without_a_backlog_or_for_small_customers(scene: FairScene) -> None:
     scene.start_with(FAIR, worker={"concurrency": 20})
@@ -113,6 +115,7 @@ def test_nothing_is_parked_without_a_backlog_or_for_small_customers(scene: FairS
     assert scene.side_queues() == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", quick_only(BROKERS, "rabbitmq"))
 def test_kill_while_sorting_loses_nothing(scene: FairScene) -> None:
     ids = scene.send_each(TASK, [(str(number % 3), 0.2) for number in range(1_500)])

@@ -21,6 +21,8 @@ from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
+pytestmark = pytest.mark.quick_cases("redis")
+
 BACKLOG = 600
 SECONDS = {"query": 0.4, "query_in_child": 0.8}  # ten start in a second, on two cores
 REASONS = {"query": "a connection pool", "query_in_child": "a child process"}
@@ -127,6 +129,7 @@ def test_a_purge_reaches_every_waiting_task(backlog: Backlog) -> None:
     assert len(set(ids) - set(scene.ids("end"))) == deleted
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet", "threads"], "gevent"))
 @pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
 def test_a_rate_holds_after_a_stall(open_scene: OpenScene, broker: str, pool: str) -> None:

@@ -115,6 +115,7 @@ def test_kubernetes_service_variables_are_not_read_as_settings(service: str, tmp
         load_settings(environ={**environ, f"{service}_PORT": "9270"})
 
 
+@pytest.mark.full
 def test_a_name_without_a_host_takes_commands_under_celerys_name(tmp_path: Path, redis_url: str) -> None:
     files = {"project.py": fill(PROJECT, url=redis_url)}
     worker = Worker(tmp_path, app="project", files=files, environ=ENVIRON, named=False, arguments=["-n", "reports"])

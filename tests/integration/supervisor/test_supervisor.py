@@ -72,6 +72,7 @@ def test_workers_share_slots_and_names_and_are_reloaded_without_losing_tasks(sce
     assert supervisor.stop() == EXIT_OK
 
 
+@pytest.mark.full
 def test_remote_shutdown_stops_all_workers_but_sigterm_only_one(scene: Scene, supervisor: Worker) -> None:
     os.kill(children(supervisor)[0], signal.SIGTERM)
     supervisor.wait_for_line(r"exited \(exit code 0\). Restarting", 30.0)
@@ -81,6 +82,7 @@ def test_remote_shutdown_stops_all_workers_but_sigterm_only_one(scene: Scene, su
     assert supervisor.wait() == EXIT_OK
 
 
+@pytest.mark.full
 def test_first_task_exiting_its_process_is_not_a_failed_start(scene: Scene) -> None:
     scene.send("exit_process", 1)
     with scene.worker(worker={"processes": 1}, task={"acks_late": "no"}) as supervisor:

@@ -54,6 +54,7 @@ def test_reload_waits_for_running_tasks_and_valid_code(tmp_path: Path) -> None:
     client.close()
 
 
+@pytest.mark.full
 def test_sigterm_during_restart_stops_worker(tmp_path: Path) -> None:
     """The signal arrives while the app's exit handler is running."""
     tasks = load_program("worker_reload/signal_during_restart")
@@ -73,6 +74,7 @@ def test_sigterm_during_restart_stops_worker(tmp_path: Path) -> None:
         assert worker.wait() == EXIT_OK
 
 
+@pytest.mark.full
 def test_hang_during_restart_exits_with_nonzero_code(tmp_path: Path) -> None:
     """With exit code 0, systemd would not restart the worker."""
     tasks = load_program("worker_reload/hang_during_restart")

@@ -65,6 +65,7 @@ def test_time_limit_of_one_task_preempts_no_other(pool: str, open_scene: OpenSce
     assert intact(scene) == [True] * 2
 
 
+@pytest.mark.quick_cases("15")
 @pytest.mark.timing
 @pytest.mark.parametrize(
     ("pool", "signum", "timeout"),

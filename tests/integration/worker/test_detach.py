@@ -120,6 +120,7 @@ def extend_project(folder, *programs):
         project.writelines(load_program(f"detach/{name}") for name in programs)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flags", ["", pytest.param("--processes 2", marks=pytest.mark.full)])
 def test_failure_after_the_import_is_reported(flags, tmp_path, client):
     extend_project(tmp_path, "helper", "failing_step")

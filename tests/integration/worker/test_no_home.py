@@ -45,6 +45,7 @@ def test_embedded_broker_asks_for_a_directory(launcher, tmp_path):
     assert "no home; set [worker] state_directory" in worker.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("variable", [pytest.param("HOME", marks=pytest.mark.full), "STATE_DIRECTORY"])
 def test_worker_starts_with_a_directory_that_it_may_not_enter(variable, launcher, tmp_path, redis_url):
     forbidden = tmp_path / "root"

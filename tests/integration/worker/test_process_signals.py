@@ -130,6 +130,7 @@ def test_hup_of_a_closed_terminal_is_a_warm_shutdown(shop: Shop) -> None:
         wait_until(lambda: os.waitpid(pid, os.WNOHANG)[0], 20.0, "it ends")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", ["gevent"], indirect=True)
 def test_hup_stays_ignored_under_nohup(shop: Shop) -> None:
     worker = shop.worker()

@@ -44,6 +44,7 @@ def test_a_worker_that_waits_for_its_broker_can_be_stopped(tmp_path: Path) -> No
     assert "s3cret" not in worker.output
 
 
+@pytest.mark.quick_cases("wrong password")
 @pytest.mark.parametrize(
     ("change", "told"),
     [
@@ -62,6 +63,7 @@ def test_refused_login_aborts_startup(change: tuple[str, str], told: str, rabbit
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.quick_cases("broker")
 @pytest.mark.parametrize("section", ["broker", "results"])
 def test_uncreatable_sqlite_file_aborts_startup(section: str, tmp_path: Path) -> None:
     ini = {"broker": {"url": f"sqlite:///{tmp_path}/broker.db"}, section: {"url": "sqlite:////proc/nothing/here.db"}}
@@ -75,6 +77,7 @@ def test_uncreatable_sqlite_file_aborts_startup(section: str, tmp_path: Path) ->
 # --- the app, the settings, the command line --------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("no module")
 @pytest.mark.parametrize(
     ("app", "source", "exit_code", "told"),
     [
@@ -132,6 +135,7 @@ def test_all_settings_errors_are_reported_at_once(tmp_path: Path) -> None:
     assert "s3cret" not in done.stdout + done.stderr
 
 
+@pytest.mark.quick_cases("arguments3")
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [

@@ -68,6 +68,7 @@ def bare_bytes() -> float:
     return float(printed)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(150)  # allows for a busy machine
 def test_ten_thousand_concurrent_tasks_fit_memory_budget(
     scene: Scene, marks: Marks, broker: str, bare_bytes: float, told: Told
@@ -186,6 +187,7 @@ def test_prefetch_is_restored_after_etas_and_rate_limits(scene: Scene, marks: Ma
         assert worker.stop(signal.SIGQUIT) == EXIT_PUT_BACK
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("count", "limit"),
     [

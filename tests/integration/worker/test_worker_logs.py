@@ -37,6 +37,7 @@ def said_in_tasks(output: str, log_format: str) -> Iterable[tuple[str, str | Non
             yield message, task_id, name
 
 
+@pytest.mark.quick_cases("json")
 @pytest.mark.parametrize("log_format", ["text", "json"])
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_every_line_logged_in_task_names_that_task(pool: str, log_format: str, open_scene: OpenScene) -> None:
@@ -56,6 +57,7 @@ def test_every_line_logged_in_task_names_that_task(pool: str, log_format: str, o
     assert len(said) == 2 * len(ANYWHERE | SPAWNED[pool]) + len(COROUTINES), "a line without a task"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_coroutines_and_green_tasks_can_log_concurrently(pool: str, open_scene: OpenScene) -> None:
     """Coroutines log from a native thread. Their lines and those of greenlets must neither deadlock nor interleave.
@@ -126,6 +128,7 @@ def test_app_logging_config_does_not_hide_errors(open_scene: OpenScene) -> None:
         assert worker.stop() == 0
 
 
+@pytest.mark.full
 def test_a_project_that_disables_celerys_logger_gets_only_its_errors(open_scene: OpenScene) -> None:
     scene = open_scene("redis", log={"format": "text"})
     (scene.folder / "shop.py").write_text(load_program("worker_logs/disabling"))

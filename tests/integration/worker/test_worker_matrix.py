@@ -52,6 +52,7 @@ def check_cell(scene: Scene, cell: list[str]) -> None:
     cell[2] = loop + (", kombu's hub" if loop == "asynloop" else ", no hub")
 
 
+@pytest.mark.quick_cases("eventlet-redis", "threads-rabbitmq")
 @pytest.mark.timing
 @pytest.mark.parametrize(("pool", "broker"), quick_only(product(POOLS, SERVERS), *QUICK_CELLS))
 def test_pool_runs_tasks_on_broker(

@@ -53,6 +53,7 @@ def timed_stop(worker: Worker, signum: signal.Signals = signal.SIGTERM) -> tuple
     return worker.stop(signum), time.monotonic() - began
 
 
+@pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize(("pool", "broker"), CELLS)
 def test_warm_shutdown_finishes_running_tasks_and_requeues_others_at_once(
     pool: str, broker: str, open_scene: OpenScene, tmp_path: Path
@@ -83,6 +84,7 @@ def test_solo_finishes_its_task_then_requeues_others(open_scene: OpenScene, tmp_
     assert (len(there.ids("end")), there.waiting()) == (1, 3)
 
 
+@pytest.mark.full
 def test_eta_messages_received_in_last_iteration_are_not_parked_twice(open_scene: OpenScene, tmp_path: Path) -> None:
     """With solo, the loop is blocked while the last task runs, so all the messages arrive when it finishes."""
     there = open_scene("rabbitmq", worker=worker_settings("solo", prefetch_multiplier=100))
@@ -119,6 +121,7 @@ def test_tasks_exceeding_shutdown_timeout_are_cancelled_and_requeued(
     assert {line["retries"] for line in there.journal.lines()} == {0}, "being put back is no retry"
 
 
+@pytest.mark.quick_cases("SIGTERM+SIGTERM", "SIGINT+SIGINT", "SIGQUIT")
 @pytest.mark.parametrize(
     ("signals", "cold"),
     [

@@ -11,6 +11,7 @@ from greenworker.base.observations import TOO_MANY_REQUESTS
 from greenworker.base.units import DAY, HOUR
 from tests.support.scheduling.simulated_worker import HELD, OTHER
 from tests.support.scheduling.traffic import CORES, RETRY_AFTER, Traffic
+from tests.support.tiers import quick_only
 
 BROKEN = 1  # an account
 HOSTS = [f"host{number}:443" for number in range(20)]
@@ -52,7 +53,7 @@ def generate(folder, seed, *, is_fixed):
     return traffic.play(END)
 
 
-@pytest.mark.parametrize("seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(20, 200))])
+@pytest.mark.parametrize("seed", quick_only(range(200), *range(8)))
 def test_tasks_wait_no_longer_than_at_a_fixed_baseline(tmp_path, seed):
     auto = generate(tmp_path, seed, is_fixed=False)
     fixed = generate(tmp_path, seed, is_fixed=True)
@@ -147,6 +148,7 @@ def warm(folder, service, seconds, hosts=("api:443",)):
     return traffic
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seconds", [2, 10])
 @pytest.mark.parametrize(
     ("hosts", "refusal"),

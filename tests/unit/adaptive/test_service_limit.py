@@ -11,8 +11,9 @@ from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
 from greenworker.base.observations import TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime
 from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, Server
+from tests.support.tiers import quick_only
 
-seeds = pytest.mark.parametrize("seed", range(3))
+seeds = pytest.mark.parametrize("seed", quick_only(range(3), 0))
 
 
 @seeds
@@ -51,6 +52,7 @@ def test_an_outage_does_not_erase_a_ceiling():
     assert backlog.rate(since=25) > 70
 
 
+@pytest.mark.quick_cases("HTTP 429", "HTTP 503")
 @pytest.mark.parametrize(("share", "refusal"), [(0.002, "timeout"), (0.03, TOO_MANY_REQUESTS), (0.1, "HTTP 503")])
 def test_random_refusals_do_not_reduce_throughput(share, refusal):
     server = Server(refuses=lambda run: run.dice.random() < share and (refusal,))

@@ -8,8 +8,9 @@ import pytest
 from greenworker.adaptive.policy import Verdict
 from greenworker.base.observations import Swallowed
 from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, MB, Backlog, Server
+from tests.support.tiers import quick_only
 
-seeds = pytest.mark.parametrize("seed", range(3))
+seeds = pytest.mark.parametrize("seed", quick_only(range(3), 0))
 
 
 def waits(seconds):
@@ -93,6 +94,7 @@ def test_timeouts_correct_a_fleet_that_has_taken_its_own_queue_for_the_usual_tim
     assert Backlog(seed, workers=8, task=server.call).run(300).lost_share() < 0.06
 
 
+@pytest.mark.quick_cases("exponential")
 @pytest.mark.parametrize(
     "seconds",
     [

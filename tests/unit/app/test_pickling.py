@@ -19,6 +19,7 @@ WRITE = load_program("pickling/write")
 READ = load_program("pickling/read")
 
 
+@pytest.mark.quick_cases("5")
 @pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])
 def test_pickles_resolve_by_name_in_another_process(protocol: int, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)

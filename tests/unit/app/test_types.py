@@ -16,9 +16,11 @@ CALLS = REPOSITORY / "tests" / "support" / "app" / "typed_calls.py"
 WRONG = {number for number, line in enumerate(CALLS.read_text().splitlines(), 1) if line.endswith("# wrong")}
 
 
+@pytest.mark.full
 def test_mypy_reports_only_invalid_calls() -> None:
+    """Without a cache, mypy checks the whole package first."""
     command = [sys.executable, "-m", "mypy", "--strict", "--no-error-summary", str(CALLS)]
-    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=50, cwd=REPOSITORY)
+    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=600, cwd=REPOSITORY)
     reported = {int(number) for number in re.findall(r"typed_calls\.py:(\d+): error", done.stdout)}
     assert reported == WRONG, done.stdout + done.stderr
 

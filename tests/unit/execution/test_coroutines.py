@@ -7,6 +7,8 @@ import pytest
 from tests.support.greenproc import GREEN_POOLS, POOLS, run_patched
 from tests.support.programs import load_program
 
+pytestmark = pytest.mark.quick_cases("gevent", "threads")
+
 every_pool = pytest.mark.parametrize("pool", POOLS)
 green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.greenproc import green_pools, run_patched
 from tests.support.programs import load_program
 
@@ -16,6 +18,7 @@ def test_tasks_take_turns_with_a_global_loop(pool: str) -> None:
     run_patched(pool, load_program("prefork_habits/turns"))
 
 
+@pytest.mark.quick_cases("gevent")
 @green_pools
 def test_extra_connections_for_nested_sessions_are_bounded(pool: str) -> None:
     run_patched(pool, load_program("prefork_habits/spare_pools"))

@@ -11,6 +11,8 @@ from tests.support.greenproc import green_pools, run_patched
 from tests.support.programs import load_program
 from tests.support.servers import amqp_certificates
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @pytest.fixture
 def files(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, str]:

@@ -7,6 +7,8 @@ import pytest
 from tests.support.greenproc import each_pool, green_pools, pool_scene
 from tests.support.programs import load_program
 
+pytestmark = pytest.mark.quick_cases("gevent", "threads")
+
 
 @each_pool
 def test_at_most_size_jobs_run_at_once_and_all_run_in_order_of_arrival(pool: str) -> None:

@@ -16,7 +16,9 @@ from greenworker.execution.outcome import Revoked
 from greenworker.scheduling import look_ahead
 from greenworker.scheduling.gates.max_running import HOLD_TIMEOUT
 from tests.support.scheduling.simulated_worker import FLOWING, HELD, OTHER, STEP, STOPPING, World
+from tests.support.tiers import quick_only
 
+WORLDS = ("redis", "rabbitmq", "redis-processes", "rabbitmq-processes")
 SIDE_QUEUES = ("max_running", *STOPPING)
 BACKLOG = 200  # 100 s of work
 TWENTY_SECONDS = 40  # tasks
@@ -26,7 +28,7 @@ def reasons(*names: str, but: tuple[str, ...] = ()) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("reason", [each for each in names or FLOWING + STOPPING if each not in but])
 
 
-@pytest.fixture(params=["redis", "rabbitmq", "redis-processes", "rabbitmq-processes"])
+@pytest.fixture(params=quick_only(WORLDS, "redis", "rabbitmq-processes"))
 def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
     world = World(tmp_path, can_release="redis" in request.param)
     world.processes = 2 if "processes" in request.param else 1

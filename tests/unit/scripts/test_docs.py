@@ -37,6 +37,7 @@ def build(clone: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([clone / "scripts" / "docs"], capture_output=True, text=True, timeout=100, check=False)
 
 
+@pytest.mark.full
 def test_site_has_the_navigation_of_the_index_and_the_files_that_pages_link_to(clone: Path) -> None:
     done = build(clone)
     assert done.returncode == 0, done.stderr
@@ -46,6 +47,7 @@ def test_site_has_the_navigation_of_the_index_and_the_files_that_pages_link_to(c
     assert list(site.glob("_downloads/*/shop.ini"))
 
 
+@pytest.mark.full
 def test_broken_links_and_unlisted_pages_fail_the_build(clone: Path) -> None:
     (clone / "conf" / "shop.ini").unlink()
     (clone / "CHANGELOG.md").write_text("# Changelog\n")

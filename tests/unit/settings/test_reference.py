@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from celery import Celery
 
 from greenworker.celery_compat.app import CeleryApp
@@ -80,6 +81,7 @@ def test_page_ini_and_help_give_both_defaults() -> None:
     assert "Default: 200. For a Celery project: 900." in " ".join(parser.format_help().split())
 
 
+@pytest.mark.full
 def test_generated_files_are_up_to_date() -> None:
     done = subprocess.run(
         [sys.executable, REPOSITORY / "scripts" / "generate", "--check"],
@@ -91,6 +93,7 @@ def test_generated_files_are_up_to_date() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.full
 def test_check_shows_the_difference_and_changes_nothing(tmp_path: Path) -> None:
     script = tmp_path / "scripts" / "generate"
     script.parent.mkdir()

@@ -17,6 +17,8 @@ from tests.support.servers import rabbitmq as rabbitmq_support
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ, free_port
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @each_pool
 def test_connection_errors_suggest_fix_and_hide_password(pool: str, rabbitmq: RabbitMQ) -> None:

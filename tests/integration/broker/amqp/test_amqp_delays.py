@@ -78,6 +78,7 @@ def test_publisher_rebinds_deleted_queue_to_delay_exchanges(rabbitmq_url: str) -
     )
 
 
+@pytest.mark.full
 def test_parked_messages_reach_queue_recreated_by_client(rabbitmq_url: str) -> None:
     """No worker is running to bind the queue. Another client binds it, or the same one once its cache has expired."""
     run(
@@ -87,6 +88,7 @@ def test_parked_messages_reach_queue_recreated_by_client(rabbitmq_url: str) -> N
     )
 
 
+@pytest.mark.full
 def test_parked_message_is_delivered_once_to_queue_recreated_by_celery(
     rabbitmq_url: str,
 ) -> None:
@@ -126,6 +128,7 @@ def test_queue_without_relay_still_receives_parked_messages(
     assert too_long.endswith("its name would be too long")
 
 
+@pytest.mark.full
 def test_parking_reuses_delay_topology_of_other_queue_type(rabbitmq_url: str) -> None:
     """Celery declares quorum queues by default, and can be configured to use classic ones."""
     run(

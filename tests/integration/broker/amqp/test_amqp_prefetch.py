@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.broker.amqp_process import run
 from tests.support.greenproc import each_pool, in_full_each_pool
 from tests.support.programs import load_program
+
+pytestmark = pytest.mark.quick_cases("gevent")
 
 
 @in_full_each_pool

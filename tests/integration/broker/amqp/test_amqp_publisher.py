@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from tests.support.broker.amqp_process import run
 from tests.support.greenproc import each_pool
 from tests.support.programs import load_program
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ
+
+pytestmark = pytest.mark.quick_cases("gevent")
 
 
 @each_pool

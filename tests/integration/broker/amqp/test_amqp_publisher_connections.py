@@ -12,6 +12,8 @@ from tests.support.programs import load_program
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @in_full_each_pool
 def test_publisher_reconnects_after_disconnect(pool: str, rabbitmq: RabbitMQ) -> None:

@@ -14,6 +14,8 @@ from tests.support.programs import load_program
 from tests.support.scene import amqp_channel
 from tests.support.servers.rabbitmq import RabbitMQ
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @each_pool
 def test_queues_are_added_and_cancelled_while_consuming(pool: str, rabbitmq_url: str) -> None:

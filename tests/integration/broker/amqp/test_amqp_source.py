@@ -11,6 +11,8 @@ from tests.support.greenproc import each_pool, in_full_each_pool
 from tests.support.programs import load_program
 from tests.support.servers.rabbitmq import RabbitMQ
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @pytest.mark.timing
 @each_pool

@@ -14,6 +14,8 @@ from tests.support.servers import amqp_certificates
 from tests.support.servers.amqp_certificates import Certificates, make_certificates
 from tests.support.servers.rabbitmq import RabbitMQ
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates | None:

@@ -109,6 +109,7 @@ def test_print_config_reports_every_error(tmp_path: Path) -> None:
     assert "shop.ini:4: bad value 'x'" in done.stderr
 
 
+@pytest.mark.quick_cases("arguments0", "arguments1")
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -7,6 +7,8 @@ import pytest
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
 
 
