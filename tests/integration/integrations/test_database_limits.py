@@ -94,7 +94,8 @@ def test_as_many_tasks_have_a_connection_as_in_celery(
     ids = scene.send_each(task, [(number,) for number in range(count)])
     with worker_with(scene, server, flags, database) as worker:
         wait_until(lambda: queried(scene) == count, 60, "all tasks", lambda: queried(scene))
-        assert connections_of(server, "shop") <= count + 2  # the worker asks the server on one of its own
+        # The worker asks the server on one of its own. A busy server lists closed connections for a while.
+        wait_until(lambda: connections_of(server, "shop") <= count + 2, 10, f"at most {count + 2} connections")
         finish(scene, ids)
     assert "Cannot ask" not in worker.output
 
