@@ -40,6 +40,11 @@ def patch_fork(pool: str) -> None:
     os.register_at_fork(after_in_child=partial(_abandon_greenlets, pool))
 
 
+def is_forking_worker() -> bool:
+    """Return whether the current fork comes from ``fork_worker``."""
+    return _ForkState.find_watchers is not None
+
+
 def _abandon_greenlets(pool: str) -> None:
     """Start a forked child with a fresh event loop.
 

@@ -33,8 +33,8 @@ def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], N
     """Patch ``os`` now, and ``multiprocessing`` through ``call_when_imported``, since most workers never import it."""
     backend = get_backend(pool)
     waits = Waits(backend)
-    patch_fork(pool)  # first: the other hooks ask whether the new process is a worker
-    patch_subprocesses(backend, waits)
+    patch_subprocesses(backend, waits)  # first: its fork hook needs the loop that the next one destroys
+    patch_fork(pool)  # the later hooks ask whether the new process is a worker
     patch_file_locks()
     for package in "multiprocessing", "billiard":
         call_when_imported(f"{package}.connection", partial(_patch_connections, package, pool, waits))

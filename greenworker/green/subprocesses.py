@@ -21,7 +21,7 @@ from typing import Any
 
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import call_uncounted
-from greenworker.green.hub_process import HUB_PROCESS
+from greenworker.green.forking import is_forking_worker
 from greenworker.green.waits import Waits, poll_until
 
 PIPE_BYTES = 65_536  # a pipe's default capacity
@@ -62,7 +62,7 @@ def _keep_exit_statuses(reaped: dict[int, int]) -> None:
             del reaped[next(iter(reaped))]
 
     def stop_unless_worker() -> None:
-        if watcher.active and os.getpid() != HUB_PROCESS.pid:
+        if watcher.active and not is_forking_worker():
             watcher.stop()
 
     watcher = gevent.get_hub().loop.child(0, ref=False)
