@@ -17,14 +17,14 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 PACKAGE = "greenworker"
-NOT_FOR_USERS = "test"  # the extra whose packages are only for greenworker's own tests
+NOT_FOR_USERS = {"docs", "test-fast", "test", "test-full"}  # the extras for developing greenworker
 TIMEOUT = 300.0  # seconds for all packages
 CLEAN, VULNERABLE, UNKNOWN = 0, 1, 69
 
 
 def needed() -> dict[str, str]:
-    """Return the installed version of each runtime dependency, including those of all extras except ``test``."""
-    extras = {*(metadata.metadata(PACKAGE).get_all("Provides-Extra") or ())} - {NOT_FOR_USERS}
+    """Return the installed version of each runtime dependency, including those of the extras for users."""
+    extras = {*(metadata.metadata(PACKAGE).get_all("Provides-Extra") or ())} - NOT_FOR_USERS
     found: dict[str, str] = {}
     left = [(PACKAGE, extras)]
     while left:
