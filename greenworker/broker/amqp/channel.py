@@ -254,8 +254,7 @@ class _QueueSink:
         if receiver.requeuing or self.requeuing or is_excess:
             channel.settlements.put(tag, Settlement.REQUEUE)
             return
-        if receiver.on_settled is not None:
-            channel.holders[tag] = self
+        channel.holders[tag] = self
         if route != self._route:
             self._read_route(route)
         delivery = Delivery(
@@ -352,7 +351,7 @@ class ConsumeRefusedError(BrokerError):
 
 
 class TaskChannel(_BaseChannel):
-    """A channel that consumes task queues. With windows, ``holders`` maps each unsettled tag to its consumer."""
+    """A channel that consumes task queues. ``holders`` maps each unsettled tag to its consumer."""
 
     def __init__(self, receiver: ReceiverState, number: int) -> None:
         super().__init__(receiver)
@@ -366,10 +365,10 @@ class TaskChannel(_BaseChannel):
         if not self.closed:
             receiver = self._receiver
             self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # AMQP tags are ints
-            if receiver.on_settled is not None:
-                consumer = self.holders.pop(delivery.tag, None)
-                if consumer is not None and not consumer.is_cancelled:  # otherwise it frees nothing of any window
-                    receiver.on_settled(delivery.queue)
+            consumer = self.holders.pop(delivery.tag, None)
+            # The message of a cancelled consumer frees nothing of any window.
+            if receiver.on_settled is not None and consumer is not None and not consumer.is_cancelled:
+                receiver.on_settled(delivery.queue)
             receiver.wake()
 
     def consume_shared(self, queues: Sequence[QueueSpec], limit: int) -> None:

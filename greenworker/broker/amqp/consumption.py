@@ -444,7 +444,8 @@ class Consumption:
         limit = self._limits[name]
         window = sum(channel.window(name) for channel in self._channels)
         held, left_over = map(sum, zip(*(channel.count_held(name) for channel in self._channels), strict=True))
-        if window > limit and self._classic.get(name):
+        are_replaced = window > limit or not window  # consumers under the shared limit have no window
+        if are_replaced and self._classic.get(name):
             window = 1
             left_over += held
         if left_over:
