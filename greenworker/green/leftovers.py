@@ -6,6 +6,7 @@ connection pools and executors are plain Python on top of locks, and need nothin
 
 from __future__ import annotations
 
+import contextvars
 import math
 import select
 import signal
@@ -28,6 +29,7 @@ def prepare(pool: str) -> Callable[[], None]:
 
     green_classes = threading.Thread, threading.Timer, ssl.SSLContext
     green_event, green_lock, green_socket = threading.Event, type(threading.Lock()), socket.socket
+    green_thread_id = threading.get_ident()
 
     def convert() -> None:
         for green in green_classes:
@@ -41,6 +43,7 @@ def prepare(pool: str) -> Callable[[], None]:
         if green_event is not threading.Event:
             _convert_events(green_event)
         _reset_threads()
+        _keep_asgiref_locals(green_thread_id)
         if (kombu := sys.modules.get("kombu.utils.compat")) is not None:
             vars(kombu)["_environment"] = None  # by which Celery chooses how to wait for results
         _fork_by_default()
@@ -127,6 +130,13 @@ def _convert_events(green: Any) -> None:
     for event, is_set in events:
         threading.Event.__init__(event)
         event._flag = is_set
+
+
+def _keep_asgiref_locals(green_thread_id: int) -> None:
+    """Keep values such as Django's script prefix and language. Recent versions of asgiref tag them with a thread id."""
+    for variable, value in contextvars.copy_context().items():
+        if variable.name.startswith("asgiref.") and getattr(value, "thread_id", None) == green_thread_id:
+            value.thread_id = threading.get_ident()
 
 
 def _fork_by_default() -> None:

@@ -81,6 +81,14 @@ def test_tasks_see_same_state_as_under_prefork(project: Project) -> None:
     check_like_prefork(project)
 
 
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_children_see_same_state(pool: str, redis_url: str, tmp_path: Path) -> None:
+    arguments = ["-P", pool, "--isolation", "process"]
+    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=arguments)
+    with worker, open_client(redis_url) as client:
+        check_like_prefork(Project(client, tmp_path, worker))
+
+
 @pytest.mark.full
 def test_prefork_meets_same_expectations(redis_url: str, tmp_path: Path) -> None:
     (tmp_path / "project.py").write_text(FILES["project.py"])
