@@ -13,7 +13,7 @@ from greenworker.app.app import App
 from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
-from greenworker.broker.listener import Subscription
+from greenworker.broker.listener import Listener, Subscription
 from greenworker.consumer import mingle
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ControlStep
@@ -73,6 +73,8 @@ def test_gossip_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> N
 def test_mingle_step_keeps_start_stop_contract(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a node that never replies, a stop must cancel the pending sync immediately."""
     monkeypatch.setattr(mingle, "SYNC_TIMEOUT", 0.01)
+    reconnect_now = Listener.reconnect_now  # that timeout is for the replies, and too short for connecting
+    monkeypatch.setattr(Listener, "reconnect_now", lambda listener, timeout: reconnect_now(listener, 30))
     with closing(open_any(make_consumer().parts.settings.broker.url, ConnectionOptions())) as connection:
         make_mailbox().get_queue("silent@lab")(connection.default_channel).declare()
 

@@ -139,6 +139,6 @@ def test_consumer_cancelled_by_broker_is_not_leaked(kind: str, rabbitmq: RabbitM
     got[0].ack()
     publish(url, queue, [2, 3])
     pump_until(source, lambda: len(got) == 3)
-    with amqp_channel(url) as channel:
-        assert channel.queue_declare("q", passive=True).consumer_count == 1
+    with amqp_channel(url) as channel:  # a quorum queue counts the cancelled one until it has processed the ack
+        pump_until(source, lambda: channel.queue_declare("q", passive=True).consumer_count == 1)
     source.close()
