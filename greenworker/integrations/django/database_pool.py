@@ -37,6 +37,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 from weakref import ref
 
+from greenlet import getcurrent
+
 from greenworker.base.current import current_run
 from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
@@ -84,21 +86,32 @@ class Session:
 class Permit:
     """One thread's right to hold connections, whether or not it is acquired."""
 
-    def __init__(self, owner: ref[object]) -> None:
+    def __init__(self, owner: ref[object], *, is_green: bool) -> None:
         """``owner`` is a weak reference to an object that only the thread holds."""
-        self.owner = owner
+        self._owner = owner
+        self._greenlet: ref[Any] | None = ref(getcurrent()) if is_green else None
         self.holders: dict[Any, Hashable] = {}  # the thread's Django connections that hold a session, and their servers
         self.borrower = Borrower(None)  # set by ``acquire``
         self.first_used_at = 0.0  # monotonic time of the current task's first query, or 0
         self.for_logging = False
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether its thread has exited. A green thread's locals may outlive it until the garbage collector runs."""
+        if self._owner() is None:
+            return True
+        if self._greenlet is None:
+            return False
+        thread = self._greenlet()
+        return thread is None or bool(thread.dead)
+
 
 class LocalPermit(threading.local):
     """The current thread's permit, created on first use."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_green: bool) -> None:
         self._alive: set[None] = set()  # any object with weak references; it is freed when the thread exits
-        self.permit = Permit(ref(self._alive))
+        self.permit = Permit(ref(self._alive), is_green=is_green)
 
 
 @dataclass(order=True, slots=True)
@@ -141,7 +154,7 @@ class DatabasePool:
         self.raised_limit = 0  # written by ``database_servers.Headroom``
         self.is_pooler: dict[Hashable, bool] = {}  # by server, once it is known; written by the first session there
         self._make_poll = backend.original("select", "poll")
-        self._local = LocalPermit()
+        self._local = LocalPermit(backend.green)
         self._warn_at: dict[str, float] = {}  # message -> monotonic time before which it is not repeated
         self._inherited: list[object] = []
         # Guards the rest. No greenlet switches while holding it. Reentrant, as the garbage collector closes cursors.
@@ -364,7 +377,7 @@ class DatabasePool:
     def _reclaim(self) -> None:
         """Close the sessions of threads that have exited, and count all threads of ended tasks as one task."""
         with self._lock:
-            abandoned = [permit for permit in self._acquired if permit.owner() is None]
+            abandoned = [permit for permit in self._acquired if permit.is_abandoned]
             for borrower in [each for each in self._admitted if getattr(each.key, "ended", False)]:
                 heir = self._borrower(ENDED_TASKS)
                 for permit in (*borrower.permits, *(waiter.permit for waiter in borrower.waiters)):
