@@ -75,11 +75,15 @@ def envelope_of(message: dict[str, Any], body: str | bytes) -> Envelope:
         properties.pop(name, None)
     return Envelope(
         body,
-        message.get("content-type"),
-        message.get("content-encoding"),
+        _shared(message.get("content-type")),
+        _shared(message.get("content-encoding")),
         _interned(message.get("headers") or {}),
         _interned(properties),
     )
+
+
+def _shared(value: Any) -> Any:
+    return shared_string(value) if type(value) is str else value
 
 
 def _interned(fields: Mapping[str, Any]) -> dict[str, Any]:
