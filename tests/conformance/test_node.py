@@ -271,7 +271,8 @@ def test_answers_have_the_form_of_celerys(node: Node) -> None:
         gate.touch()
 
 
-@pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_a_node_that_scales_itself_is_given_another_range_and_restarted(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker)
     control = scene.celery.control

@@ -14,8 +14,8 @@ LONG_ID = "x" * 300
 OPTIONS: list[dict[str, Any]] = [{"priority": -1}, {"priority": 300}, {"priority": "5"}, {"task_id": LONG_ID}]
 
 
-@pytest.mark.quick_cases("project")
-@pytest.mark.parametrize("kind", ["app", "project", pytest.param("celery", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["app", "project", "celery"])
 def test_unusual_options_run_and_retry_on_redis(kind: str, open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     worker: Any = scene.celery_worker() if kind == "celery" else scene.worker()

@@ -82,6 +82,7 @@ def test_simultaneous_reloads_do_not_swap_names(scene: Scene, make: Make) -> Non
         assert worker.wait_for_line(READY, 20.0, count=2) == f"{name} ready"
 
 
+@pytest.mark.full
 def test_worker_renames_itself_if_name_is_taken_from_another_state_directory(scene: Scene, make: Make) -> None:
     ours, theirs, second = make("ours", "ours"), make("theirs", "theirs"), make("second", "theirs")
     with ours:  # runs alone first

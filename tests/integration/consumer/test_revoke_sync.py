@@ -34,9 +34,8 @@ def _start_among_revoked_tasks(scene: Scene) -> Worker:
     return newcomer
 
 
-@pytest.mark.parametrize(
-    ("broker", "gossip"), [("rabbitmq", "yes"), pytest.param("redis", "no", marks=pytest.mark.full)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("broker", "gossip"), [("rabbitmq", "yes"), ("redis", "no")])
 def test_revokes_are_synced_from_celery_worker(broker: str, gossip: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, **SECTIONS, cluster={"gossip": gossip})
     with scene.celery_worker() as neighbour:

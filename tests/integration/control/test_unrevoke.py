@@ -14,9 +14,8 @@ def runs(scene: Scene, task_id: str, **stamps: str) -> bool:
     return not isinstance(scene.outcome(task_id), TaskRevokedError)
 
 
-@pytest.mark.parametrize(
-    "broker", ["redis", *(pytest.param(each, marks=pytest.mark.full) for each in ("rabbitmq", "sqlite"))]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq", "sqlite"])
 def test_an_undone_revoke_does_not_come_back_from_a_state_file(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, results=True)
     control, wait = scene.client.control, {"reply": True, "limit": 1, "timeout": 20}

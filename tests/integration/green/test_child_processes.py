@@ -28,8 +28,9 @@ EXPECTED = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.timing  # the event loop is never blocked for a second
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_tasks_start_processes(pool: str, tmp_path: Path) -> None:
     urls = {
         "broker": {"url": f"sqlite:///{tmp_path}/broker.db"},

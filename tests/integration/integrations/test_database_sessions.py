@@ -110,7 +110,8 @@ def test_tasks_use_process_wide_connection_one_at_a_time(project: Project) -> No
         assert scene.run("read_shared_connection", driver) == list(range(0, 40, 2))
 
 
-@pytest.mark.parametrize("more", [{"RECEIVER": "yes"}, pytest.param({}, marks=pytest.mark.full)], ids=str)
+@pytest.mark.full
+@pytest.mark.parametrize("more", [{"RECEIVER": "yes"}, {}], ids=str)
 def test_django_tenants_rows_stay_in_their_schema(open_scene: OpenScene, server: Postgres, more: dict) -> None:
     """The tasks are the worker's first queries. The log and ``doctor`` name what prevents sharing."""
     scene, schemas = open_scene("redis", results="redis"), ("even", "odd")

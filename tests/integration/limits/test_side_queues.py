@@ -19,7 +19,6 @@ from tests.support.scheduling.side_queues import FAST, HOURLY, PATTERN, TASK, Li
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.rabbitmq_cluster import RabbitCluster
 from tests.support.task_modules.service_tasks import down_file
-from tests.support.tiers import quick_only
 
 MANY = 3 * BLOCK_SIZE
 BREAKER = {"pause_after": "5 failures in 1m per argument account"}
@@ -72,7 +71,8 @@ def test_several_blocks_of_dead_and_failed_tasks_are_retried_and_purged(scene: L
     assert scene.waiting() == MANY
 
 
-@pytest.mark.parametrize("kind", quick_only(["classic", "quorum"], "classic"))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_side_queues_are_found_after_the_limit_store_was_emptied(scene: LimitedScene) -> None:
     assert scene.hold(20).stop() == EXIT_OK
     scene.empty_limit_store()

@@ -24,11 +24,13 @@ def test_coroutine_result_and_exception_are_propagated(pool: str) -> None:
 
 
 @every_pool
+@pytest.mark.quick_cases("gevent")
 def test_coroutine_run_leaves_no_reference_cycles(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/no_garbage"))
 
 
 @every_pool
+@pytest.mark.quick_cases("gevent")
 def test_many_coroutines_wait_concurrently(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/many_waiting"))
 
@@ -39,6 +41,7 @@ def test_coroutine_sees_callers_context_without_changing_it(pool: str) -> None:
 
 
 @every_pool
+@pytest.mark.quick_cases("gevent")
 def test_sockets_name_lookups_and_helper_threads_work(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/sockets_and_threads"))
 

@@ -25,6 +25,7 @@ def test_clean_start_patches_everything_without_findings_or_warnings(pool: str) 
 
 
 @green_pools
+@pytest.mark.quick_cases("gevent")
 def test_early_stdlib_imports_are_not_findings(pool: str) -> None:
     run_python(load_program("green_patching/early_stdlib"), pool)
 
@@ -54,6 +55,7 @@ def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
 
 
 @green_pools
+@pytest.mark.quick_cases("gevent")
 def test_blocking_c_drivers_are_reported_with_alternative(pool: str, tmp_path: Path) -> None:
     for name in ("pycurl", "zmq", "confluent_kafka"):
         (tmp_path / name).mkdir()

@@ -71,12 +71,12 @@ def test_failed_assertion_lists_sent_tasks(project: pytest.Pytester) -> None:
     assert "shop.tasks.add(1, [2, 3])" in output
 
 
-@pytest.mark.parametrize(
-    "assertion", ["add, args=[1]", "add, kwargs={'x': 1}", "add, count=2", "send_mail", "add, args=[2, 1], count=1"]
-)
-def test_assert_enqueued_fails_on_mismatch(project: pytest.Pytester, assertion: str) -> None:
-    code = "from shop.tasks import add, send_mail\n\ndef test_it(assert_enqueued):\n    add.delay(1, 2)\n"
-    run(project, f"{code}    assert_enqueued({assertion})\n", failed=1)
+def test_assert_enqueued_fails_on_mismatch(project: pytest.Pytester) -> None:
+    assertions = ["add, args=[1]", "add, kwargs={'x': 1}", "add, count=2", "send_mail", "add, args=[2, 1], count=1"]
+    code = "from shop.tasks import add, send_mail\n"
+    for number, assertion in enumerate(assertions):
+        code += f"def test_{number}(assert_enqueued):\n    add.delay(1, 2)\n    assert_enqueued({assertion})\n"
+    run(project, code, failed=len(assertions))
 
 
 def test_unique_tasks_are_enqueued_once(project: pytest.Pytester) -> None:
