@@ -272,7 +272,7 @@ def more_failures(medians: Medians) -> float:
 
 AS_GOOD_AS_PREFORK = (
     Goal("% of the tasks fail beyond those in prefork", more_failures, most=0),
-    Goal("times the rate of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, SUCCEEDED), least=0.9),
+    Goal("times the rate of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, SUCCEEDED), least=0.95),
     Goal("times the run time of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, RUN_TIME), most=2),
 )
 AS_FAST_AS_BEFORE = (Goal("times the rate of the older commit", over_older_commit, least=0.85),)
@@ -333,7 +333,7 @@ CELLS = {
         django_cell("`requests.post` with a current OpenSSL", "deliver", (1_500, 900), 1.5, WIDE_POOLS, tls=True),
         conda=True,
     ),
-    "django-webhook": django_cell("`requests.post` over plain HTTP", "deliver", (3_000, 2_000), 1.1, WIDE_POOLS),
+    "django-webhook": django_cell("`requests.post` over plain HTTP", "deliver", (3_000, 2_000), 1.3, WIDE_POOLS),
     "django-orm": django_cell("One ORM update", "update", (4_000, 1_200), 2.2),
     "django-raw": django_cell("One update in raw SQL", "update_raw", (1_000, 1_200), 1, [PREFORK(2)]),
     "django-receiver": kept_cell(
