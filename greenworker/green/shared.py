@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -156,6 +157,17 @@ class GreenSlot:
 def keep_thread_locals() -> None:
     """Let the calling slot run further jobs although it has thread-local values."""
     getcurrent().__dict__[KEEPS_LOCALS] = True
+
+
+def watch_for_exit() -> Callable[[], bool]:
+    """Return a function that says whether the calling green thread has exited. It does not keep the thread alive."""
+    reference = weakref.ref(getcurrent())
+
+    def has_exited() -> bool:
+        thread = reference()
+        return thread is None or bool(thread.dead)
+
+    return has_exited
 
 
 def track_timeouts(timeout_class: Any) -> None:

@@ -37,11 +37,10 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 from weakref import ref
 
-from greenlet import getcurrent
-
 from greenworker.base.current import current_run
 from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
+from greenworker.green.shared import watch_for_exit
 
 logger = logging.getLogger("greenworker.middleware.database_pool")  # the released name
 
@@ -89,7 +88,7 @@ class Permit:
     def __init__(self, owner: ref[object], *, is_green: bool) -> None:
         """``owner`` is a weak reference to an object that only the thread holds."""
         self._owner = owner
-        self._greenlet: ref[Any] | None = ref(getcurrent()) if is_green else None
+        self._has_exited = watch_for_exit() if is_green else None
         self.holders: dict[Any, Hashable] = {}  # the thread's Django connections that hold a session, and their servers
         self.borrower = Borrower(None)  # set by ``acquire``
         self.first_used_at = 0.0  # monotonic time of the current task's first query, or 0
@@ -98,12 +97,7 @@ class Permit:
     @property
     def is_abandoned(self) -> bool:
         """Whether its thread has exited. A green thread's locals may outlive it until the garbage collector runs."""
-        if self._owner() is None:
-            return True
-        if self._greenlet is None:
-            return False
-        thread = self._greenlet()
-        return thread is None or bool(thread.dead)
+        return self._owner() is None or (self._has_exited is not None and self._has_exited())
 
 
 class LocalPermit(threading.local):
