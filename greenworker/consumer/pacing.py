@@ -177,6 +177,7 @@ class Pacing:
         self._capacity: int | None = None  # see Load
         self._floor = 0  # the least capacity
         self._needs_review = parts.services.fair is not None
+        self._exceeds_fixed_count = False  # to look past held tasks
         self._due_at = 0.0  # when the count is next updated (monotonic)
         self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
         self._had_room_at = 0.0  # when a message could last have started at once (monotonic)
@@ -238,6 +239,10 @@ class Pacing:
                 self._update_capacity(source)
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._prefetch.pace(source, self._pacer.count)
+        if self._exceeds_fixed_count and not self._parts.pool.pending:
+            # With a fixed count, the worker would keep all that arrives until the next review.
+            self._exceeds_fixed_count = False
+            self._review_at = now
         if self._parts.pool.pending or self._needs_review:
             if now >= self._review_at:
                 self._review(source, now)
@@ -291,6 +296,7 @@ class Pacing:
             can_hand_back=source.can_hand_back,
             is_strict=self._capacity is not None,
         )
+        self._exceeds_fixed_count = self._pacer is None and plan.extra > 0
         if services.fair is not None:
             plan.extra += services.fair.extra_prefetch()
             self._needs_review = True
