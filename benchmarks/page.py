@@ -75,8 +75,7 @@ bundle is certifi's plus the server's own CA. Celery parses it for each call, an
 in Debian 12 and Ubuntu 24.04, is especially slow at it.
 
 Every worker runs with OpenSSL's default configuration, so the key exchange is X25519, and the server sends one P-256
-certificate. Costlier handshakes narrow the lead. With an `OPENSSL_CONF` that prefers P-384, version 0.4.0 reached 2.8
-and 2.7 times Celery's best in the first two rows (medians of five rounds).
+certificate. Costlier handshakes narrow the lead, as with an `OPENSSL_CONF` that prefers P-384.
 
 About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
 largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
@@ -141,6 +140,10 @@ without flags, so with early acks, and Celery with one child per core. The figur
 that greenworker needs to adapt.
 
 {table}
+
+In `invoice`, greenworker loses about half a second of the run until it has found that the task computes, and has
+started children for it. After that, its main process takes 2.2 to 2.7 ms of CPU time for a task, where that of Celery
+takes 2.0 ms (single runs).
 """
 HAZARDS = """
 ## Services with limits
