@@ -47,7 +47,7 @@ NOT_FAST = (
 )
 
 # Slow tests that share no worker with the rest of their file, and so need not run in the same process
-INDEPENDENT = ("/test_reliability.py::", "/test_manual.py::test_examples_on_page_run")
+INDEPENDENT = ("/test_reliability.py::", "/test_manual.py::test_examples_on_page_run", "/test_fuzz.py::test_atheris")
 
 
 @pytest.hookimpl(wrapper=True)
