@@ -165,7 +165,7 @@ def amqp_frames(data: bytes) -> None:
     connection.frame_writer = lambda *frame: None
     connection.on_inbound_frame = frame_handler(connection, connection.on_inbound_method)
     amqp.Channel(connection, CHANNEL)
-    channel: Any = SimpleNamespace(settlements=Settlements(CHANNEL))
+    channel: Any = SimpleNamespace(settlements=Settlements(CHANNEL), holders={})
     source: Any = SimpleNamespace(
         stopped=False,
         requeuing=False,
