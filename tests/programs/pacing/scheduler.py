@@ -92,9 +92,12 @@ class Bench:
         return tasks
 
     def settle(self):
-        """Return the number of started jobs, once the loop has been idle several times."""
-        for _ in range(5):
+        """Return the number of started jobs, once none has started in several iterations of the loop."""
+        quiet = 0
+        while quiet < 5:
+            before = len(self.started)
             time.sleep(0.01)
+            quiet = quiet + 1 if len(self.started) == before else 0
         return len(self.started)
 
     def advance(self, seconds):

@@ -52,7 +52,7 @@ def test_an_outage_does_not_erase_a_ceiling():
     assert backlog.rate(since=25) > 70
 
 
-@pytest.mark.quick_cases("HTTP 429", "HTTP 503")
+@pytest.mark.quick_cases("0.1-HTTP 503")
 @pytest.mark.parametrize(("share", "refusal"), [(0.002, "timeout"), (0.03, TOO_MANY_REQUESTS), (0.1, "HTTP 503")])
 def test_random_refusals_do_not_reduce_throughput(share, refusal):
     server = Server(refuses=lambda run: run.dice.random() < share and (refusal,))

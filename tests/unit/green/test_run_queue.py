@@ -81,6 +81,7 @@ def test_raising_callback_does_not_block_the_rest() -> None:
     assert hub.done == ["b"]
 
 
+@pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_due_timer_waits_for_at_most_one_cpu_bound_job(pool: str) -> None:
     """Many jobs use 20 ms of CPU each. Without the run queue, the hub would run them all before checking timers."""

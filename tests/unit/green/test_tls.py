@@ -31,6 +31,7 @@ def test_a_non_blocking_send_raises_when_the_buffer_is_full(pool: str, files: tu
     run_patched(pool, load_program("green_patching/tls"), "send", *files)
 
 
+@pytest.mark.quick_cases("green-gevent")
 @green_pools
 @pytest.mark.parametrize("where", ["green", "child"])
 def test_https_works_with_truststore(pool: str, where: str, files: tuple[str, str]) -> None:

@@ -20,6 +20,7 @@ def test_job_exception_does_not_leak_slot(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/job_exceptions"))
 
 
+@pytest.mark.quick_cases("gevent-True", "threads-False")
 @pytest.mark.parametrize("reuse", [True, False])
 @each_pool
 def test_each_job_has_a_context_of_its_own(pool: str, reuse: bool) -> None:
