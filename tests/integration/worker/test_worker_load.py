@@ -177,6 +177,9 @@ def test_prefetch_is_restored_after_etas_and_rate_limits(scene: Scene, marks: Ma
         scene.send("mark", "eta", count=200, countdown=2.0)
         scene.send("mark_limited", "limited", count=200)
         wait_until(lambda: marks.count == 400, 30.0, "all have run")
+        # The broker goes by the raised count until the worker has told it the new one.
+        stats = scene.client.control.inspect(timeout=10.0, limit=1).stats
+        wait_until(lambda: [each["prefetch_count"] for each in stats().values()] == [slots * multiplier], state=stats)
         scene.send("sleep_until_released", 0, count=sleepers)
         wait_until(
             lambda: scene.waiting() == sleepers - slots * multiplier,
