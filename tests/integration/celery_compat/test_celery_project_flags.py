@@ -56,11 +56,11 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
 @pytest.mark.parametrize("group", ["", "1"])
 def test_uid_and_gid_give_up_root_for_good(group: str) -> None:
     """Without a worker, because the other user may not be able to read this checkout."""
-    nobody = pwd.getpwnam("nobody")
-    first, second = run_python(load_program("celery_project_flags/switch_user"), "nobody", group).splitlines()
+    user = next(each for each in map(pwd.getpwnam, ["nobody", "daemon"]) if each.pw_uid != os.getuid())
+    first, second = run_python(load_program("celery_project_flags/switch_user"), user.pw_name, group).splitlines()
     assert "only root can switch users" in second
-    gid = int(group or nobody.pw_gid)
-    assert first == (f"{(nobody.pw_uid,) * 3} {(gid,) * 3} {[gid]}" if os.getuid() == 0 else second)
+    gid = int(group or user.pw_gid)
+    assert first == (f"{(user.pw_uid,) * 3} {(gid,) * 3} {[gid]}" if os.getuid() == 0 else second)
 
 
 def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path) -> None:

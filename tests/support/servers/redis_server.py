@@ -96,7 +96,8 @@ class RedisServer:
 
     def _command(self) -> list[str]:
         command = ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1"]
-        command += ["--dir", str(self.folder), "--databases", str(DATABASES), "--save", "", "--daemonize", "no"]
+        databases = 16 if "maxmemory" in self.options else DATABASES  # in Redis 8, each takes 6 kB even when empty
+        command += ["--dir", str(self.folder), "--databases", str(databases), "--save", "", "--daemonize", "no"]
         command += ["--appendonly", "yes" if self.append_only else "no", "--appendfsync", "always"]
         for name, value in self.options.items():
             command += [f"--{name}", *(value if isinstance(value, list) else [value])]

@@ -51,9 +51,9 @@ def make_certificates(folder: Path) -> None:
         key = f"-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout {name}.key"
         run(*f"req -config config -utf8 -multivalue-rdn {key} -out {name}.csr -subj".split(), subject)
 
-    def sign(name: str, out: str, issuer: str, kind: str, days: int = 2) -> None:
+    def sign(name: str, out: str, issuer: str, kind: str, validity: str = "-days 2") -> None:
         by = f"-signkey {name}.key" if kind == "root" else f"-CA {issuer}.pem -CAkey {issuer}.key -CAcreateserial"
-        run(*f"x509 -req -in {name}.csr {by} -days {days} -extfile config -extensions {kind} -out {out}.pem".split())
+        run(*f"x509 -req -in {name}.csr {by} {validity} -extfile config -extensions {kind} -out {out}.pem".split())
 
     request("server", "/CN=localhost")
     roots = {"private": "/CN=Private", "twin": "/CN=private", "other": "/CN=Other", "odd": ODD_SUBJECT}
@@ -61,8 +61,10 @@ def make_certificates(folder: Path) -> None:
         request(name, subject)
         sign(name, name, "private", "root" if name in roots else "issued")
         sign("server", f"for-{name}", name, "server")
-    sign("server", "for-expired", "private", "server", days=-1)
-    sign("private", "old", "", "root", days=-1)
+    version = tuple(map(int, re.findall(r"\d+", run("version"))[:2]))
+    expired = "-not_before 20200101000000Z -not_after 20200102000000Z" if version >= (3, 4) else "-days -1"
+    sign("server", "for-expired", "private", "server", expired)
+    sign("private", "old", "", "root", expired)
     sign("private", "crossed", "other", "issued")
     run("x509", "-in", "private.pem", "-addreject", "serverAuth", "-trustout", "-out", "rejected.pem")
     sign("server", "for-revoked", "private", "server")
