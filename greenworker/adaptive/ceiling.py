@@ -23,7 +23,6 @@ PROBE_GROWTH = 1.25  # in each round of attempts
 CAREFUL_GROWTH = 1.1  # the same, once there is a ceiling
 PROBE_DELAYS = (0, 2, 30, 120, 600, 3_600)  # seconds until the next probe, by how often the ceiling has been confirmed
 CONFIRMED = 2  # an index into those
-SCATTERED = 3  # failures below a limit that form no cluster
 QUICK_FAILURE = 0.5  # seconds; slower failures, such as timeouts, make a probe costly and lengthen its delay
 PASSING_ROUNDS = 4  # of successes above the ceiling, which disprove it
 REPEAT_TIME = 12.0  # seconds; clusters that begin closer together are no separate outages
@@ -265,10 +264,7 @@ class Ceiling:
 
     def _begin_experiment(self, load: int, now: float) -> None:
         chance = self.chance
-        confirmations = self.confirmations
-        if confirmations == CONFIRMED and len(chance.recent) >= SCATTERED and chance.usual > COMMON:
-            confirmations -= 1  # attempts fail below the limit too, so chance may have confirmed it
-        delay = PROBE_DELAYS[confirmations] * max(1.0, self._incident.seconds / QUICK_FAILURE)
+        delay = PROBE_DELAYS[self.confirmations] * max(1.0, self._incident.seconds / QUICK_FAILURE)
         if chance.failures >= CHECK_FAILURES:
             self._share = chance.take_share()
             if self._share > chance.max_usual:

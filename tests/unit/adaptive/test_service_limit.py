@@ -65,15 +65,6 @@ def test_scattered_refusals_among_the_first_calls_set_no_limit():
     assert Backlog(task=server.call).run(3).lines == []
 
 
-def test_a_limit_that_random_refusals_have_confirmed_is_soon_tested_again():
-    numbers = itertools.count(1)
-    by_chance = {12, 13, 22, 27, 36, 66, 67, *range(90, 10_000, 33)}
-    server = Server(refuses=lambda run: next(numbers) in by_chance and ("HTTP 503",))
-    backlog = Backlog(task=server.call)
-    assert backlog.run(4).running < 10
-    assert backlog.run(26).rate(since=25) > 0.9 * FULL_RATE
-
-
 def test_a_hard_limit_is_found_among_random_refusals():
     server = Server(capacity=20, refuses=lambda run: run.dice.random() < 0.03 and ("HTTP 502",))
     backlog = Backlog(task=server.call).run(120)
