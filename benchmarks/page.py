@@ -57,7 +57,8 @@ TEXT = """\
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
 It sets `CONN_MAX_AGE` and `CELERY_DB_REUSE_MAX`, so that Celery reuses its database connections. Celery's gevent pool
 runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults, so one
-process. The other columns are Celery's pools, with the best `-c` that was tried for prefork, up to {most_children}.
+process. The other columns are Celery's pools, with the best `-c` that was tried for prefork: up to {most_children}
+over plain HTTP, and fewer in the other rows, where it runs out of CPU time sooner.
 Tasks per second, and the memory of all processes (PSS):
 
 {django}
@@ -66,7 +67,7 @@ Tasks per second, and the memory of all processes (PSS):
 
 The column "times Celery's best" has two figures: for one process, and with `--processes auto`. One process of
 greenworker runs these tasks on one core, while Celery's prefork and thread pools use both. With more cores and enough
-memory, prefork overtakes one process, so set `--processes auto` there. On these two cores it helps only some rows,
+memory, prefork overtakes one process, so set `--processes auto` there. On these two cores it does not double the rate,
 because the web server, PostgreSQL and Redis need the second core too.
 
 The web server takes 200 ms. Celery's concurrency stays below PostgreSQL's limit of 100 connections. Over HTTPS, the CA
@@ -94,17 +95,17 @@ it, and the rest choose the worker to wake next and renew leases. A backlog is f
 ## Serialization
 
 Encoding or decoding blocks the event loop. CPU time per MB, measured separately as the median of five runs on a 10 MB
-list of five-field dicts, with Python 3.11 on a 2 GHz Xeon: JSON 40 ms (6 ms for one long string), pickle and msgpack 50
-to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 750 ms (lzma).
+list of five-field dicts, or a hundredth of it for YAML: JSON takes 15 ms (4 ms for one long string), pickle and msgpack
+4 to 28 ms, and YAML several seconds. Compressing adds 8 (gzip) to 600 ms (lzma).
 
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
 `scripts/bench --help` lists more benchmarks than are published here.
 
-- Figures are medians of at least {least} alternating rounds.
-- Ratios carry over to other machines better than values, but they vary too. Two runs of the first row on the same day
-  gave 2.8 and 3.6.
+- Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
+- Ratios carry over to other machines better than values, but they vary too. This virtual machine's speed drifts, and
+  the rounds of a CPU-bound row often differ by a quarter or more.
 - Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
@@ -151,9 +152,13 @@ HAZARDS = """
 The tasks of that project below catch their errors, so a refused call is lost work that looks like a success. A call
 takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
 learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
-Rows that leave the CPUs mostly idle were measured up to four at a time.
+In this table and the one above, rows that leave the CPUs mostly idle were measured up to four at a time.
 
 {table}
+
+`roomy-flaky` has two outcomes. Its seeded service happens to refuse five of the first 36 calls. If two of those have
+started one after the other, the worker takes them for a limit, and needs about the whole round to find that there is
+none. Otherwise it reaches about 300 tasks a second.
 """
 LIVE = """
 ## Live traffic
