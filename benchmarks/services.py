@@ -42,10 +42,10 @@ class Service:
         self._threads = asyncio.Semaphore(self.threads) if self.threads else nullcontext()
 
     @contextmanager
-    def running(self) -> Iterator[str]:
-        """Serve on a free port, and yield ``host:port``."""
-        with in_thread(lambda loop: asyncio.start_server(self._serve, HOST, 0, backlog=BACKLOG)) as port:
-            yield f"{HOST}:{port}"
+    def running(self, port: int = 0) -> Iterator[str]:
+        """Serve on ``port``, or else on a free one, and yield ``host:port``."""
+        with in_thread(lambda loop: asyncio.start_server(self._serve, HOST, port, backlog=BACKLOG)) as bound:
+            yield f"{HOST}:{bound}"
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # The client has gone, or the server stops.

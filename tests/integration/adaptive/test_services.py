@@ -19,6 +19,7 @@ from tests.support.monitoring import browser
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.agent_sink import open_sink
+from tests.support.servers.rabbitmq import free_port
 from tests.support.worker import Worker, environment
 
 places = pytest.mark.parametrize("place", ["green", "child"])
@@ -61,13 +62,16 @@ def shop(open_scene):
 @contextmanager
 def closed_port():
     with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
+        closed.bind(("127.0.0.1", free_port()))
         yield f"127.0.0.1:{closed.getsockname()[1]}"
 
 
 @pytest.fixture(scope="module")
 def shared(open_module_scene):
-    """A project that has Sentry, which wraps the same libraries."""
+    """A project that has Sentry, which wraps the same libraries.
+
+    Its worker remembers each address, so services use ``free_port``. Unlike the kernel, that does not repeat a port.
+    """
     shop = Shop(open_module_scene("redis", results="redis"))
     with open_sink() as sink:
         shop.environ["SINK_DSN"] = f"http://key@127.0.0.1:{sink.server_port}/1"
@@ -86,7 +90,7 @@ def refusals(shop, host):
 @libraries
 def test_refusals_are_seen_and_calls_are_unchanged(shared, place, library):
     service = Service(seconds=0)
-    with service.running() as host:
+    with service.running(free_port()) as host:
         url = f"http://{host}/secret?token=secret"
         assert shared.run(f"{place}.fetch", url, library) == [200]
         service.capacity = 0
@@ -103,7 +107,7 @@ def test_refusals_are_seen_and_calls_are_unchanged(shared, place, library):
 @libraries
 def test_the_destination_counts_and_not_the_proxy(shared, library):
     with closed_port() as destination:
-        with Service(capacity=0).running() as proxy:
+        with Service(capacity=0).running(free_port()) as proxy:
             assert shared.run("green.fetch", f"http://{destination}/", library, 20, f"http://{proxy}") == [503]
         shared.run("green.fetch", f"https://{destination}/", library, 20, f"http://{proxy}")
     assert refusals(shared, destination) == 2
@@ -114,7 +118,7 @@ def test_the_destination_counts_and_not_the_proxy(shared, library):
 @places
 def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared, place):
     server = Service(is_mail=True, seconds=0.2)
-    with server.running() as host:
+    with server.running(free_port()) as host:
         assert all(shared.run(f"{place}.mail", host, count=8 * cpu_count()))
         assert shared.inspect("concurrency")[f"{place}.mail"]["cause"] == "mail"
         assert server.peak == cpu_count()
@@ -130,7 +134,7 @@ def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared,
 @places
 def test_a_spent_quota_pauses_the_task_and_spares_its_retries(shared, place):
     service = Service(seconds=0.5, quota=30 * cpu_count(), quota_period=3_600)
-    with service.running() as host:
+    with service.running(free_port()) as host:
         results = [shared.client.send_task(f"{place}.sync", [host]) for _ in range(service.quota + 30)]
         shared.process.wait_for_line(f"This worker has spent the quota of {host}", 60)
         assert shared.inspect("concurrency")[f"{place}.sync"]["limit"] == 0
@@ -141,7 +145,7 @@ def test_a_spent_quota_pauses_the_task_and_spares_its_retries(shared, place):
 @pytest.mark.quick_cases("green")
 @places
 def test_one_accounts_refusals_set_no_limit_for_the_others(shared, place):
-    with Service(seconds=0).running() as host:
+    with Service(seconds=0).running(free_port()) as host:
         assert all(shared.run(f"{place}.ask", host, "healthy", count=5))
         assert not any(shared.run(f"{place}.ask", host, SPENT, count=15))
         assert shared.inspect("services")[host]["limit"] is None
@@ -151,7 +155,7 @@ def test_one_accounts_refusals_set_no_limit_for_the_others(shared, place):
 @places
 def test_a_streamed_answer_earns_concurrency_before_its_run_ends(shared, place, tmp_path):
     service = Service(seconds=0, content_type="text/event-stream; charset=utf-8")
-    with service.running() as host:
+    with service.running(free_port()) as host:
         arguments = [host, str(tmp_path / "end")]
         results = [shared.client.send_task(f"{place}.stream", arguments) for _ in range(2 * cpu_count() + 1)]
         wait_until(lambda: service.calls == len(results), 50)  # without it, that would take a minute
@@ -160,7 +164,7 @@ def test_a_streamed_answer_earns_concurrency_before_its_run_ends(shared, place, 
 
 
 def test_doctor_suggests_a_breaker_for_a_service_that_is_down(shared):
-    with Service(capacity=0).running() as host:
+    with Service(capacity=0).running(free_port()) as host:
         assert not any(shared.run("green.notify", host, count=25))
     findings = json.loads(shared.command("doctor", "--json").stdout)["findings"]
     (finding,) = (each for each in findings if each["subject"] == host and each["kind"] == "service_down")
@@ -178,7 +182,7 @@ def test_min_concurrency_runs_without_any_success_and_overrides_the_project(shop
     shop.environ["WORKER_CONCURRENCY"] = "1"
     count = cpu_count() + 9
     service = Service(seconds=100)
-    with shop.worker("--min-concurrency", str(count), *arguments), service.running() as host:
+    with shop.worker("--min-concurrency", str(count), *arguments), service.running(free_port()) as host:
         for _ in range(2 * count):
             shop.client.send_task(f"{place}.notify", [host])
         wait_until(lambda: service.serving >= count)
@@ -193,14 +197,14 @@ def test_a_proven_concurrency_outlasts_a_restart_and_is_shared_with_a_new_node(s
     def first_limit(name):
         """Return the limit of a new worker while its first task runs."""
         service = Service(seconds=100)
-        with service.running() as host:
+        with service.running(free_port()) as host:
             shop.client.send_task(task, [host], queue=name)
             wait_until(lambda: service.serving)
             node = f"{name}@{socket.gethostname()}"
             (reply,) = shop.client.control.broadcast("concurrency", destination=[node], reply=True, timeout=30)
         return reply[node][task]["limit"]
 
-    with Service(seconds=1.5).running() as host, shop.worker() as worker:
+    with Service(seconds=1.5).running(free_port()) as host, shop.worker() as worker:
         assert all(shop.run(task, host, count=11 * cpu_count()))
         assert worker.stop() == 0
     with shop.worker("-Q", "restarted", name="restarted"):
@@ -228,7 +232,7 @@ def test_a_call_that_asyncio_cancels_earns_no_concurrency(shared):
 @pytest.mark.full
 @pytest.mark.timeout(240)  # three commands and a browser, one after the other
 def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, request):
-    with Service(capacity=3 * cpu_count()).running() as host:
+    with Service(capacity=3 * cpu_count()).running(free_port()) as host:
         lost = shared.run("green.alert", host, count=40 * cpu_count()).count(False)
     assert re.search(rf"{host} +green.alert ", shared.command("inspect", "services").stdout)
     (finding,) = (
@@ -256,7 +260,7 @@ def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, re
 @pytest.mark.parametrize("place", ["green", pytest.param("child", marks=pytest.mark.full)])
 def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
     service = Service(capacity=3 * cpu_count())
-    with service.running() as host:
+    with service.running(free_port()) as host:
         with shop.worker() as worker:
             assert 0 < shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False) <= 6 * cpu_count()
             limit = shop.inspect("services")[host]["limit"]
@@ -268,7 +272,11 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
 
 @pytest.mark.full
 def test_two_workers_share_a_small_service(shop):
-    with Service(seconds=0.1, capacity=8 * cpu_count()).running() as host, shop.worker(), shop.worker(name="second"):
+    with (
+        Service(seconds=0.1, capacity=8 * cpu_count()).running(free_port()) as host,
+        shop.worker(),
+        shop.worker(name="second"),
+    ):
         assert shop.run("green.notify", host, count=1_000).count(False) < 30
 
 
@@ -276,7 +284,7 @@ def test_two_workers_share_a_small_service(shop):
 def test_the_own_app_has_the_same_rules_with_auto(open_scene):
     scene = open_scene("sqlite", app="own:app", results=True, worker={"concurrency": "auto"})
     (scene.folder / "own.py").write_text(load_program("services/own"))
-    with Service(capacity=0).running() as host, scene.worker():
+    with Service(capacity=0).running(free_port()) as host, scene.worker():
         assert [scene.outcome(each) for each in scene.send("poll", count=12)] == [None] * 12
         assert scene.run("fetch", f"http://{host}/") == 503
         inspect = scene.client.control.inspect(f"worker@{socket.gethostname()}", 20.0)
@@ -286,7 +294,7 @@ def test_the_own_app_has_the_same_rules_with_auto(open_scene):
 
 def test_an_explicit_concurrency_observes_but_does_not_limit(shop):
     service = Service(capacity=5, seconds=0.5)
-    with service.running() as host, shop.worker("-c", "50"):
+    with service.running(free_port()) as host, shop.worker("-c", "50"):
         lost = shop.run("green.notify", host, count=50).count(False)
         assert refusals(shop, host) == lost > 20
         assert shop.inspect("services")[host]["limit"] is None
@@ -294,7 +302,7 @@ def test_an_explicit_concurrency_observes_but_does_not_limit(shop):
 
 @pytest.mark.full
 def test_observation_can_be_turned_off(shop):
-    with Service(capacity=0).running() as host, shop.worker(worker={"observe_calls": "no"}):
+    with Service(capacity=0).running(free_port()) as host, shop.worker(worker={"observe_calls": "no"}):
         assert shop.run("green.notify", host) + shop.run("child.notify", host) == [False, False]
         assert shop.inspect("services") == {}
 
