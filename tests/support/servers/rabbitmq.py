@@ -22,8 +22,10 @@ START_TIMEOUT = 100.0
 STOP_TIMEOUT = 30.0
 CONTROL_TIMEOUT = 60.0
 # These ports are below Linux's ephemeral range, so they are still free when a server starts later or restarts. Each
-# process shuffles them, because other test processes pick from the same range.
-PORTS = itertools.cycle(random.sample(range(10_000, 32_768), k=22_768))
+# of xdist's processes has its own share, and shuffles it in case another test run is going on.
+PROCESS_NUMBER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+OWN_PORTS = range(10_000 + PROCESS_NUMBER, 32_768, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+PORTS = itertools.cycle(random.sample(OWN_PORTS, k=len(OWN_PORTS)))
 
 
 def missing() -> str | None:
