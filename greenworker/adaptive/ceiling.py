@@ -4,18 +4,17 @@ Rules:
 
 * Some attempts fail whatever the load. Only a cluster of failures that chance does not explain lowers the limit.
 * A cluster at a load that has worked may be an outage. The next success restores the limit, and only a repeat counts.
-* Attempts are judged in the order of their starts. A refusal returns sooner than an answer, so in the order of their
-  ends, a few would look like a streak.
+* Refusals that come in bursts are put down to the load, until a check at a far lower load shows otherwise.
 """
 
 from __future__ import annotations
 
 import enum
 import math
-from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from greenworker.adaptive.chance import BURSTY, COMMON, SCATTERED, Chance
 from greenworker.base.units import DAY
 
 HEADROOM = 0.8  # of the load at which attempts have failed
@@ -31,16 +30,7 @@ MAX_AGE = 30 * DAY  # of a confirmed ceiling that no load has tested
 MAX_UNCONFIRMED_AGE = 900.0  # seconds
 CHECK_FAILURES = 6  # that make a share of failures worth comparing
 CHECK_DIVISOR = 3  # of the limit
-
-MAX_CLUSTER = 24  # failures
-EVIDENCE = 7.0  # a log-likelihood ratio; by chance, about one failure in a thousand completes such a cluster
-DENSE = 3  # attempts per failure; at a load that has never worked, such a cluster needs half the evidence
-COINCIDENCE = 0.1  # the highest probability that chance has put a failure just where it was expected
-MIN_USUAL = 0.002  # shares of failures, like the next two
-COMMON = 0.02
-MAX_UNCHECKED = 0.05
-USUAL_WINDOW = 300  # attempts
-MAX_STREAK = 5  # failures in a row that count for a share; the rest are an outage
+CHECK_PROBATION = 100  # attempts after a check, in which a cluster suggests that other workers had filled the service
 
 
 class CeilingState(enum.Enum):
@@ -65,66 +55,6 @@ class Incident(NamedTuple):
     mean_load: float = math.inf  # of the successes since the previous incident, if that was within REPEAT_TIME
 
 
-class Chance:
-    """Tells clusters of failures from the ``usual`` share, which comes whatever the load."""
-
-    def __init__(self) -> None:
-        self.usual = MIN_USUAL
-        self.max_usual = MAX_UNCHECKED
-        self.attempts = self.failures = 0  # since ``take_share``
-        self.recent: deque[tuple[int, int]] = deque(maxlen=MAX_CLUSTER)  # the numbers and loads of failed attempts
-        self.expected_at = math.inf  # the number of the attempt that will fail if the load is the cause
-        self._streak = 0
-
-    def count(self, *, has_failed: bool) -> None:
-        self._streak = self._streak + 1 if has_failed else 0
-        if self._streak <= MAX_STREAK:
-            self.attempts += 1
-            self.failures += has_failed
-            if has_failed or self.usual > MIN_USUAL:
-                self.usual = min(self.usual + (has_failed - self.usual) / USUAL_WINDOW, self.max_usual)
-
-    def take_share(self) -> float:
-        """Return the share of failures, and count afresh."""
-        share = self.failures / max(1, self.attempts)
-        self.attempts = self.failures = 0
-        return share
-
-    def find_cluster(self, number: int, load: int, *, is_new_load: bool) -> int:
-        """Add a failure. If it completes a cluster, return about the lowest load in that, and otherwise 0."""
-        nearest = sorted(self.recent, key=lambda other: abs(other[0] - number))
-        self.recent.append((number, load))
-        if 0 < (number + 1 - self.expected_at) * self.usual < COINCIDENCE:
-            return load
-        first = last = number
-        lowest = load
-        for count, (other, other_load) in enumerate(nearest, 1):
-            first = min(first, other)
-            last = max(last, other)
-            lowest = min(lowest, other_load)
-            attempts = max(count, last - first)
-            looks_like_hard_limit = is_new_load and self.usual < COMMON and attempts <= DENSE * count
-            needed = EVIDENCE / 2 if looks_like_hard_limit else EVIDENCE
-            if _evidence(count, attempts, _with_margin(self.usual)) > needed:
-                return max(lowest, math.ceil(HEADROOM * load))
-        return 0
-
-
-def _evidence(failures: int, attempts: int, usual: float) -> float:
-    share = failures / attempts
-    if share <= usual:
-        return 0.0
-    evidence = failures * math.log(share / usual)
-    if share < 1:
-        evidence += (attempts - failures) * math.log((1 - share) / (1 - usual))
-    return evidence
-
-
-def _with_margin(share: float) -> float:
-    """Return a share with room for the error of its estimate."""
-    return share + share * (1 - share) / 2
-
-
 class Ceiling:
     """The ``limit`` on a load, which is a number of tasks at once. Times are monotonic."""
 
@@ -146,6 +76,7 @@ class Ceiling:
         self._work = 0.0  # the seconds of all those successes
         self._passed = 0  # while probing, the successes above the ceiling
         self._share = 0.0  # while checking, the share of failures before
+        self._was_doubted = False  # whether this limit has been probed early, as the result of a coincidence
 
     @property
     def learned(self) -> int:
@@ -173,6 +104,8 @@ class Ceiling:
 
     def lift(self, reason: str, now: float) -> None:
         self.confirmations = 0
+        self._was_doubted = False
+        self.chance.forget_pattern()
         self._enter(OPEN, math.inf, now)
         self._log(f"may rise again: {reason}")
 
@@ -215,6 +148,7 @@ class Ceiling:
             lowest = self.chance.find_cluster(number, load, is_new_load=load > self._proven)
             self.chance.count(has_failed=True)
             if lowest and self.state is not CHECKING:
+                lowest = max(lowest, math.ceil(HEADROOM * load))
                 self.reason = f"{what} with {lowest} at once"
                 self._back_off(lowest, now - began_at, now)
 
@@ -235,6 +169,8 @@ class Ceiling:
             mean_load = self._work / period if 0 < period < REPEAT_TIME else math.inf
             self._incident = Incident(self.state, self._failed_with, load, now, seconds, mean_load)
             self._work = 0.0
+        if self.state is LIMITED or (self.state is OPEN and self.chance.attempts < CHECK_PROBATION):
+            self.chance.doubt_check()
         if self.state is OPEN:
             self.chance.take_share()
             self._log(f"is limited to {max(limit, self._baseline)} at once: {self.reason}")
@@ -248,6 +184,7 @@ class Ceiling:
         if is_outage:
             self._failed_with = incident.earlier_load
             self.chance.take_share()
+            self.chance.forget_pattern()
         elif self.is_down:  # a rate limit looks like outages in a row: once it is exceeded, it refuses any load
             self._failed_with = min(incident.load, incident.mean_load)
         if is_outage and not self.confirmations:
@@ -255,17 +192,29 @@ class Ceiling:
         elif incident.interrupted is OPEN and not self.is_down and PROBE_GROWTH * incident.load < self._proven:
             self._enter(PROBING, self._proven, now)
         else:
-            if is_outage or incident.interrupted is LIMITED:  # the long delays were earned under other conditions
-                self.confirmations = min(self.confirmations, CONFIRMED)
-            else:
-                self.confirmations = min(self.confirmations + 1, len(PROBE_DELAYS) - 1)
+            self._confirm(is_outage=is_outage)
             self._enter(LIMITED, self.learned, now)
         self._proven = 0
+
+    def _confirm(self, *, is_outage: bool) -> None:
+        """Choose the delay of the next probe."""
+        if not is_outage and self._incident.interrupted is not LIMITED:
+            self.confirmations = min(self.confirmations + 1, len(PROBE_DELAYS) - 1)
+        elif self.chance.pattern is BURSTY and 2 * self._failed_with >= self._incident.earlier_load:
+            # Another worker has probably probed. If that hastened this one's probe, they would never settle.
+            self.confirmations = min(self.confirmations + 1, CONFIRMED + 1)
+        else:  # the long delays were earned under other conditions
+            self.confirmations = min(self.confirmations, CONFIRMED)
 
     def _begin_experiment(self, load: int, now: float) -> None:
         chance = self.chance
         delay = PROBE_DELAYS[self.confirmations] * max(1.0, self._incident.seconds / QUICK_FAILURE)
-        if chance.failures >= CHECK_FAILURES:
+        failures = chance.streaks if chance.pattern is BURSTY else chance.failures
+        if chance.pattern is SCATTERED and self.confirmations < CONFIRMED and not self._was_doubted:
+            self._was_doubted = True
+            self.confirmations = 0
+            self._enter(PROBING, self.limit + 1, now)
+        elif failures >= CHECK_FAILURES:
             self._share = chance.take_share()
             if self._share > chance.max_usual:
                 self._enter(CHECKING, max(self._floor, self.limit // CHECK_DIVISOR), now)
@@ -285,12 +234,16 @@ class Ceiling:
         chance = self.chance
         if chance.attempts * self._share < CHECK_FAILURES:
             return
+        if chance.pattern is BURSTY:
+            if chance.failures < chance.attempts * self._share / 2:
+                self._failed_with = self.learned  # the load matters, so the limit was still too high
+            elif chance.streaks < CHECK_FAILURES:
+                return  # another worker's probe may have caused the first few
         share = chance.take_share()
         if not self._share / 2 <= share <= min(2.5 * self._share, self._max_usual):
             self._enter(LIMITED, self.learned, now)
         else:
-            chance.usual = min((share + self._share) / 2, self._max_usual)
-            chance.max_usual = max(MAX_UNCHECKED, _with_margin(chance.usual))
+            chance.accept(min((share + self._share) / 2, self._max_usual))
             self.lift(f"about {share:.0%} fail with fewer at once too", now)
 
     def _below(self, load: float) -> int:

@@ -105,6 +105,7 @@ class Service:
             self.refused_account = account if self.accounts.is_only_refused(account) else 0
         elif account != self.refused_account:
             self.refused_account = 0
+        self.ceiling.chance.on_refusal(call.number)
         self.ceiling.on_failure(call.number, call.load, call.began_at, now, f"it refused calls ({seen.refusal})")
 
     def count_start(self, task: str, now: float) -> Call:

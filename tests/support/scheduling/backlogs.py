@@ -76,10 +76,12 @@ class Worker:
         self.policy = policy
         self.tasks = {}
         self.runs = set()
+        self.phase = 0.0
         self._started_at = {}
         self._is_busy = False
 
     def start(self):
+        self.phase = self.backlog.now
         self.tasks = {name: self.policy.add_task(name, MAXIMUM) for name in self.backlog.bodies}
         self._tick()
 
@@ -123,7 +125,7 @@ class Run:
         self.task = task
         self.started_at = worker.backlog.now
         self.verdict = Verdict.SUCCESS
-        self._worker = worker
+        self.worker = worker
         self._running_at_start = task.running
         self._number = worker.policy.on_started(task, self.started_at)
         self._observed = None
@@ -132,7 +134,7 @@ class Run:
 
     def observe(self, seen):
         self._observed = self._observed or Observed()
-        self._worker.policy.on_observed(self.task, self._observed, seen, self.started_at, self.backlog.now)
+        self.worker.policy.on_observed(self.task, self._observed, seen, self.started_at, self.backlog.now)
 
     def step(self):
         try:
@@ -141,7 +143,7 @@ class Run:
             self._end(stop.value)
 
     def _end(self, is_done):
-        policy = self._worker.policy
+        policy = self.worker.policy
         now = self.backlog.now
         if self.task.limit.is_capped_by_memory:
             policy.on_memory_measured(self.backlog.memory, now, self.task)
@@ -149,8 +151,8 @@ class Run:
         policy.on_ended(*ending, running_at_start=self._running_at_start, number=self._number)
         self.task.running -= 1
         self.backlog.ended.append((now, self.task.name, is_done))
-        self._worker.runs.remove(self)
-        self._worker.wake()
+        self.worker.runs.remove(self)
+        self.worker.wake()
 
 
 class Server:
@@ -170,6 +172,22 @@ class Server:
         refusal = yield from self._answer(run)
         run.observe(CallEnded(0, *refusal))
         return not refusal
+
+    def call_on_busy_host(self, time_slice):
+        """Return a body like ``call`` for a worker that gets a CPU once per ``time_slice``, so its calls bunch up."""
+
+        def until_next_slice(run):
+            return (run.worker.phase - run.backlog.now) % time_slice + run.dice.uniform(0, time_slice / 3)
+
+        def body(run):
+            run.observe(CallStarted(0, self.host))
+            yield until_next_slice(run)
+            refusal = yield from self._answer(run)
+            yield until_next_slice(run)
+            run.observe(CallEnded(0, *refusal))
+            return not refusal
+
+        return body
 
     def call_unobserved(self, run):
         """A body that uses another protocol, and raises."""

@@ -35,6 +35,14 @@ def test_workers_and_names_share_a_small_service(seed, workers, names):
     assert min(backlog.rate(name=name) for name in backlog.bodies) > 50 / names
 
 
+@seeds
+@pytest.mark.parametrize(("workers", "time_slice", "later_share"), [(3, 0.083, 0.02), (8, 0.013, 0.05)])
+def test_workers_on_a_busy_host_do_not_get_used_to_the_refusals_that_they_cause(seed, workers, time_slice, later_share):
+    backlog = Backlog(seed, workers, task=Server(capacity=20).call_on_busy_host(time_slice)).run(150)
+    assert backlog.lost_share(since=30) < later_share
+    assert backlog.rate() > 40
+
+
 def test_added_capacity_is_found():
     server = Server(capacity=20)
     backlog = Backlog(task=server.call).run(10)
@@ -63,6 +71,15 @@ def test_scattered_refusals_among_the_first_calls_set_no_limit():
     numbers = itertools.count(1)
     server = Server(refuses=lambda run: next(numbers) in {10, 13, 23, 27, 36} and ("HTTP 503",))
     assert Backlog(task=server.call).run(3).lines == []
+
+
+@seeds
+def test_a_limit_from_two_adjacent_refusals_goes_once_the_others_are_scattered(seed):
+    numbers = itertools.count(1)
+    refused = {12, 13, 22, 27, 36, 66, 67, *range(90, 10_000, 33)}
+    backlog = Backlog(seed, task=Server(refuses=lambda run: next(numbers) in refused and ("HTTP 503",)).call).run(8)
+    assert "is limited" in backlog.lines[0]
+    assert backlog.rate(since=6) > 0.9 * FULL_RATE
 
 
 def test_a_hard_limit_is_found_among_random_refusals():
