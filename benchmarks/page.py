@@ -156,12 +156,8 @@ In this table and the one above, rows that leave the CPUs mostly idle were measu
 
 {table}
 
-The median of `notify-workers` hides a wide spread. In 15 rounds, most of them beside other benchmarks, the workers lost
-10 to 257 calls, and more than 100 in two rounds. A [shared `max_running`](../how-to/rate-limits.md) avoids that.
-
-`roomy-flaky` has two outcomes. Its seeded service happens to refuse five of the first 36 calls. If two of those have
-started one after the other, the worker takes them for a limit, and needs about the whole round to find that there is
-none. Otherwise it reaches about 300 tasks a second.
+`notify-workers` loses more on a busy machine: 19 to 70 calls in nine rounds beside the test suite, with a median of 32.
+A [shared `max_running`](../how-to/rate-limits.md) avoids that.
 """
 LIVE = """
 ## Live traffic
