@@ -9,9 +9,9 @@ import logging
 import os
 import resource
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 import greenworker
 from greenworker.app.app import App
@@ -43,14 +43,11 @@ from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
-from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
-from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
-from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
@@ -61,8 +58,9 @@ from greenworker.worker.beat_check import check_beat_later
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
+from greenworker.worker.process.assembly import build_worker, check_database_sharing, start_reporting
 from greenworker.worker.process.node_name import NodeName
-from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep, check_steps
+from greenworker.worker.steps import check_steps
 
 if TYPE_CHECKING:
     from greenworker.worker.process.template import TemplateRequest
@@ -209,43 +207,25 @@ def _run(
 ) -> int:
     app = project.app
     settings = node_name.settings
-    backend = get_backend(settings.worker.pool)
     app.node_alias = node_name.alias
     settings = app.begin_worker(settings)
     check_broker_directory(settings)
-    _check_database_sharing(settings)
+    check_database_sharing(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
     library_warnings = project.warnings or socketio_warnings()  # before the fork server freezes the project's objects
     _raise_open_file_limit(settings.worker.slots.maximum)
-    family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
-    controller = WorkController(
+    controller = build_worker(
         app,
         settings,
-        STEPS,
         on_ready=partial(_on_ready, invocation, app),
         spawn_preflight=invocation.spawn_preflight,
-        family=family,
+        family=None if identity is None else os.environ.get(FAMILY_VARIABLE),
         handover=handover,
-        make_fork_server=partial(_make_fork_server, close=_own_descriptors(node_name, identity)),
+        own_descriptors=_own_descriptors(node_name, identity),
     )
-    if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
-        from greenworker.integrations.django.connections import share_connections  # lazy: only Django projects need it
-
-        size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
-        database = share_connections(
-            backend,
-            size,
-            controller.isolation.child_connections,
-            share=settings.worker.share_database_connections,
-            reuse_max=controller.engine.connection_reuse(controller.app),
-            baseline=controller.baseline,
-            is_explicit=not settings.origin("worker", "database_connections").is_default,
-        )
-        if controller.execution.database_gate is not None:
-            controller.execution.database_gate.guard(database)
-    finish = _start_reporting(controller, identity, invocation.environ)
+    finish = start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
         announce(banner(controller))
     if namespace.purge and STARTED_VARIABLE not in invocation.environ:
@@ -265,60 +245,12 @@ def _run(
     return exit_code
 
 
-def _check_database_sharing(settings: Settings) -> None:
-    if uses_django():
-        from greenworker.integrations.django.connections import check_sharing  # lazy: only Django projects need it
-
-        check_sharing(settings.worker.share_database_connections)
-
-
-def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
-    from greenworker.worker.child import make_fork_server  # lazy: a worker with only green tasks has no children
-
-    return make_fork_server(worker, close, _serve)
-
-
-def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
-    """The main function of a child of the fork server."""
-    if index == BEAT_INDEX:
-        from greenworker.worker.beat_process import serve_beat  # lazy: few workers run beat
-
-        serve_beat(worker, *descriptors)
-    else:
-        from greenworker.worker.child import serve_child
-
-        serve_child(worker, index, *descriptors)
-
-
-def _start_reporting(
-    controller: WorkController, identity: WorkerIdentity | None, environ: Mapping[str, str]
-) -> Callable[[], None]:
-    """Start reporting the worker's status to the supervisor or systemd. Return a function to call after it stops."""
-    if identity is None:
-        notifier = SystemdNotifier.from_environ(environ)
-        notifier.start(controller.report, lambda: controller.loop_watch.responsive, controller.backend)
-        return lambda: None
-    inspector = None
-    if controller.measures is not None:
-        # Imported lazily: most workers need no inspector
-        from greenworker.worker.process.inspector import WorkerInspector
-
-        inspector = WorkerInspector(controller, controller.measures)
-    channel = identity.start_reporting(controller.report, controller.end, inspector)
-    channel.on_worker_exit = controller.on_worker_exit
-    channel.on_replaced = controller.on_replaced
-    controller.handover.check()  # in case the notification came before this
-    cast(PoolStep, controller.blueprint.step(PoolStep.name)).on_sample = channel.on_sample
-    controller.report_now = channel.report_now
-    return channel.report_now
-
-
 def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     """Run the startup checks that cannot affect a running worker. Raise any error that would prevent a start."""
     app = _load(settings, namespace.extra)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
-    _check_database_sharing(settings)
+    check_database_sharing(settings)
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 

@@ -62,8 +62,9 @@ from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
-from greenworker.worker.execution import DeadChannel, ordered_middleware
+from greenworker.worker.execution import ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process
+from greenworker.worker.recovery import DeadChannel
 from greenworker.worker.timer import HeapTimer
 
 logger = logging.getLogger(__name__)

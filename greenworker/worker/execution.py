@@ -1,44 +1,35 @@
 """Builds the services that take a task from receipt to settlement, and the middleware around them.
 
-They outlive the broker connection. The consumer step starts and stops them. Recovery uses them to settle the tasks of
-dead worker processes.
+They outlive the broker connection. The consumer step starts and stops them through a blueprint of their own, whose
+steps are in ``worker/services``.
 """
 
 from __future__ import annotations
 
 import logging
-import os
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kombu.clocks import LamportClock
 
-from greenworker.app.context import CURRENT
 from greenworker.app.limits import limits_of
 from greenworker.app.services import failed_store, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
 from greenworker.base.resources import available_bytes
 from greenworker.broker.dead_letters import DeadLetters
-from greenworker.broker.delivery import ACK, Delivery, Settlement
+from greenworker.broker.delivery import Delivery
 from greenworker.broker.events import EventBuffer, EventDispatcher
-from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Replacer
-from greenworker.broker.source import Source
-from greenworker.broker.virtual import decode_message, envelope_of
-from greenworker.consumer.strategy import TaskServices, resolve
-from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
+from greenworker.consumer.strategy import TaskServices
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, InflightEntry, InflightFile
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Middleware, MiddlewareStack
-from greenworker.execution.outcome import Failed, Ignored
-from greenworker.execution.request import SUBMIT, Request, Stage
+from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import track_subprocesses
@@ -56,8 +47,7 @@ from greenworker.middleware.start_context import StartContext
 from greenworker.middleware.task_keys import KeyCounts, KeysInLog
 from greenworker.middleware.time_limits import FixedTimeLimits
 from greenworker.middleware.unique import UniqueLocks
-from greenworker.pool.base import PoolClosedError, Run
-from greenworker.protocol.message import Limits, as_sent, decode_task
+from greenworker.pool.base import PoolClosedError
 from greenworker.scheduling.dispatch import Dispatcher
 from greenworker.scheduling.gates.base import Divert, Gate
 from greenworker.scheduling.gates.concurrency import ConcurrencyGate
@@ -70,11 +60,11 @@ from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.stats import Statistics, TaskStats
 from greenworker.settings import Settings
 from greenworker.settings.baseline import has_fixed_concurrency
-from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.learned_limits import LearnedLimits
 from greenworker.worker.limits import WorkerLimits
+from greenworker.worker.recovery import Recovery, inflight_key
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
 from greenworker.worker.state_db import StateDB
 
@@ -88,60 +78,58 @@ logger = logging.getLogger(__name__)
 # which takes three times its size if it contains long strings, and ten times if it contains many numbers.
 PREFETCH_MEMORY_DIVISOR = 12
 MIN_PREFETCH_BYTES = 1024 * 1024
-MAX_REPORTS = 3  # attempts to report one lost task; its errback may be what crashes the process
 
 
 class Execution:
-    """Owns the services. ``tasks`` holds those for incoming messages; consumer steps use the other public ones."""
+    """Owns the services. ``tasks`` holds those for incoming messages; boot steps use the other public ones."""
 
     def __init__(self, worker: WorkController, state: StateDB) -> None:
         """Raise the errors of ``prepare_tasks``, or SettingsError if ``release`` or ``middleware`` is invalid."""
         self._worker = worker
-        self._app = app = worker.app
+        self.app = app = worker.app
         self._revocations = state.revocations
         self.prefetch_bytes = _prefetch_bytes(worker.settings)
         prepare_tasks(app)
         self.start_context = StartContext(keep=worker.settings.worker.keep_context)
         self._releases = worker_releases(worker.settings, worker.timer, limits=worker.capabilities.limits)
-        self._coroutines = worker.engine.coroutines(
+        self.coroutines = worker.engine.coroutines(
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
-        self._hub_calls = HubCalls(worker.backend)
-        self._replacer = Replacer(app.publisher)
+        self.hub_calls = HubCalls(worker.backend)
+        self.replacer = Replacer(app.publisher)
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
         self.events = _event_dispatcher(worker, self.broadcasts, state.logical_clock)
         app.use_worker(
-            self._coroutines.run,
-            lambda kind, fields: self._hub_calls.call(lambda: self.events.send(kind, fields)),
-            self._hub_calls.proxy,
+            self.coroutines.run,
+            lambda kind, fields: self.hub_calls.call(lambda: self.events.send(kind, fields)),
+            self.hub_calls.proxy,
         )
 
         self._has_max_running: dict[str, bool] = {}  # by task name, without remote control
         self.history = TaskHistory()
         self.key_counts = KeyCounts(app, worker.clock)
         self._middleware = MiddlewareStack()
-        dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
+        dead_letters = DeadLetters(self.replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
         store = failed_store(worker.settings)
-        self._keeper = None if store is None else FailureKeeper(app, store, worker.clock, worker.hostname)
-        if self._keeper is not None:
-            self._settler.keep_failed = self._keeper.keep
+        self.failure_keeper = None if store is None else FailureKeeper(app, store, worker.clock, worker.hostname)
+        if self.failure_keeper is not None:
+            self._settler.keep_failed = self.failure_keeper.keep
         self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
-        self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
-        self._limit_calls = self._limits.calls
-        self._fair = self._limits.make_fair(self._divert, self.prefetch_bytes // 2)
+        self.limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
+        self.fair = self.limits.make_fair(self._divert, self.prefetch_bytes // 2)
         self.task_controls = TaskControls(
             app,
             settler=self._settler,
             dispatcher=lambda: self.tasks.dispatcher,
-            limits=self._limits,
+            limits=self.limits,
             queues=worker.queues,
             call_soon=worker.call_soon,
             changes=state.changed_tasks,
             changed_at=state.changed_at,
         )
-        self._poison_detector = PoisonDetector(
+        self.poison_detector = PoisonDetector(
             start_log(worker.settings),
             worker.timer,
             worker.settings.task.max_crashes,
@@ -157,7 +145,7 @@ class Execution:
             self.database_gate = DatabaseGate(
                 self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns
             )
-        self._children = worker.isolation.make_gate(
+        self.children = worker.isolation.make_gate(
             engine=worker.engine,
             pool=worker.pool,
             statistics=self._statistics,
@@ -165,12 +153,12 @@ class Execution:
             key=inflight_key(worker),
             send_event=self.events.send,
         )
-        runner = HookRunner(worker.timer, self._coroutines, limits=worker.capabilities.limits)
+        runner = HookRunner(worker.timer, self.coroutines, limits=worker.capabilities.limits)
         self._middleware.use(
             ordered_middleware(worker, self.start_context, runner, self._releases, self._worker_middleware())
         )
 
-        self._early_acks = EarlyAcks(
+        self.early_acks = EarlyAcks(
             state_directory(worker.settings),
             inflight_key(worker),
             worker.timer,
@@ -178,14 +166,14 @@ class Execution:
             lambda: worker.consumer.source,
             on_acked=self._on_acked,
         )
-        self._learned_limits = _learned_limits(worker, self._statistics)
+        self.learned_limits = _learned_limits(worker, self._statistics)
         executor = self._make_executor()
-        self._recovery = Recovery(worker, executor, self._settler, self._replacer)
+        self._recovery = Recovery(worker, executor, self._settler, self.replacer)
         scheduler = self._make_scheduler(executor)
         dispatcher = self._make_dispatcher(executor, scheduler)
-        self.task_limits = TaskLimits(app.tasks, self._limits.rates, state.changed_limits, state.changed_at)
-        if self._limits.breakers is not None:
-            self.task_limits.close_breakers = self._limits.breakers.close
+        self.task_limits = TaskLimits(app.tasks, self.limits.rates, state.changed_limits, state.changed_at)
+        if self.limits.breakers is not None:
+            self.task_limits.close_breakers = self.limits.breakers.close
         self.tasks = TaskServices(
             ledger=worker.ledger,
             dispatcher=dispatcher,
@@ -195,10 +183,10 @@ class Execution:
             middleware=self._middleware,
             clock=worker.clock,
             set_aside=self._make_set_aside(),
-            crash_count=lambda: self._poison_detector.deaths,
+            crash_count=lambda: self.poison_detector.deaths,
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
-            fair=self._fair,
+            fair=self.fair,
         )
 
     def prepare_project(self) -> None:
@@ -206,45 +194,6 @@ class Execution:
         if self._worker.isolation.in_worker:
             _prepare_project(self._worker, self.start_context, SharedState(self._on_shared_state))
             self._middleware.refresh()
-
-    def start(self) -> None:
-        """Start the services, before connecting. Raise StateFolderError or LimitStoreError if a file is unusable."""
-        if self._limit_calls is not None:
-            self._limit_calls.start()
-        for limiter in self._limits.limiters:
-            limiter.start()
-        if self._fair is not None:
-            self._fair.start()
-        if self._children is not None:
-            self._children.start()
-        if self._learned_limits is not None:
-            self._learned_limits.start()
-        if self._limits.keeper is not None:
-            self._limits.keeper.start()
-        self.task_limits.apply()
-        self.task_controls.start()
-        self.results.start()
-        self._replacer.start()
-
-    def stop(self) -> None:
-        """Stop, after the consumer: first the services that still publish or store, then the stores and publishers."""
-        if self._children is not None:
-            self._children.stop()
-        if self._learned_limits is not None:
-            self._learned_limits.save()
-        self._coroutines.stop()
-        self.task_controls.stop()
-        self._replacer.stop()
-        self._limits.stop()
-        self.results.stop()
-        if self._keeper is not None:
-            self._keeper.stop()
-        self.events.stop()  # the events step does not do this if the consumer stopped while disconnected
-        self.broadcasts.close()
-        self._poison_detector.close()
-        self._early_acks.close()
-        self._app.close()
-        self._hub_calls.close()
 
     def recover(self) -> None:
         """Clean up after dead worker processes. Call from the consumer loop."""
@@ -254,17 +203,17 @@ class Execution:
 
     def connected(self) -> None:
         """Prepare for a new connection, just before the consumer loop runs on it."""
-        self._early_acks.record_session()
+        self.early_acks.record_session()
         self.recover()
 
     def blame(self, task_id: str) -> None:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""
-        self._poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
+        self.poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
 
     def _is_limited(self, name: str) -> bool:
         """Return whether a task has a ``max_running``, from its code, the settings or remote control."""
         if name not in self._has_max_running:
-            tasks = self._app.tasks
+            tasks = self.app.tasks
             self._has_max_running[name] = name in tasks and limits_of(tasks[name]).max_running is not None
         return self._has_max_running[name] or name in self.task_controls.max_running
 
@@ -272,18 +221,18 @@ class Execution:
         """Yield the conditions for starting a task, in the order in which they are asked. Add new ones here."""
         worker = self._worker
         yield self.task_controls
-        yield self._poison_detector  # a quarantined task may wait long, and must hold nothing
+        yield self.poison_detector  # a quarantined task may wait long, and must hold nothing
         if worker.settings.worker.has_auto_concurrency and worker.capabilities.green:
             yield ConcurrencyGate(self._statistics, partial(worker.ledger.at, Stage.RUNNING), self._bring_forward)
         if self.database_gate is not None:
             yield self.database_gate
-        yield from self._limits.limiters
-        if self._children is not None:
-            yield self._children  # after the permits, or one tenant's backlog would never be set aside
-        yield RateGate(self._limits.rates)
-        yield from map(LastCheck, self._limits.limiters)
-        if self._fair is not None:
-            yield self._fair
+        yield from self.limits.limiters
+        if self.children is not None:
+            yield self.children  # after the permits, or one tenant's backlog would never be set aside
+        yield RateGate(self.limits.rates)
+        yield from map(LastCheck, self.limits.limiters)
+        if self.fair is not None:
+            yield self.fair
 
     def _worker_middleware(self) -> Iterator[Middleware]:
         """Yield the middleware that stays in the worker, outermost first. Add new middleware here.
@@ -291,18 +240,18 @@ class Execution:
         Middleware that holds a contended resource comes before the user code that needs it: a permit is released only
         after the task's connections are.
         """
-        worker, app = self._worker, self._app
+        worker, app = self._worker, self.app
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
-        yield self._poison_detector
-        if self._fair is not None:
-            yield self._fair
-        yield from self._limits.limiters
-        if self._children is not None:
-            yield self._children
-            yield self._children.placement
-        if self._limit_calls is not None:
-            yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
+        yield self.poison_detector
+        if self.fair is not None:
+            yield self.fair
+        yield from self.limits.limiters
+        if self.children is not None:
+            yield self.children
+            yield self.children.placement
+        if self.limits.calls is not None:
+            yield UniqueLocks(self.limits.calls, worker.clock)  # unlocks before anything reports the task as done
         if worker.capabilities.green:
             yield self._statistics
         yield TaskEvents(self.events)
@@ -316,10 +265,10 @@ class Execution:
         worker, engine = self._worker, self._worker.engine
         errbacks = TimedCalls(worker.timer, ERRBACK_TIMEOUT, limits=worker.capabilities.limits)
         return engine.settler(
-            app=self._app,
-            results=self._app.result_store,
-            replacer=self._replacer,
-            links=engine.links(self._app, self._app.result_store, clock=worker.clock, errbacks=errbacks),
+            app=self.app,
+            results=self.app.result_store,
+            replacer=self.replacer,
+            links=engine.links(self.app, self.app.result_store, clock=worker.clock, errbacks=errbacks),
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,
@@ -332,7 +281,7 @@ class Execution:
             hostname=worker.hostname,
             timer=worker.timer,
             clock=worker.clock,
-            coroutines=self._coroutines,
+            coroutines=self.coroutines,
             middleware=self._middleware,
             settler=self._settler,
             ledger=worker.ledger,
@@ -340,7 +289,7 @@ class Execution:
             on_overdue=self.running.settle_overdue,
             on_stuck=self._release_permit,
             limits=worker.capabilities.limits,
-            ack_early=self._early_acks.ack if self._children is None else self._ack_early,
+            ack_early=self.early_acks.ack if self.children is None else self._ack_early,
             postpone=self._postpone,
         )
 
@@ -352,26 +301,26 @@ class Execution:
             gates=tuple(self._gates()),
             statistics=self._statistics,
             order=queue_order(worker),
-            queue=None if self._fair is None else self._fair.queue,
+            queue=None if self.fair is None else self.fair.queue,
             baseline=worker.baseline.concurrency if worker.settings.worker.has_auto_concurrency else 0,
-            make_pacer=partial(make_pacer, worker, self._early_acks.pending),
+            make_pacer=partial(make_pacer, worker, self.early_acks.pending),
             reason_to_skip=executor.reason_to_skip,
             divert=self._divert,
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
-            lock=self._limits.scheduler_lock,
+            lock=self.limits.scheduler_lock,
         )
 
     def _make_dispatcher(self, executor: TaskExecutor, scheduler: Scheduler) -> Dispatcher:
         worker = self._worker
         make: Callable[..., Dispatcher] = Dispatcher
-        if self._app.debounced:
+        if self.app.debounced:
             from greenworker.scheduling.debounce import DebouncingDispatcher  # most workers never need it
 
-            assert self._limit_calls is not None
-            rules = {task.name: rule for task in self._app.tasks.values() if (rule := limits_of(task).debounce)}
-            make = partial(DebouncingDispatcher, rules, self._limit_calls)
+            assert self.limits.calls is not None
+            rules = {task.name: rule for task in self.app.tasks.values() if (rule := limits_of(task).debounce)}
+            make = partial(DebouncingDispatcher, rules, self.limits.calls)
         return make(
             pool=worker.pool,
             scheduler=scheduler,
@@ -380,25 +329,25 @@ class Execution:
             settler=self._settler,
             ledger=worker.ledger,
             revocations=self._revocations,
-            rates=self._limits.rates,
+            rates=self.limits.rates,
             middleware=self._middleware,
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
             deferred_limit=worker.settings.worker.deferred_limit,
             deferred_bytes=self.prefetch_bytes // 2,  # leave room for the other messages
-            can_park=self._app.publisher.can_park,
-            park_for_turn=None if self._fair is None else self._fair.park,
+            can_park=self.app.publisher.can_park,
+            park_for_turn=None if self.fair is None else self.fair.park,
             queues=worker.queues,
         )
 
     def _make_set_aside(self) -> Callable[[Delivery], bool] | None:
-        set_aside = self._limits.set_aside
-        if set_aside is None or not self._app.debounced:
+        set_aside = self.limits.set_aside
+        if set_aside is None or not self.app.debounced:
             return set_aside
         from greenworker.scheduling.debounce import unless_debounced
 
-        return partial(unless_debounced, self._app.debounced, set_aside)
+        return partial(unless_debounced, self.app.debounced, set_aside)
 
     def _resume(self, request: Request) -> None:
         self.tasks.scheduler.resume(request)
@@ -423,23 +372,23 @@ class Execution:
         self.tasks.scheduler.on_acked()
 
     def _ack_early(self, request: Request) -> None:
-        assert self._children is not None
-        self._early_acks.ack(request)
-        self._children.after_early_ack(request)
+        assert self.children is not None
+        self.early_acks.ack(request)
+        self.children.after_early_ack(request)
 
     def _on_shared_state(self, request: Request) -> None:
-        if self._children is not None:
-            self._children.placement.pin(request, SHARED_STATE)
+        if self.children is not None:
+            self.children.placement.pin(request, SHARED_STATE)
 
     def _refresh_prefetch(self) -> None:
         self.tasks.dispatcher.refresh_prefetch()
 
     def _release_permit(self, request: Request) -> None:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
-        for limiter in self._limits.limiters:
+        for limiter in self.limits.limiters:
             limiter.on_release(request)
-        if self._fair is not None:
-            self._fair.on_release(request)
+        if self.fair is not None:
+            self.fair.on_release(request)
 
 
 def ordered_middleware(
@@ -505,108 +454,3 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher, logical_clo
         task_events=settings.tasks,
         buffer=EventBuffer(settings.buffer_limit, settings.buffer_bytes, make_lock),
     )
-
-
-class DeadChannel:
-    """The channel of a dead process's deliveries."""
-
-    closed = True
-
-    def settle(self, delivery: Delivery, settlement: Settlement) -> None:
-        """Never called, since these deliveries are all acked."""
-
-
-def inflight_key(worker: WorkController) -> str:
-    """Return the key shared by workers that may recover each other's tasks. Node names change on every recycle."""
-    app, broker = worker.app, worker.settings.broker
-    parts = (
-        os.geteuid(),
-        app.name,
-        app.project and app.project.name,
-        broker.global_keyprefix,
-        *map(mask_url, broker.url),
-    )
-    return f"{zlib.crc32(ascii(parts).encode()):08x}"
-
-
-class Recovery:
-    """Recovers orphaned tasks. The consumer loop calls ``run`` after each connect and when another worker exits.
-
-    It cleans up after dead worker processes of this app, using the in-flight files that they left behind. Their unacked
-    messages are released without waiting for the lease to expire. Each early-acked task fails with WorkerLostError,
-    unless it certainly never started, in which case its message is republished.
-    """
-
-    def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:
-        self._worker = worker
-        self._executor = executor
-        self._settler = settler
-        self._replacer = replacer
-
-    def run(self, source: Source) -> None:
-        """Process all orphaned files. May raise ConnectionLostError."""
-        sessions = []
-        for file in InflightFile.orphans(state_directory(self._worker.settings), inflight_key(self._worker)):
-            for entry, state, value in file.entries():
-                if state == SESSION:
-                    sessions.append(value)
-                    entry.remove()
-                    continue
-                task_id, name, *message = value
-                try:
-                    delivery = _delivery(source, *message)
-                    if state == ACK_STORED and file.same_boot:
-                        logger.warning("Task %s[%s] is requeued: its process died before it started", name, task_id)
-                        self._requeue(delivery, entry)
-                    else:
-                        logger.error("Task %s[%s] is lost: it was acked early, and its process died", name, task_id)
-                        self._fail(delivery, entry, attempts=max(0, state - STARTED))
-                except Exception as exc:  # the app or its settings may have changed since; carry on with the others
-                    logger.error("Task %s[%s]: its failure cannot be stored: %r", name, task_id, exc)
-                    entry.remove()
-            file.close()
-        for session in sessions:
-            source.release(session)
-
-    def _requeue(self, delivery: Delivery, entry: InflightEntry) -> None:
-        entry.mark(STARTED)  # after another crash, it may already be back on its queue
-        outgoing = Outgoing(as_sent(delivery.envelope), delivery.queue)
-        self._replacer.put(Replacement(delivery, outgoing), lambda _: entry.remove())
-
-    def _fail(self, delivery: Delivery, entry: InflightEntry, attempts: int) -> None:
-        if attempts >= MAX_REPORTS:
-            raise WorkerLostError(f"{attempts} more processes died while trying")
-        worker, settings = self._worker, self._worker.settings
-        message = decode_task(delivery.envelope, settings.broker.accept, Limits.of(settings.worker))
-        task = worker.app.tasks[message.task]
-        request_class = resolve(task.Request, task, "Request") if task.Request else Request
-        request: Request = request_class(message, task, delivery, worker.clock.monotonic(), False)
-        request.inflight, request.hostname = entry, worker.hostname
-        request.stopping = Failed(WorkerLostError("Worker exited prematurely: its process died."), "")
-        worker.ledger.add(request)  # so that a redelivery after a lost ack does not run here
-        worker.pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
-
-    def _report(self, run: Run, state: int) -> None:
-        """Settle the request like any other that fails without running. Runs in a slot."""
-        request: Request = run.subject
-        assert request.inflight is not None
-        request.inflight.mark(state)
-        CURRENT.set(request)
-        try:
-            if not request.ignore_result and self._settler.recount(request.message):
-                logger.warning(
-                    "Task %s was not lost after all: keeping its stored result. Check that its links ran",
-                    request,
-                )
-                request.stopping = Ignored()
-        except (ResultsError, StateFolderError) as exc:
-            logger.debug("Task %s is assumed to have no result: %s", request, exc)
-        request.move(SUBMIT)
-        self._executor.perform(run)
-
-
-def _delivery(source: Source, queue: str, exchange: str, routing_key: str, message: Any) -> Delivery:
-    """Rebuild the acked delivery from an entry written by ``EarlyAcks``."""
-    is_raw = isinstance(message, tuple)
-    envelope = source.decode(*message) if is_raw else envelope_of(decode_message(message[0]), message[1])
-    return Delivery("", queue, envelope, exchange, routing_key, False, DeadChannel(), ACK)

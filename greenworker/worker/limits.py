@@ -123,6 +123,17 @@ class WorkerLimits:
             )
         return set()
 
+    def start(self) -> None:
+        """Start the client and the gates. Raise StateFolderError or LimitStoreError if the store's file is unusable."""
+        if self.calls is not None:
+            self.calls.start()
+        for limiter in self.limiters:
+            limiter.start()
+        if self._fair is not None:
+            self._fair.start()
+        if self.keeper is not None:
+            self.keeper.start()
+
     def stop(self) -> None:
         """Flush the calls to the store, and close it."""
         if self.keeper is not None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from greenworker.app.app import App
 from greenworker.app.task_sections import prepare_tasks
-from greenworker.bootsteps import StartStopStep, Step
+from greenworker.bootsteps import Blueprint, StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.broker.task_stores import this_process
 from greenworker.consumer.consumer import Consumer
@@ -32,6 +32,7 @@ from greenworker.worker.autoscale import Autoscale
 from greenworker.worker.controller import WorkController
 from greenworker.worker.execution import Execution
 from greenworker.worker.hub import HubStep, waiter_factory
+from greenworker.worker.services import SERVICE_STEPS
 from greenworker.worker.state_db import StateDB
 from greenworker.worker.timer import TimerStep
 
@@ -186,6 +187,7 @@ class ConsumerBootStep(Step[WorkController]):
     def create(self, parent: WorkController) -> None:
         state = cast(StateDB, parent.blueprint.step(StateDB.name))
         self.execution = Execution(parent, state)
+        self._services = Blueprint("Execution", SERVICE_STEPS).apply(self.execution)
 
         def on_ready(consumer: Consumer) -> None:
             self.execution.connected()
@@ -200,7 +202,7 @@ class ConsumerBootStep(Step[WorkController]):
         )
 
     def start(self, parent: WorkController) -> None:
-        self.execution.start()
+        self._services.start(self.execution)
         self.consumer.node.vitals.start(parent.isolation.info)
 
     def close(self, parent: WorkController) -> None:
@@ -211,7 +213,7 @@ class ConsumerBootStep(Step[WorkController]):
         self.consumer.shared_revokes.finish()
         if parent.isolation.server is not None and parent.settings.beat.enabled:
             parent.blueprint.step(Beat.name).stop(parent)  # its process, before the fork server kills it
-        self.execution.stop()
+        self._services.stop(self.execution)
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return self.consumer.blueprint.info(self.consumer)

@@ -13,7 +13,7 @@ from celery.exceptions import ChordError
 from celery.exceptions import WorkerLostError as CeleryWorkerLostError
 
 from greenworker.errors import WorkerLostError
-from greenworker.worker.execution import MAX_REPORTS
+from greenworker.worker.recovery import MAX_REPORTS
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, counted
 from tests.support.worker import Worker

@@ -1,0 +1,115 @@
+"""Builds the WorkController of a process that is a worker, with what a worker embedded in a program does without.
+
+That is child processes, shared database connections, and reports to a supervisor or systemd.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import cast
+
+from greenworker.app.app import App
+from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.registry import registry
+from greenworker.isolation.fork_server import ForkServer
+from greenworker.service.handover import Handover
+from greenworker.service.ipc import WorkerIdentity
+from greenworker.service.systemd import SystemdNotifier
+from greenworker.settings import Settings
+from greenworker.worker.controller import WorkController
+from greenworker.worker.process.restart import SpawnPreflight
+from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep
+
+
+def build_worker(
+    app: App,
+    settings: Settings,
+    *,
+    on_ready: Callable[[str], None],
+    spawn_preflight: SpawnPreflight,
+    family: str | None,
+    handover: Handover,
+    own_descriptors: Iterable[int],
+) -> WorkController:
+    """Build the worker. Its children close ``own_descriptors``. For the other arguments, see WorkController."""
+    controller = WorkController(
+        app,
+        settings,
+        STEPS,
+        on_ready=on_ready,
+        spawn_preflight=spawn_preflight,
+        family=family,
+        handover=handover,
+        make_fork_server=partial(_make_fork_server, close=own_descriptors),
+    )
+    if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
+        _share_django_connections(controller)
+    return controller
+
+
+def _share_django_connections(controller: WorkController) -> None:
+    from greenworker.integrations.django.connections import share_connections  # lazy: only Django projects need it
+
+    settings = controller.settings
+    size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
+    database = share_connections(
+        controller.backend,
+        size,
+        controller.isolation.child_connections,
+        share=settings.worker.share_database_connections,
+        reuse_max=controller.engine.connection_reuse(controller.app),
+        baseline=controller.baseline,
+        is_explicit=not settings.origin("worker", "database_connections").is_default,
+    )
+    if controller.execution.database_gate is not None:
+        controller.execution.database_gate.guard(database)
+
+
+def check_database_sharing(settings: Settings) -> None:
+    """Raise SettingsError if ``share_database_connections`` cannot work for the project's databases."""
+    if uses_django():
+        from greenworker.integrations.django.connections import check_sharing  # lazy: only Django projects need it
+
+        check_sharing(settings.worker.share_database_connections)
+
+
+def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
+    from greenworker.worker.child import make_fork_server  # lazy: a worker with only green tasks has no children
+
+    return make_fork_server(worker, close, _serve)
+
+
+def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
+    """The main function of a child of the fork server."""
+    if index == BEAT_INDEX:
+        from greenworker.worker.beat_process import serve_beat  # lazy: few workers run beat
+
+        serve_beat(worker, *descriptors)
+    else:
+        from greenworker.worker.child import serve_child
+
+        serve_child(worker, index, *descriptors)
+
+
+def start_reporting(
+    controller: WorkController, identity: WorkerIdentity | None, environ: Mapping[str, str]
+) -> Callable[[], None]:
+    """Start reporting the worker's status to the supervisor or systemd. Return a function to call after it stops."""
+    if identity is None:
+        notifier = SystemdNotifier.from_environ(environ)
+        notifier.start(controller.report, lambda: controller.loop_watch.responsive, controller.backend)
+        return lambda: None
+    inspector = None
+    if controller.measures is not None:
+        # Imported lazily: most workers need no inspector
+        from greenworker.worker.process.inspector import WorkerInspector
+
+        inspector = WorkerInspector(controller, controller.measures)
+    channel = identity.start_reporting(controller.report, controller.end, inspector)
+    channel.on_worker_exit = controller.on_worker_exit
+    channel.on_replaced = controller.on_replaced
+    controller.handover.check()  # in case the notification came before this
+    cast(PoolStep, controller.blueprint.step(PoolStep.name)).on_sample = channel.on_sample
+    controller.report_now = channel.report_now
+    return channel.report_now

@@ -1,0 +1,138 @@
+"""Settles the tasks that dead worker processes of this app have left behind."""
+
+from __future__ import annotations
+
+import logging
+import os
+import zlib
+from typing import TYPE_CHECKING, Any
+
+from greenworker.app.context import CURRENT
+from greenworker.broker.delivery import ACK, Delivery, Settlement
+from greenworker.broker.publisher import Outgoing, Replacement
+from greenworker.broker.replacer import Replacer
+from greenworker.broker.source import Source
+from greenworker.broker.virtual import decode_message, envelope_of
+from greenworker.consumer.strategy import resolve
+from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
+from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, InflightEntry, InflightFile
+from greenworker.execution.outcome import Failed, Ignored
+from greenworker.execution.request import SUBMIT, Request
+from greenworker.execution.settlement import Settler
+from greenworker.pool.base import Run
+from greenworker.protocol.message import Limits, as_sent, decode_task
+from greenworker.settings.secrets import mask_url
+from greenworker.settings.state import state_directory
+
+if TYPE_CHECKING:
+    from greenworker.worker.controller import WorkController
+
+logger = logging.getLogger(__name__)
+
+MAX_REPORTS = 3  # attempts to report one lost task; its errback may be what crashes the process
+
+
+class DeadChannel:
+    """The channel of a dead process's deliveries."""
+
+    closed = True
+
+    def settle(self, delivery: Delivery, settlement: Settlement) -> None:
+        """Never called, since these deliveries are all acked."""
+
+
+def inflight_key(worker: WorkController) -> str:
+    """Return the key shared by workers that may recover each other's tasks. Node names change on every recycle."""
+    app, broker = worker.app, worker.settings.broker
+    parts = (
+        os.geteuid(),
+        app.name,
+        app.project and app.project.name,
+        broker.global_keyprefix,
+        *map(mask_url, broker.url),
+    )
+    return f"{zlib.crc32(ascii(parts).encode()):08x}"
+
+
+class Recovery:
+    """Recovers orphaned tasks. The consumer loop calls ``run`` after each connect and when another worker exits.
+
+    It cleans up after dead worker processes of this app, using the in-flight files that they left behind. Their unacked
+    messages are released without waiting for the lease to expire. Each early-acked task fails with WorkerLostError,
+    unless it certainly never started, in which case its message is republished.
+    """
+
+    def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:
+        self._worker = worker
+        self._executor = executor
+        self._settler = settler
+        self._replacer = replacer
+
+    def run(self, source: Source) -> None:
+        """Process all orphaned files. May raise ConnectionLostError."""
+        sessions = []
+        for file in InflightFile.orphans(state_directory(self._worker.settings), inflight_key(self._worker)):
+            for entry, state, value in file.entries():
+                if state == SESSION:
+                    sessions.append(value)
+                    entry.remove()
+                    continue
+                task_id, name, *message = value
+                try:
+                    delivery = _delivery(source, *message)
+                    if state == ACK_STORED and file.same_boot:
+                        logger.warning("Task %s[%s] is requeued: its process died before it started", name, task_id)
+                        self._requeue(delivery, entry)
+                    else:
+                        logger.error("Task %s[%s] is lost: it was acked early, and its process died", name, task_id)
+                        self._fail(delivery, entry, attempts=max(0, state - STARTED))
+                except Exception as exc:  # the app or its settings may have changed since; carry on with the others
+                    logger.error("Task %s[%s]: its failure cannot be stored: %r", name, task_id, exc)
+                    entry.remove()
+            file.close()
+        for session in sessions:
+            source.release(session)
+
+    def _requeue(self, delivery: Delivery, entry: InflightEntry) -> None:
+        entry.mark(STARTED)  # after another crash, it may already be back on its queue
+        outgoing = Outgoing(as_sent(delivery.envelope), delivery.queue)
+        self._replacer.put(Replacement(delivery, outgoing), lambda _: entry.remove())
+
+    def _fail(self, delivery: Delivery, entry: InflightEntry, attempts: int) -> None:
+        if attempts >= MAX_REPORTS:
+            raise WorkerLostError(f"{attempts} more processes died while trying")
+        worker, settings = self._worker, self._worker.settings
+        message = decode_task(delivery.envelope, settings.broker.accept, Limits.of(settings.worker))
+        task = worker.app.tasks[message.task]
+        request_class = resolve(task.Request, task, "Request") if task.Request else Request
+        request: Request = request_class(message, task, delivery, worker.clock.monotonic(), False)
+        request.inflight, request.hostname = entry, worker.hostname
+        request.stopping = Failed(WorkerLostError("Worker exited prematurely: its process died."), "")
+        worker.ledger.add(request)  # so that a redelivery after a lost ack does not run here
+        worker.pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
+
+    def _report(self, run: Run, state: int) -> None:
+        """Settle the request like any other that fails without running. Runs in a slot."""
+        request: Request = run.subject
+        assert request.inflight is not None
+        request.inflight.mark(state)
+        CURRENT.set(request)
+        try:
+            if not request.ignore_result and self._settler.recount(request.message):
+                logger.warning(
+                    "Task %s was not lost after all: keeping its stored result. Check that its links ran",
+                    request,
+                )
+                request.stopping = Ignored()
+        except (ResultsError, StateFolderError) as exc:
+            logger.debug("Task %s is assumed to have no result: %s", request, exc)
+        request.move(SUBMIT)
+        self._executor.perform(run)
+
+
+def _delivery(source: Source, queue: str, exchange: str, routing_key: str, message: Any) -> Delivery:
+    """Rebuild the acked delivery from an entry written by ``EarlyAcks``."""
+    is_raw = isinstance(message, tuple)
+    envelope = source.decode(*message) if is_raw else envelope_of(decode_message(message[0]), message[1])
+    return Delivery("", queue, envelope, exchange, routing_key, False, DeadChannel(), ACK)

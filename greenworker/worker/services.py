@@ -1,0 +1,146 @@
+"""The Execution blueprint: the steps that start and stop the services of ``worker/execution``.
+
+It starts before the consumer connects, and stops after it. Users cannot name these steps or add their own.
+
+Rule: a step ``requires`` whatever its service still uses while it stops, which therefore stops later.
+"""
+
+from __future__ import annotations
+
+from greenworker.bootsteps import StartStopStep, Step
+from greenworker.worker.execution import Execution
+
+
+class AppStep(Step[Execution]):
+    """The app's publishers and stores, which open on demand, and their use from native threads."""
+
+    name = "app"
+
+    def stop(self, parent: Execution) -> None:
+        parent.app.close()
+        parent.hub_calls.close()
+
+
+class CrashRecordsStep(Step[Execution]):
+    """The records from which other workers learn which tasks were running at a crash."""
+
+    name = "crash_records"
+
+    def stop(self, parent: Execution) -> None:
+        parent.poison_detector.close()
+        parent.early_acks.close()
+
+
+class EventsStep(Step[Execution]):
+    """Flushes the events. The consumer's step does not if the consumer has stopped while disconnected."""
+
+    name = "events"
+
+    def stop(self, parent: Execution) -> None:
+        parent.events.stop()
+        parent.broadcasts.close()
+
+
+class FailedTasksStep(StartStopStep[Execution]):
+    """Stores failed tasks. Its thread starts with the first one."""
+
+    name = "failed_tasks"
+
+    def create(self, parent: Execution) -> object:
+        return parent.failure_keeper
+
+    def start(self, parent: Execution) -> None:
+        """Do nothing."""
+
+
+class ResultsStep(StartStopStep[Execution]):
+    """The result writer. A stored result lets its task's settlement go on."""
+
+    name = "results"
+    requires = (AppStep, CrashRecordsStep, EventsStep, FailedTasksStep)
+
+    def create(self, parent: Execution) -> object:
+        return parent.results
+
+
+class LimitsStep(StartStopStep[Execution]):
+    """The limit store's client, and the gates that use it."""
+
+    name = "limits"
+    requires = (AppStep,)
+
+    def create(self, parent: Execution) -> object:
+        return parent.limits
+
+
+class ReplacerStep(StartStopStep[Execution]):
+    """Publishes retries, links and dead letters. It stores the failure of any that cannot be sent."""
+
+    name = "replacer"
+    requires = (ResultsStep, LimitsStep)
+
+    def create(self, parent: Execution) -> object:
+        return parent.replacer
+
+
+class TaskControlsStep(StartStopStep[Execution]):
+    """Applies the limits and pauses that remote control has set."""
+
+    name = "task_controls"
+    requires = (LimitsStep, ReplacerStep)
+
+    def create(self, parent: Execution) -> object:
+        return parent.task_controls
+
+    def start(self, parent: Execution) -> None:
+        parent.task_limits.apply()
+        super().start(parent)
+
+
+class CoroutinesStep(Step[Execution]):
+    """The asyncio loop, which starts on demand. Its coroutines may still send tasks and read results."""
+
+    name = "coroutines"
+    requires = (AppStep, ResultsStep)
+
+    def stop(self, parent: Execution) -> None:
+        parent.coroutines.stop()
+
+
+class LearnedLimitsStep(Step[Execution]):
+    """Loads and saves what ``concurrency = auto`` has learned."""
+
+    name = "learned_limits"
+
+    def start(self, parent: Execution) -> None:
+        if parent.learned_limits is not None:
+            parent.learned_limits.start()
+
+    def stop(self, parent: Execution) -> None:
+        if parent.learned_limits is not None:
+            parent.learned_limits.save()
+
+
+class ChildrenStep(StartStopStep[Execution]):
+    """The child processes. The tasks of those that it kills are settled."""
+
+    name = "children"
+    requires = (ReplacerStep, LearnedLimitsStep)
+
+    def create(self, parent: Execution) -> object:
+        return parent.children
+
+
+SERVICE_STEPS = (
+    AppStep,
+    CrashRecordsStep,
+    EventsStep,
+    FailedTasksStep,
+    ResultsStep,
+    LimitsStep,
+    ReplacerStep,
+    TaskControlsStep,
+    CoroutinesStep,
+    LearnedLimitsStep,
+    ChildrenStep,
+)
