@@ -198,7 +198,8 @@ def _check_hangs(facts: Facts) -> Issues:
 def _check_moved(facts: Facts) -> Issues:
     reasons = {name: task["reason"] for name, task in _tasks(facts) if task["isolation"] == AUTO and task.get("reason")}
     for name, reason in sorted(reasons.items()):
-        yield OK, f"{name} runs in child processes: {reason}", ""
+        fix = f"none is needed; to keep it in the worker, set isolation = green in [task {name}]"
+        yield OK, f"{name} runs in child processes: {reason}", fix
 
 
 def _check_time_limits(facts: Facts) -> Issues:

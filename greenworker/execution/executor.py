@@ -168,6 +168,8 @@ class TaskExecutor:
             else:
                 for on_release in hooks.on_release:
                     on_release(request)
+                for finalize in request.finalizers:
+                    finalize()
 
     def _may_start(self, request: Request, hooks: HookLists) -> bool:
         """Return False if the request must wait again, or was requeued. The caller must not settle it then."""

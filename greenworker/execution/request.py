@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from greenworker.app.context import CURRENT, TaskContext
@@ -150,6 +150,7 @@ class Request:
         "acks_late",
         "child",
         "delivery",
+        "finalizers",
         "hostname",
         "identity",
         "inflight",
@@ -195,6 +196,7 @@ class Request:
         self.limits: RunningLimits | None = None  # None unless the body is running with limits
         self.inflight: InflightEntry | None = None  # its entry in the in-flight file, if it was acked early
         self.subprocesses: tuple[tuple[int, bytes], ...] = ()  # see execution/subprocesses
+        self.finalizers: tuple[Callable[[], None], ...] = ()  # called in its slot after all else; must not raise
         self.hostname = ""  # the node that runs it
         self._context: TaskContext | None = None
 
@@ -348,6 +350,14 @@ def current_request() -> Request | None:
     while isinstance(current, TaskContext):
         current = current.outer
     return current if isinstance(current, Request) else None
+
+
+def running_request() -> Request | None:
+    """Like ``current_request``, but return None in a thread that has outlived its run."""
+    request = current_request()
+    if request is None or request.run is None or request.run.ended:
+        return None
+    return request
 
 
 def cache_run_options(task: Task) -> RunOptions:

@@ -1,26 +1,24 @@
 """Detects when concurrent runs overwrite state that separate processes would keep apart.
 
-That state is the attributes of a task object, the working directory and the environment. Runs that have to take turns
-with an asyncio loop count too.
+That state is the working directory and the environment. Runs that have to take turns with an asyncio loop or a
+connection count too. State that can be made private to a run is not a conflict: see ``isolation/task_attributes`` and
+``isolation/run_output``.
 
-Rules:
-
-* Only writes are intercepted, so a task that writes nothing pays nothing. A run counts as using the value that it wrote
-  until it ends.
-* Caching is not reported. Several runs may find a cache empty and fill it, but they all started before its first write.
+Rule: only writes are intercepted, so a task that writes nothing pays nothing. A run counts as using the value that it
+wrote until it ends.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
-import sys
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from greenworker.base.current import CurrentRun
+from greenworker.base.current import CURRENT, CurrentRun
 from greenworker.execution.request import Request, current_request
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
@@ -28,33 +26,28 @@ from greenworker.pool.base import Run
 logger = logging.getLogger(__name__)
 
 MAX_WATCHED = 1_000  # names; tasks may make up a new one for each run
-FRAMEWORKS = ("celery.", "greenworker.")  # their own writes to task objects are not the project's problem
-SCALARS = (str, bytes, int, float)
+MOVE_NOTE = "With isolation = auto, its next runs are in child processes; isolation = green keeps them in the worker"
 
 
 @dataclass(slots=True)
 class LastWrite:
-    """The run that last changed a piece of state, and the monotonic time of the first change."""
+    """The run that last changed a piece of state."""
 
     run: Run
-    first_at: float
     reported: bool = False
 
 
 class SharedState:
     """Watches the writes of running tasks. It takes no lock: with threads, a race at worst repeats a warning."""
 
-    def __init__(self, on_conflict: Callable[[Request], object]) -> None:
-        """``on_conflict`` is called with both runs whenever one overwrites what the other has set."""
+    def __init__(self, on_conflict: Callable[[Request, str], object]) -> None:
+        """``on_conflict`` is called for each of two runs that conflict, with what they share."""
         self._on_conflict = on_conflict
-        self._writes: dict[tuple[int, str], LastWrite] = {}  # by the owner's id and the name
+        self._writes: dict[str, LastWrite] = {}
         self._taking_turns: set[str] = set()  # the task names that have been logged
 
-    def watch(self, tasks: Iterable[Any]) -> None:
-        """Intercept writes to these task objects, the working directory and the environment. Idempotent."""
-        for task in tasks:
-            if not hasattr(type(task).__setattr__, "greenworker_watches"):
-                self._watch_attributes(type(task))
+    def watch(self) -> None:
+        """Intercept writes to the working directory and the environment. Idempotent."""
         if not hasattr(os.chdir, "greenworker_watches"):
             self._watch_process()
             Turns.listeners.append(self._on_turn)
@@ -62,29 +55,16 @@ class SharedState:
     def _on_turn(self, what: str, waiting: CurrentRun, owner: CurrentRun) -> None:
         requests = [run.subject for run in (waiting, owner) if run.subject is not None]
         for request in requests:
-            self._on_conflict(request)
+            self._on_conflict(request, what)
             if request.name not in self._taking_turns:
                 self._taking_turns.add(request.name)
                 logger.warning(
                     "Task %s takes turns with other tasks, because they share %s. To run them concurrently, set "
-                    "isolation = process; with isolation = auto, its next runs are in child processes",
+                    "isolation = process. %s",
                     request,
                     what,
+                    MOVE_NOTE,
                 )
-
-    def _watch_attributes(self, kind: Any) -> None:
-        original = kind.__setattr__
-
-        def set_attribute(task: Any, name: str, value: Any) -> None:
-            before = vars(task).get(name)
-            original(task, name, value)
-            after = vars(task).get(name)  # unchanged if a property has stored it elsewhere, such as in a thread-local
-            is_same = after is before or (type(after) is type(before) and type(after) in SCALARS and after == before)
-            if not is_same and not sys._getframe(1).f_globals.get("__name__", "").startswith(FRAMEWORKS):
-                self._changed(task, f"self.{name}", may_be_cache=True)
-
-        set_attribute.greenworker_watches = True  # type: ignore[attr-defined]
-        kind.__setattr__ = set_attribute
 
     def _watch_process(self) -> None:
         original_chdir, original_putenv = os.chdir, os.putenv
@@ -93,32 +73,32 @@ class SharedState:
             before = os.stat(os.curdir) if os.access(os.curdir, os.X_OK) else None  # noqa: PTH116
             original_chdir(path)
             if before is None or not os.path.samestat(before, os.stat(os.curdir)):  # noqa: PTH116
-                self._changed(os, "the working directory (os.chdir)")
+                self._changed("the working directory (os.chdir)")
 
         def putenv(name: Any, value: Any, /) -> None:
             """os.environ calls this before it stores the value."""
             original_putenv(name, value)
             if os.environb.get(os.fsencode(name)) != os.fsencode(value):
-                self._changed(os, f"os.environ[{os.fsdecode(name)!r}]")
+                self._changed(f"os.environ[{os.fsdecode(name)!r}]")
 
         chdir.greenworker_watches = True  # type: ignore[attr-defined]
         os.supports_fd.add(chdir)
         os.chdir, os.putenv = chdir, putenv
 
-    def _changed(self, owner: object, name: str, *, may_be_cache: bool = False) -> None:
+    def _changed(self, name: str) -> None:
         request = current_request()
         if request is None or request.run is None:
             return
-        last = self._writes.get((id(owner), name))
+        last = self._writes.get(name)
         if last is None:
             if len(self._writes) < MAX_WATCHED:
-                self._writes[id(owner), name] = LastWrite(request.run, time.monotonic())
+                self._writes[name] = LastWrite(request.run)
             return
         other, last.run = last.run.subject, request.run  # the subject is None once a run has ended
-        if other is None or other is request or (may_be_cache and request.started_at < last.first_at):
+        if other is None or other is request:
             return
-        self._on_conflict(request)
-        self._on_conflict(other)
+        self._on_conflict(request, name)
+        self._on_conflict(other, name)
         if not last.reported:
             last.reported = True
             _report(request, other, name)
@@ -127,9 +107,37 @@ class SharedState:
 def _report(request: Request, other: Request, name: str) -> None:
     logger.warning(
         "Task %s overwrote %s, which task %s had set and may still be using: all tasks of a process share it. Use "
-        "local variables or arguments instead, or set isolation = process for this task; with isolation = auto, its "
-        "next runs are in child processes. This is logged only once",
+        "local variables or arguments instead, or set isolation = process for this task. %s. This is logged only once",
         request,
         name,
         other,
+        MOVE_NOTE,
     )
+
+
+def attribute_jobs_to_submitters() -> None:
+    """Let each job of a ThreadPoolExecutor work for the task that submits it. Idempotent.
+
+    A thread inherits the task that starts it, but the threads of a global executor go on to serve all others.
+    """
+    original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+    if hasattr(original, "greenworker_watches"):
+        return
+
+    @functools.wraps(original)
+    def submit(executor: ThreadPoolExecutor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        current = CURRENT.get()
+        if current is None:
+            return original(executor, fn, *args, **kwargs)
+        return original(executor, functools.partial(_call_for, current, fn), *args, **kwargs)
+
+    submit.greenworker_watches = True  # type: ignore[attr-defined]
+    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign,assignment]
+
+
+def _call_for(current: object, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = CURRENT.set(current)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        CURRENT.reset(token)

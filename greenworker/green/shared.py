@@ -159,6 +159,11 @@ def keep_thread_locals() -> None:
     getcurrent().__dict__[KEEPS_LOCALS] = True
 
 
+def discard_thread_locals() -> None:
+    """Undo ``keep_thread_locals``, so that the calling slot exits after its job."""
+    getcurrent().__dict__.pop(KEEPS_LOCALS, None)
+
+
 def watch_for_exit() -> Callable[[], bool]:
     """Return a function that says whether the calling green thread has exited. It does not keep the thread alive."""
     reference = weakref.ref(getcurrent())

@@ -21,7 +21,7 @@ from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.profiles import FAILURES, Hang, Profile, ProfileFile
+from greenworker.isolation.profiles import FAILURES, OVERRULE, Hang, Profile, ProfileFile
 from greenworker.isolation.sizes import ChildSizes
 from greenworker.isolation.symptoms import symptom_of
 from greenworker.isolation.trial import HANG, ChildTrial, Symptom
@@ -359,11 +359,11 @@ class Placement(Middleware):
                 profile.name,
             )
 
-    def pin(self, request: Request, cause: str) -> None:
+    def pin(self, request: Request, cause: str, evidence: str = "") -> None:
         """Move the request's name to children, if it is ``auto``. This may run inside a fork, so it takes no lock."""
         profile = self.profiles.get(request.name)
         if profile is not None and profile.mode == AUTO:
-            profile.pin(cause)
+            profile.pin(cause, evidence)
 
     def review(self, profile: Profile) -> None:
         """Let more than the first tasks of a new name start, and act on a change of where it runs."""
@@ -384,7 +384,7 @@ class Placement(Middleware):
             return
         profile.announced = profile.moved, profile.pinned
         if profile.moved:
-            logger.info("Task %s moves to child processes: %s%s", profile.name, profile.reason(), note)
+            logger.info("Task %s moves to child processes: %s%s. %s", profile.name, profile.reason(), note, OVERRULE)
         else:
             logger.info("Task %s moves back from child processes: it no longer blocks other tasks", profile.name)
 

@@ -38,14 +38,12 @@ SAVED_PIN = ("pinned", "pinned_at", "evidence")
 WAIT, SHARED_STATE = "wait", "shared state"
 FAILURES = "failures"
 LEAK = "leak"
+OVERRULE = "To keep it in the worker, set isolation = green for it"
 # Causes that keep a name in child processes, because a child cannot see them end
 PINS = {
     FORK: "a run has forked or used multiprocessing",
     TERMINAL: "a run has opened a pseudo-terminal",
-    SHARED_STATE: (
-        "concurrent runs overwrite an attribute of the task, the environment or the working directory, or take turns "
-        "with an asyncio loop"
-    ),
+    SHARED_STATE: "concurrent runs overwrite shared state, or take turns with it",
     WAIT: "it has waited inside a C library",
     FAILURES: "it fails in a shared process",
     LEAK: "its runs have made the worker grow",
@@ -247,6 +245,11 @@ class Profile:
         return f"its average run keeps other tasks from running for {self.mean_blocked * 1000:.0f} ms"
 
 
+def _has_lapsed(row: Mapping[str, Any]) -> bool:
+    """Return whether a saved move may be for a write to ``self``. Up to 0.6.0 that moved a name, without evidence."""
+    return row.get("pinned") == SHARED_STATE and not row.get("evidence")
+
+
 class ProfileFile:
     """Remembers the profiles of ``auto`` tasks across restarts. Workers of the same app share the file."""
 
@@ -263,6 +266,8 @@ class ProfileFile:
                 profile.moved, profile.known, profile.announced = True, True, (True, "")
             elif uses and uses.get(name):
                 profile.moved, profile.known, profile.uses = True, True, uses[name]
+            elif name in saved and _has_lapsed(saved[name]):
+                profile.unpin()  # which is newer than the file's pin
             elif name in saved:
                 for key in SAVED:
                     setattr(profile, key, saved[name][key])

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from greenworker.base.resources import idle_seconds
 from greenworker.green.block_timer import SATURATED, busy_time
-from greenworker.isolation.profiles import Profile
+from greenworker.isolation.profiles import OVERRULE, Profile
 
 logger = logging.getLogger(__name__)
 
@@ -169,7 +169,7 @@ class Spreader:
         self._spread[profile.name] = spread
         profile.spread = True
         profile.load = 1.0
-        _log("Task %s moves to child processes: %s", profile.name, profile.reason())
+        _log("Task %s moves to child processes: %s. %s", profile.name, profile.reason(), OVERRULE)
 
     def _judge(self, name: str, spread: SpreadName, now: float, has_backlog: bool) -> None:
         runs, profile = spread.runs, self._profiles[name]

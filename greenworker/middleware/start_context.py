@@ -30,7 +30,6 @@ from typing import Any, ClassVar
 from uuid import UUID
 
 from greenworker.execution.middleware import Hook, Middleware
-from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.green.shared import keep_thread_locals
 
@@ -49,6 +48,8 @@ PER_THREAD_VARIABLES = ("flask.", "asgiref.")
 # Packages whose thread-locals describe the thread itself
 PER_THREAD_PACKAGES = sys.stdlib_module_names | {"greenworker", "gevent", "eventlet", "celery", "kombu", "asgiref"}
 LIBRARY_DEFAULTS = {"django.urls.base._prefixes": "/"}  # values that the library assumes anyway
+
+RESTORED_FOR: contextvars.ContextVar[Request | None] = contextvars.ContextVar("greenworker_restored_for", default=None)
 
 
 class StartContext(Middleware):
@@ -71,7 +72,7 @@ class StartContext(Middleware):
         return bool(self._values) or self._keep
 
     def uses_hook(self, hook: Hook) -> bool:
-        return self._keep if hook is Middleware.after_run else super().uses_hook(hook)
+        return self._keep if hook is Middleware.on_release else super().uses_hook(hook)
 
     @classmethod
     def survey_for_template(cls) -> None:
@@ -119,14 +120,19 @@ class StartContext(Middleware):
         return withheld
 
     def before_run(self, request: Request) -> None:
-        if self._keep and hasattr(self._slot, "variables"):
-            for variable, value in self._slot.variables:
-                variable.set(value)
-            return
+        if self._keep:
+            RESTORED_FOR.set(request)
+            if (kept := getattr(self._slot, "variables", None)) is not None:
+                for variable, value in kept:
+                    variable.set(value)
+                return
         for set_value, value, copy_value in self._values:
             set_value(value if copy_value is None else copy_value(value))
 
-    def after_run(self, request: Request, outcome: Outcome) -> None:
+    def on_release(self, request: Request) -> None:
+        """Keep the context as the run's releases have left it."""
+        if RESTORED_FOR.get() is not request:  # it has not run in this slot
+            return
         variables = contextvars.copy_context().items()
         self._slot.variables = [(each, value) for each, value in variables if not each.name.startswith(OWN_VARIABLES)]
         keep_thread_locals()

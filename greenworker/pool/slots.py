@@ -187,7 +187,7 @@ class SlotPool(Pool):
         if slot is None or len(self._abandoned) >= self._size:
             return False
         self._abandoned.add(slot)
-        self._slots.discard(slot)
+        self._remove(slot)
         self._fill()
         self._notify_if_drained()
         if isinstance(run, JobRun) and run.on_end is not None:
@@ -276,7 +276,7 @@ class SlotPool(Pool):
         if abandoned:
             self._abandoned.discard(slot)
         elif not stays:
-            self._slots.discard(slot)
+            self._remove(slot)
             self._fill()
         elif self._queue:
             # Go through the hub: a queue of short jobs would otherwise keep the loop from its socket.
@@ -305,7 +305,7 @@ class SlotPool(Pool):
 
     def _discard(self, slot: SlotHandle) -> None:
         """Discard a slot whose greenlet must not continue, and requeue any job that it was handed."""
-        self._slots.discard(slot)
+        self._remove(slot)
         if slot in self._parked:
             self._parked.remove(slot)
         if slot.run is not None:
@@ -324,11 +324,14 @@ class SlotPool(Pool):
     def _spawn(self, run: JobRun) -> None:
         self._slots.add(self._runner.spawn(SlotPool.serve, self, run))
 
+    def _remove(self, slot: SlotHandle) -> None:
+        self._slots.discard(slot)
+
     def _stop_parked(self, count: int) -> None:
         """Stop up to ``count`` parked slots, least recently used first."""
         count = min(max(0, count), len(self._parked))
         for slot in self._parked[:count]:
-            self._slots.discard(slot)
+            self._remove(slot)
             slot.wake()
         del self._parked[:count]
 

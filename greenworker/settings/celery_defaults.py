@@ -31,6 +31,8 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     ("worker", "shutdown_timeout"): CeleryDefault(
         units.HOUR, "the same, but {} for tasks that were acknowledged early"
     ),
+    # Celery's processes and threads last from one task to the next, and its green threads do not.
+    ("worker", "keep_context"): CeleryDefault(True, "{}, unless the gevent or eventlet pool is named"),
     # Celery's workers accept nesting deeper than our default.
     ("worker", "max_depth"): CeleryDefault(900),
     # As in Celery: the project's tasks may not be safe to run twice.

@@ -244,7 +244,8 @@ class WorkerSettings:
         False,
         Boolean(),
         "Keep context variables and threading.local values from task to task in each slot, as a thread pool does, so "
-        "that clients cached in them are reused. Needs reuse_greenlets. A Celery project's children always keep them.",
+        "that clients cached in them are reused. Most idle slots give them up after about a minute. Needs "
+        "reuse_greenlets. A Celery project's children always keep them.",
     )
     lazy_ca_certificates: bool = setting(
         True,

@@ -31,12 +31,14 @@ from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
-from greenworker.execution.shared_state import SharedState
+from greenworker.execution.shared_state import SharedState, attribute_jobs_to_submitters
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.profiles import SHARED_STATE
+from greenworker.isolation.run_output import RunOutput
+from greenworker.isolation.task_attributes import TaskAttributes
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.middleware.project import ProjectMiddleware, project_middleware
@@ -376,9 +378,9 @@ class Execution:
         self.early_acks.ack(request)
         self.children.after_early_ack(request)
 
-    def _on_shared_state(self, request: Request) -> None:
+    def _on_shared_state(self, request: Request, what: str) -> None:
         if self.children is not None:
-            self.children.placement.pin(request, SHARED_STATE)
+            self.children.placement.pin(request, SHARED_STATE, what)
 
     def _refresh_prefetch(self) -> None:
         self.tasks.dispatcher.refresh_prefetch()
@@ -411,7 +413,11 @@ def ordered_middleware(
 
 def _prepare_project(worker: WorkController, context: StartContext, shared_state: SharedState) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
-    shared_state.watch(tasks)
+    if worker.capabilities.green:  # elsewhere, a thread does not know which run has started it
+        TaskAttributes().intercept(tasks)
+        RunOutput().intercept()
+        attribute_jobs_to_submitters()
+    shared_state.watch()
     if worker.capabilities.terminate:
         track_subprocesses()
     if worker.capabilities.green and worker.settings.worker.observe_calls:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from greenworker.app.app import App
 from greenworker.app.task_sections import prepare_tasks
+from greenworker.base.clock import Ticker
+from greenworker.base.tree_memory import trim_memory
 from greenworker.bootsteps import Blueprint, StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.broker.task_stores import this_process
@@ -19,11 +24,13 @@ from greenworker.errors import SettingsError, StopTask
 from greenworker.execution.request import Request
 from greenworker.green.base import Backend
 from greenworker.middleware.project import find_middleware
-from greenworker.pool.base import CAPABILITIES, Pool
+from greenworker.pool.base import CAPABILITIES, Pool, Run
+from greenworker.pool.keeping import IDLE_INTERVAL, KeepingPool
 from greenworker.pool.size import PoolSize
 from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.pool.solo import SoloPool
 from greenworker.settings import Settings
+from greenworker.settings.baseline import Baseline
 from greenworker.watchdog.blocking import BlockPolicy
 from greenworker.watchdog.hangs import HangWatch
 from greenworker.watchdog.loop_monitor import LoopWatch
@@ -41,6 +48,7 @@ if TYPE_CHECKING:
     from greenworker.worker.beat_process import BeatProcess
 
 BEAT_INDEX = 1 << 40  # in place of a child's index, for the fork server
+SLOT_EXIT_DELAY = 0.2  # seconds for stopped slots to exit
 DEFAULT_HEARTBEAT = 30.0  # seconds; assumed when heartbeats are disabled
 
 
@@ -66,18 +74,22 @@ def make_pool(
     size: int,
     *,
     reuse: bool = True,
+    keeps_context: Baseline | None = None,
     wake: Callable[[], None],
     keep_alive: Callable[[], None] = lambda: None,
 ) -> Pool:
     """Create the pool ``name`` (gevent, eventlet, threads, solo) with ``size`` slots, in the calling thread's hub.
 
     With ``reuse``, a greenlet runs one job after another. Without it each job gets a new greenlet, for code that relies
-    on ``threading.local``. The last two arguments are for the solo pool only: ``wake`` makes the loop call
-    ``run_waiting`` soon, and ``keep_alive`` sends the broker a heartbeat.
+    on ``threading.local``. If slots keep their context, ``keeps_context`` is the baseline: see KeepingPool. The last
+    two arguments are for the solo pool only: ``wake`` makes the loop call ``run_waiting`` soon, and ``keep_alive``
+    sends the broker a heartbeat.
     """
     capabilities = CAPABILITIES[name]
     if name == "solo":
         return SoloPool(capabilities, wake, keep_alive)
+    if capabilities.green and reuse and keeps_context is not None:
+        return KeepingPool(backend.make_runner(), size, capabilities, keeps_context)
     pool_class = SlotPool if capabilities.green else ThreadPool
     return pool_class(backend.make_runner(), size, capabilities, reuse=reuse)
 
@@ -88,6 +100,7 @@ class PoolStep(Step[WorkController]):
     name: ClassVar[str] = "pool"
     requires: ClassVar[tuple[str, ...]] = ("timer",)
     on_sample: Callable[[int, float, float], None] | None = None  # set if a supervisor is listening: see BlockPolicy
+    _idle_check: Ticker | None = None
 
     def create(self, parent: WorkController) -> None:
         worker = parent.settings.worker
@@ -98,6 +111,7 @@ class PoolStep(Step[WorkController]):
             parent.backend,
             worker.slots.minimum,
             reuse=worker.reuse_greenlets,
+            keeps_context=parent.baseline if worker.keep_context else None,
             wake=parent.wake,
             keep_alive=parent.keep_alive,
         )
@@ -134,17 +148,22 @@ class PoolStep(Step[WorkController]):
     def start(self, parent: WorkController) -> None:
         self.pool.start()
         self.loop_watch.start()
+        if isinstance(self.pool, KeepingPool):
+            self._idle_check = Ticker(parent.timer, IDLE_INTERVAL, partial(_stop_idle_slots, self.pool))
 
     def close(self, parent: WorkController) -> None:
         self.pool.close()
+        if self._idle_check is not None:
+            self._idle_check.stop()
 
     def stop(self, parent: WorkController) -> None:
+        self.close(parent)
         self.pool.stop()
         self.loop_watch.stop()
 
     def terminate(self, parent: WorkController) -> None:
         self.loop_watch.stop()
-        self.pool.close()
+        self.close(parent)
         self.pool.terminate(StopTask())
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
@@ -156,6 +175,17 @@ class PoolStep(Step[WorkController]):
             "loop": self.loop_watch.snapshot(),
             "isolation": parent.isolation.info(),
         }
+
+
+def _stop_idle_slots(pool: KeepingPool) -> None:
+    if pool.stop_idle():
+        pool.submit(_free_memory)  # in a slot, because finalizers may wait
+
+
+def _free_memory(run: Run) -> None:
+    time.sleep(SLOT_EXIT_DELAY)
+    gc.collect()  # clients are full of cycles, and an idle worker allocates too little to start a collection
+    trim_memory()
 
 
 class Beat(StartStopStep[WorkController]):

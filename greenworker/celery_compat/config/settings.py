@@ -18,7 +18,7 @@ from greenworker.base.records import record
 from greenworker.celery_compat.config import conf, servers
 from greenworker.celery_compat.config.queues import with_queues
 from greenworker.errors import SettingsError
-from greenworker.settings.baseline import PREFORK, has_one_slot
+from greenworker.settings.baseline import PATCHED_POOLS, PREFORK, has_one_slot
 from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.kinds import AutoSlots, ValueKind
 from greenworker.settings.model import Origin, Settings
@@ -267,6 +267,8 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         if value is not conf.UNSET:
             merged.take(mapping, value)
     _add_isolation(merged)
+    if merged.settings.celery_pool not in PATCHED_POOLS:
+        merged.put_default("worker", "keep_context")
     if ("worker", "concurrency") not in merged.origins:  # its origin stays the default
         worker = merged.settings.worker
         merged.settings = replace(merged.settings, worker=replace(worker, concurrency=AutoSlots(worker.concurrency)))

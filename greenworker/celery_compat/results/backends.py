@@ -35,7 +35,7 @@ MAX_FAILURES = 3  # if one result fails this often while others are stored, it i
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
 TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 
-OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("outage_timeout", default=300.0)
+OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", default=300.0)
 """Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
 TIMED_OUT: ContextVar[bool] = ContextVar("greenworker_timed_out", default=False)  # for the rest of the task's run

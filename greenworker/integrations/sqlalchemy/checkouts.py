@@ -25,6 +25,7 @@ from typing import Any, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from greenworker.base.current import CurrentRun
+from greenworker.green.shared import discard_thread_locals
 from greenworker.green.task_runs import at_run_end, green_run
 from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_lock, unbind_queue
 
@@ -157,6 +158,7 @@ class Checkouts:
 
     def _on_run_end(self, run: CurrentRun) -> None:
         if self.holds_connection(run):
+            discard_thread_locals()  # or idle slots could hold all of the pool's connections
             self._is_collection_due = True
             if not self._is_collecting:
                 self._is_collecting = True

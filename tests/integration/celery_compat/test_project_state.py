@@ -153,8 +153,8 @@ def test_overwriting_is_reported_once(project: Project) -> None:
     (project.folder / "x/overwritten").touch()
     for result in results:
         result.get(TIMEOUT)
-    assert project.overwritten() == ["self.customer", "os.environ['CUSTOMER']", "the working directory (os.chdir)"]
-    assert f"Task overwrites[{results[1].id}] overwrote self.customer" in project.worker.output
+    assert project.overwritten() == ["os.environ['CUSTOMER']", "the working directory (os.chdir)"]
+    assert f"Task overwrites[{results[1].id}] overwrote os.environ" in project.worker.output
 
 
 def is_running(pid: int) -> bool:
@@ -221,13 +221,12 @@ def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: 
                 project.wait_for(f"{name}-set")
             return [result.get(TIMEOUT) for result in results]
 
-        assert overlap("remembers", "alone") == ["alone"]
-        assert overlap("remembers", "again") == ["again"]
+        assert overlap("exports", "alone") == ["alone"]
+        assert overlap("exports", "again") == ["again"]
         assert "overwrite" not in worker.output
-        assert overlap("remembers", "a", "b") == ["b", "b"], "they share the worker's process"
-        assert overlap("remembers", "c", "d") == ["c", "d"]
-        worker.wait_for_line("remembers moves to child processes: concurrent runs overwrite")
         # The warning is logged once per variable, but every task that writes it must move.
         for task in ("exports", "exports_too"):
             overlap(task, f"{task}-a", f"{task}-b")
             assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]
+            worker.wait_for_line(rf"{task} moves to child processes: concurrent .*INVOICE.* set isolation = green")
+        assert "isolation = green" in worker.wait_for_line("overwrote")

@@ -139,14 +139,6 @@ def overwrites(self, name):
 HOME = Path.cwd()
 
 
-@app.task(name="remembers", bind=True)
-def remembers(self, name, last):
-    self.invoice = name
-    Path(f"{name}-set").touch()
-    wait_for(f"{last}-set")
-    return self.invoice
-
-
 def exports(name, last):
     os.environ["INVOICE"] = name
     Path(f"{name}-set").touch()

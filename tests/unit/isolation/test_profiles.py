@@ -165,3 +165,14 @@ def test_task_is_unpinned_after_many_runs_without_blocking() -> None:
         assert profile.moved
     profile.add_green_run(0.2, 0.2)
     assert (profile.moved, profile.pinned) == (False, "")
+
+
+def test_saved_move_that_may_be_for_a_write_to_self_lapses(tmp_path: Path) -> None:
+    row = '"moved": true, "runs": 1, "blocked": 0, "waited": 0, "seconds": 0.2, "load": 1, "pinned_at": 1700000000'
+    (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}, "pinned": "shared state", "evidence": ""}}}}')
+    file = ProfileFile(tmp_path / "isolation.json")
+    profile = file.load({"a": "auto"})["a"]
+    assert not profile.moved
+    profile.pin("shared state", "the working directory")
+    file.save({"a": profile})
+    assert "the working directory" in file.load({"a": "auto"})["a"].reason()

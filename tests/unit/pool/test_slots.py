@@ -88,3 +88,8 @@ def test_many_short_jobs_do_not_starve_loop(pool: str) -> None:
 @each_pool
 def test_abandoned_slot_is_replaced_and_exits_with_its_job(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/abandoned_slot"))
+
+
+@green_pools
+def test_slots_that_keep_their_context_serve_one_name_and_exit_when_idle(pool: str) -> None:
+    pool_scene(pool, load_program("pool_slots/kept_context"))

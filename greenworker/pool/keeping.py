@@ -1,0 +1,71 @@
+"""A green pool whose slots keep their context from one job to the next, with the clients that are cached in it.
+
+Rules:
+
+* The slots of the baseline serve any task. A further slot serves only one task name. Otherwise a rare task would in
+  time leave its connection in each of the thousand slots that a frequent one needs.
+* Idle slots exit after a while, apart from as many as Celery would have processes.
+"""
+
+from __future__ import annotations
+
+from greenworker.green.base import SlotHandle, SlotRunner
+from greenworker.pool.base import Capabilities
+from greenworker.pool.slots import JobRun, SlotPool
+from greenworker.settings.baseline import Baseline
+
+IDLE_INTERVAL = 40.0  # seconds between two calls of ``stop_idle``; a slot is idle for one to two of them
+
+
+class KeepingPool(SlotPool):
+    """A job with a subject is a task, and the subject has its ``name``."""
+
+    def __init__(self, runner: SlotRunner, size: int, capabilities: Capabilities, baseline: Baseline) -> None:
+        super().__init__(runner, size, capabilities)
+        self._baseline = baseline
+        self._names: dict[SlotHandle, str | None] = {}  # of the further slots
+        self._idle: set[SlotHandle] = set()  # those that have had no task since the last ``stop_idle``
+
+    def submit_run(self, run: JobRun) -> None:
+        parked = self._parked
+        if not parked or run.subject is None:
+            super().submit_run(run)
+            return
+        index = self._find_parked(run.subject.name) if self._names else -1
+        if index is None:
+            self._stop_parked(len(self._slots) + 1 - self._size)
+            self._spawn(run)
+            return
+        slot = parked.pop(index)
+        self._idle.discard(slot)
+        slot.run = run
+        slot.wake()
+
+    def stop_idle(self) -> bool:
+        """Stop the slots that have had no task since the last call. Return whether there were any."""
+        further = self._idle & self._names.keys()
+        spare = len(self._slots) - len(self._names) - self._baseline.tasks_at_once
+        others = [slot for slot in self._parked if slot in self._idle and slot not in further]
+        stopping = further.union(others[: max(0, spare)]).intersection(self._parked)
+        self._parked.sort(key=lambda slot: slot not in stopping)
+        self._stop_parked(len(stopping))
+        self._idle = set(self._parked)
+        return bool(stopping)
+
+    def _find_parked(self, name: str) -> int | None:
+        """Return the position of the most recently used slot that may serve this task name."""
+        for index in reversed(range(len(self._parked))):
+            if self._names.get(self._parked[index], name) == name:
+                return index
+        return None
+
+    def _spawn(self, run: JobRun) -> None:
+        slot = self._runner.spawn(SlotPool.serve, self, run)
+        if len(self._slots) - len(self._names) >= self._baseline.concurrency:
+            self._names[slot] = None if run.subject is None else run.subject.name
+        self._slots.add(slot)
+
+    def _remove(self, slot: SlotHandle) -> None:
+        super()._remove(slot)
+        self._names.pop(slot, None)
+        self._idle.discard(slot)
