@@ -24,6 +24,7 @@ clients = weakref.WeakSet()
 
 
 def count(name):
+    vars(local)  # eventlet keeps the values of the last thread that has used a local
     gc.collect()  # as the worker does after it has stopped idle slots
     return sum(client.name == name for client in clients)
 
