@@ -12,6 +12,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Concatenate, Literal, Never, Protocol, Unpack, cast, overload
@@ -40,6 +41,7 @@ from greenworker.base.records import record
 from greenworker.errors import AppError
 from greenworker.protocol.message import TaskMessage
 from greenworker.schedules import Schedule
+from greenworker.service.template_link import ParentDuties, TemplateLink
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
 
@@ -151,6 +153,14 @@ class App(Client):
     def begin_worker(self, settings: Settings) -> Settings:
         """Like ``use_settings``, for a process that is about to become this App's worker."""
         return self.use_settings(settings)
+
+    def begin_template(self) -> ParentDuties:
+        """Return what this process does once for all that it is going to fork. Call after ``begin_worker``."""
+        return ParentDuties()
+
+    def continue_worker(self, settings: Settings, name: str, link: TemplateLink) -> Settings:
+        """Replace ``begin_worker`` in such a fork. ``settings`` are its result, and ``name`` is the fork's own."""
+        return self.use_settings(replace(settings, worker=replace(settings.worker, name=name)))
 
     def begin_beat(self) -> None:
         """Prepare this process for sending the App's periodic tasks."""

@@ -157,7 +157,8 @@ class Client(ABC):
         URLs given in code (``broker=``, ``results=``) replace those that ``settings`` leaves at the default.
         """
         self.close()
-        files = {Path(each.where.rpartition(":")[0]) for each in settings.origins.values() if each.kind == "file"}
+        lines = (each.where for each in settings.origins.values() if each.kind == "file" and ":" in each.where)
+        files = {Path(where.rpartition(":")[0]) for where in lines}
         self._warn_of_other_files({file for file in files if file.parent.name != DROP_IN_DIRECTORY})
         if self._config is not None and not files:
             logger.warning(

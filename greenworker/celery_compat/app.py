@@ -19,7 +19,7 @@ from celery.app.trace import setup_worker_optimizations
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base.node_names import node_name
 from greenworker.celery_compat.client import CeleryClient
-from greenworker.celery_compat.config.queues import project_queues
+from greenworker.celery_compat.config.queues import project_queues, with_node_name
 from greenworker.celery_compat.config.settings import apply_overrides, with_project
 from greenworker.celery_compat.custom_schedulers import send_beat_init
 from greenworker.celery_compat.execution import ENGINE
@@ -33,6 +33,7 @@ from greenworker.celery_compat.tasks import wrap_task
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.integrations.apm import connect_new_relic
 from greenworker.results.store import NullResults
+from greenworker.service.template_link import ParentDuties, TemplateLink
 from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
@@ -94,9 +95,8 @@ class CeleryApp(CeleryClient):
     def begin_worker(self, settings: Settings) -> Settings:
         """See App.begin_worker. Also start sending Celery's signals, in the same order as Celery's worker."""
         self.hostname = node_name(settings.worker.name, socket.gethostname())
-        if settings.origin("worker", "name").is_default:  # liveness probes ask for Celery's default name
-            self.node_alias = f"celery@{socket.gethostname()}"
-        worker_signals = WorkerSignals(self, self.hostname, self.register_tasks)
+        self._answer_to_celery(settings)
+        worker_signals = self._signals = WorkerSignals(self, self.hostname, self.register_tasks)
         worker_signals.begin(settings)  # receivers may change the project's settings
         settings = self.use_settings(settings)
         setup_worker_optimizations(self.celery, self.hostname)
@@ -106,6 +106,25 @@ class CeleryApp(CeleryClient):
         if not reason_for_fallback():
             install_shortcuts(self.celery)
         connect_new_relic()
+        return settings
+
+    def _answer_to_celery(self, settings: Settings) -> None:
+        """Liveness probes ask for Celery's default name."""
+        origin = settings.origin("worker", "name")
+        if origin.is_default or origin.where == f"[worker {settings.worker_name}]":
+            self.node_alias = f"celery@{socket.gethostname()}"
+
+    def begin_template(self) -> ParentDuties:
+        return self._signals.begin_template()
+
+    def continue_worker(self, settings: Settings, name: str, link: TemplateLink) -> Settings:
+        self.hostname = node_name(name, socket.gethostname())
+        self._answer_to_celery(settings)
+        settings = super().use_settings(with_node_name(settings, self.celery, name))
+        if not reason_for_fallback():
+            share_backend(self.celery, settings.results.connections)
+        setup_worker_optimizations(self.celery, self.hostname)
+        self._signals.continue_in_fork(self.hostname, link)
         return settings
 
     def begin_beat(self) -> None:

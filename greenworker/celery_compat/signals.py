@@ -24,6 +24,7 @@ from greenworker import signals
 from greenworker.bootsteps import ConsumerStep
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.extensions import project_steps, serve_commands, share_revokes
+from greenworker.celery_compat.parent_signals import ParentSignals
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.speedups import bypass_django_fixup
 from greenworker.celery_compat.worker_facades import HeartFacade, WorkerFacade
@@ -31,6 +32,7 @@ from greenworker.green.backends import get_backend
 from greenworker.green.spawning import set_up_django_when_spawned
 from greenworker.protocol.message import Envelope
 from greenworker.service.logs import LogHandler, use_color, use_native_handler_locks
+from greenworker.service.template_link import TemplateLink
 from greenworker.settings.model import Settings
 from greenworker.worker.timer import UserCall
 
@@ -57,6 +59,7 @@ class WorkerSignals:
         self._register_tasks = register_tasks
         self._celery = app.celery
         self._hostname = hostname
+        self._link: TemplateLink | None = None  # in a fork of the worker's template
 
     def begin(self, settings: Settings) -> None:
         """Send celeryd_init. The project is imported but its settings are not applied, so receivers may change them."""
@@ -89,9 +92,21 @@ class WorkerSignals:
             celery_signals.task_received, lambda: signals.task_received.connect(self._received, weak=False)
         )
 
+    def begin_template(self) -> ParentSignals:
+        """See App.begin_template."""
+        self._parent = ParentSignals(self._worker)
+        return self._parent
+
+    def continue_in_fork(self, hostname: str, link: TemplateLink) -> None:
+        """Send only the signals of one process from now on, as the node ``hostname``."""
+        self._hostname = hostname
+        self._link = link
+        self._worker.after_fork(hostname)
+
     def _start(self, sender: WorkController, **kwargs: Any) -> None:
         self._worker.start(sender)
         self._handover = sender.handover
+        self._index = sender.process_index(0)
         consumer_steps = project_steps(self._celery.steps["consumer"], self._worker.consumer_for_steps)
         sender.consumer_steps += [signals_step(self), *consumer_steps]
 
@@ -101,7 +116,7 @@ class WorkerSignals:
             self._worker.pool_cls = PREFORK_POOL  # so that Django's fixup keeps no connection pool in each child
         else:
             bypass_django_fixup()
-            billiard.current_process().index = 0  # the children of a worker that runs tasks itself count from 1
+            billiard.current_process().index = self._index
         random.seed()  # as billiard does: an import may have set a fixed seed
         set_up_django_when_spawned()
         self._celery.loader.init_worker_process()
@@ -117,7 +132,14 @@ class WorkerSignals:
         self._register_tasks()  # boot steps may have imported more tasks
         for queue in self._added_queues:
             consumer.add_task_queue(queue)
-        self._handover.when_done(lambda: celery_signals.worker_ready.send(sender=consumer))
+        if self._link is None:
+            self._handover.when_done(lambda: celery_signals.worker_ready.send(sender=consumer))
+            return
+
+        def on_template_ready(left: list[int] | None) -> None:
+            self._handover.when_done(lambda: self._parent.ready_in_fork(consumer, left))
+
+        self._link.when_ready(on_template_ready)
 
     def start_heartbeats(self) -> UserCall | None:
         """Start sending heartbeat_sent periodically. Return the timer entry, or None if heartbeats are disabled."""
@@ -155,7 +177,8 @@ class WorkerSignals:
             celery_signals.worker_shutdown.send(sender=self._worker)
 
     def _shutting_down(self, sender: str, sig: str, how: str, exitcode: int, **kwargs: Any) -> None:
-        if not self._handover.pending:
+        worker_goes_on = self._link is not None and self._handover.replaced
+        if not (self._handover.pending or worker_goes_on):
             celery_signals.worker_shutting_down.send(sender=sender, sig=sig, how=how, exitcode=exitcode)
 
 

@@ -109,6 +109,11 @@ class WorkerFacade(Facade):
         self.prefetch_multiplier = settings.worker.prefetch_multiplier
         self.task_events = settings.events.tasks
 
+    def after_fork(self, hostname: str) -> None:
+        """Become the node ``hostname``."""
+        self.hostname = hostname
+        self.pid = os.getpid()
+
     def start(self, controller: WorkController) -> None:
         """Attach the controller once the worker's components exist."""
         self._controller = controller

@@ -1,15 +1,24 @@
-"""Decides whether a worker leaves a template, and imports for it what each of its forks would otherwise import."""
+"""Decides whether a process becomes a template, and imports for it what each of its forks would otherwise import."""
 
 from __future__ import annotations
 
 import logging
 import pkgutil
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 
 from greenworker.app.app import App
+from greenworker.green.backends import get_backend
 from greenworker.integrations.django.release import uses_django
+from greenworker.integrations.forking import close_idle_connections
+from greenworker.middleware.start_context import StartContext
+from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, OLD_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE
+from greenworker.service.template_link import ParentDuties
 from greenworker.settings import Settings
 from greenworker.settings.urls import broker_of
+from greenworker.worker.controller import freeze_and_trim_memory
+from greenworker.worker.process.fork_hazards import ForkHazards
+from greenworker.worker.process.template import Fork, Template, TemplateRequest
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +30,68 @@ LAZY_MODULES = (
 )
 
 
-def wants_preload(app: App, settings: Settings) -> bool:
+class Preload:
+    """Answers the supervisor's requests for templates. Create it before running the project's code."""
+
+    def __init__(self, settings: Settings, requests: Mapping[str, str], own_descriptors: Sequence[int]) -> None:
+        """``requests`` are environment variables. A template closes ``own_descriptors``."""
+        self._settings = settings
+        self._backend = get_backend(settings.worker.pool)
+        self._requests = {variable: TemplateRequest(text) for variable, text in requests.items()}
+        self._own_descriptors = own_descriptors
+        self._hazards = ForkHazards(self._backend)
+        self._has_declined = False
+        if OLD_TEMPLATE_VARIABLE in self._requests:
+            self._requests.pop(OLD_TEMPLATE_VARIABLE).decline()
+            logger.warning("Not preloading until the service is restarted: its supervisor is of an older version")
+
+    def serve_import(self, app: App) -> Fork | None:
+        """Become the template of the import and return in its forks, or return None. See ``Template.run``."""
+        return self._serve(IMPORT_TEMPLATE_VARIABLE, app, lambda: None)
+
+    def serve_worker(self, app: App) -> Fork | None:
+        """Like ``serve_import``, after ``begin_worker``."""
+        return self._serve(WORKER_TEMPLATE_VARIABLE, app, app.begin_template)
+
+    def _serve(self, variable: str, app: App, get_duties: Callable[[], ParentDuties | None]) -> Fork | None:
+        request = self._requests.pop(variable, None)
+        if request is None:
+            return None
+        if self._has_declined or not (_wants_preload(app, self._settings) and self._is_safe(app)):
+            self._has_declined = True
+            request.decline()
+            return None
+        template = Template(request, self._backend, get_duties())
+        StartContext.survey_for_template()
+        freeze_and_trim_memory()
+        return template.run([*self._own_descriptors, *(each.descriptor for each in self._requests.values())])
+
+    def _is_safe(self, app: App) -> bool:
+        _import_ahead(app, self._settings)
+        app.close()  # its connections reopen on demand
+        try:
+            close_idle_connections()
+            breaking, shared = self._hazards.find()
+        except Exception as exc:  # the project's drivers can raise anything
+            breaking, shared = [f"something that cannot be closed or inspected ({exc!r})"], []
+        if breaking and self._settings.worker.preload is None:
+            logger.warning(
+                "Not preloading, so each worker process imports the project, sends all worker signals and uses more "
+                "memory. The import leaves what would break in a fork: %s. Create that on first use or in "
+                "worker_process_init, or decide with [worker] preload",
+                "; ".join(breaking),
+            )
+            return False
+        if breaking or shared:
+            logger.info(
+                "As in prefork, the worker processes do not get their own copy of: %s. If tasks need one, create it "
+                "in worker_process_init, or set [worker] preload = no",
+                "; ".join([*breaking, *shared]),
+            )
+        return True
+
+
+def _wants_preload(app: App, settings: Settings) -> bool:
     """Return ``[worker] preload``, or else whether the project was written to be forked after its import."""
     if settings.worker.preload is not None:
         return settings.worker.preload
@@ -30,10 +100,10 @@ def wants_preload(app: App, settings: Settings) -> bool:
         return False
     from greenworker.celery_compat.config.settings import is_for_prefork  # imports Celery
 
-    return is_for_prefork(settings, celery)
+    return is_for_prefork(settings, celery) and celery.conf.get("worker_pool_start_method") != "spawn"
 
 
-def import_ahead(app: App, settings: Settings) -> None:
+def _import_ahead(app: App, settings: Settings) -> None:
     """Import the rest of the worker and the broker's drivers. redis-py alone would cost each process 15 MB."""
     for name in LAZY_MODULES:
         import_module(name)

@@ -22,7 +22,7 @@ from greenworker.errors import EXIT_OK, StateFolderError, UsageError
 from greenworker.green.backends import get_backend
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
-from greenworker.settings.command_line import settings_from
+from greenworker.settings.command_line import refuse_flags_for_several_workers, settings_from
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose, create_files
 from greenworker.supervisor.supervisor import Supervisor
@@ -35,23 +35,24 @@ LOCK_FILE = Purpose("supervisor lock", "[worker] state_directory")
 def run(namespace: argparse.Namespace) -> int:
     """Run the workers until a signal stops them, and return the exit code."""
     invocation = Invocation.current()
-    settings = settings_from(namespace)
+    settings = _read_settings(namespace)
     if invocation.is_preflight:
         return EXIT_OK
     prepare(namespace)
     name = node_name(settings.worker.name, socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_lock(settings, name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
-        count = settings.worker.processes  # None: a single worker, which prints all this itself
+        count = _process_count(settings)  # None: a single worker, which prints all this itself
         if count is not None:
             for flag, reason in ignored_flags(namespace).items():
                 logger.warning("%s has no effect here: %s", flag, reason)
             if not namespace.quiet:
-                announce(f"greenworker {greenworker.__version__} supervisor of {count} worker processes")
+                names = f" ({', '.join(settings.by_worker)})" if settings.by_worker else ""
+                announce(f"greenworker {greenworker.__version__} supervisor of {count} worker processes{names}")
         supervisor = Supervisor(
             settings,
             partial(spawn_worker, invocation),
-            lambda: settings_from(namespace),
+            partial(_read_settings, namespace),
             partial(_report_ready, invocation, count),
             {STARTED_VARIABLE: "yes"},
             SystemdNotifier.from_environ(invocation.environ),
@@ -62,6 +63,16 @@ def run(namespace: argparse.Namespace) -> int:
             detached_output(invocation, settings.log.file, name),
         ):
             return supervisor.run()
+
+
+def _read_settings(namespace: argparse.Namespace) -> Settings:
+    settings = settings_from(namespace)
+    refuse_flags_for_several_workers(settings)
+    return settings
+
+
+def _process_count(settings: Settings) -> int | None:
+    return sum(each.worker.processes or 1 for each in settings.by_worker.values()) or settings.worker.processes
 
 
 def _report_ready(invocation: Invocation, count: int | None) -> None:

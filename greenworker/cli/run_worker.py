@@ -40,16 +40,17 @@ from greenworker.cli.project import (
     with_app_config_file,
 )
 from greenworker.consumer.control import NameTakenError
-from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
+from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, SettingsError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
-from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLE, WorkerIdentity
-from greenworker.service.logs import use_native_handler_locks
+from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerIdentity
+from greenworker.service.logs import name_log_lines, use_native_handler_locks
 from greenworker.settings import Settings
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
+from greenworker.settings.early import WORKER_NAME_VARIABLE, is_supervised
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory, for_current_user
@@ -63,7 +64,8 @@ from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import check_steps
 
 if TYPE_CHECKING:
-    from greenworker.worker.process.template import TemplateRequest
+    from greenworker.cli.preload import Preload
+    from greenworker.service.template_link import TemplateLink
 
 logger = logging.getLogger(__name__)
 
@@ -73,14 +75,20 @@ FILES_PER_SLOT = 2  # for tasks that hold a connection or two
 
 
 class LoadedProject(NamedTuple):
-    """The imported app, and the warnings about its objects, which cannot be found once a fork has frozen them."""
+    """The imported app, and the warnings about its objects, which cannot be found once a fork has frozen them.
+
+    In a fork of a worker's template, ``begun`` has the settings from ``begin_worker``, and ``link`` leads there.
+    """
 
     app: App
     warnings: Sequence[str] = ()
+    is_fork: bool = False
+    begun: Settings | None = None
+    link: TemplateLink | None = None
 
 
 class Forked(BaseException):
-    """Unwinds a new fork of the template to where a worker gets its identity, which is in ``environ``."""
+    """Unwinds a new fork of a template to where a worker gets its identity, which is in ``environ``."""
 
     def __init__(self, project: LoadedProject, environ: Mapping[str, str]) -> None:
         self.project = project
@@ -92,44 +100,86 @@ def run(namespace: argparse.Namespace) -> int:
     invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
-    if namespace.uid is not None:
-        settings = for_current_user(settings)
     if invocation.is_preflight:
-        _run_preflight(namespace, settings)
+        _run_preflight(namespace, _own_settings(settings, namespace))
         return EXIT_OK
     try:
         return _run_node(namespace, settings, invocation, None)
     except Forked as forked:
-        project = forked.project
-        for environ in os.environ, invocation.environ:
-            environ.pop(HANDOVER_VARIABLE, None)
-            environ.update(forked.environ)
+        project, environ = forked.project, forked.environ
+    return _run_fork(namespace, settings, invocation, project, environ)
+
+
+def _run_fork(
+    namespace: argparse.Namespace,
+    settings: Settings,
+    invocation: Invocation,
+    project: LoadedProject,
+    environ: Mapping[str, str],
+) -> int:
+    from greenworker.worker.process.template import ForkExit  # lazy: a single process needs no template
+
+    fork_exit = ForkExit()
+    for each in os.environ, invocation.environ:
+        each.pop(HANDOVER_VARIABLE, None)
+        each.pop(STARTED_VARIABLE, None)
+        each.update(environ)
     os.environ[DETACHED_VARIABLE] = invocation.environ.get(DETACHED_VARIABLE, "")
     project.app.after_fork()
-    return _run_node(namespace, settings, invocation, project)
+    try:
+        fork_exit.code = _run_node(namespace, settings, invocation, project)
+    except Forked as forked:  # it has become the template of its worker
+        project, environ = forked.project, forked.environ
+    except BaseException as exc:
+        fork_exit.code = getattr(exc, "exit_code", EXIT_SOFTWARE)
+        raise
+    else:
+        return fork_exit.code
+    return _run_fork(namespace, settings, invocation, project, environ)
+
+
+def _own_settings(settings: Settings, namespace: argparse.Namespace) -> Settings:
+    """Return the settings of the worker that the supervisor has named, if any. Raise SettingsError if it has none."""
+    name = os.environ.get(WORKER_NAME_VARIABLE, "") if is_supervised(os.environ) else ""
+    if settings.worker.only and not settings.by_worker:
+        raise SettingsError(["--only: expected a file with sections [worker NAME], got none: name it with -C"])
+    if name and name not in settings.by_worker:
+        raise SettingsError([f"expected a section [worker {name}], which has been removed: reload the service"])
+    if name:
+        settings = settings.by_worker[name]
+    return settings if namespace.uid is None else for_current_user(settings)
 
 
 def _run_node(
     namespace: argparse.Namespace, settings: Settings, invocation: Invocation, project: LoadedProject | None
 ) -> int:
-    """Take a node name, import the project unless it is given, and run the worker."""
+    """Take a node name, import the project unless it is given, and run the worker.
+
+    If the supervisor wants a template, become that instead, and raise Forked in each of its forks.
+    """
+    settings = _own_settings(settings, namespace)
     identity = WorkerIdentity.from_environ(os.environ)
     numbered = identity is not None and not identity.alone
     handover = Handover(os.environ if numbered else {})
     handover.when_done(lambda: invocation.environ.pop(HANDOVER_VARIABLE, None))  # for a restart in this process
     node_name = NodeName.choose(settings, os.environ, numbered=numbered, inherited=handover.name)
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
+    name_log_lines(settings.worker_name)
+    templates = _template_requests(settings, _own_descriptors(node_name, identity))
     try:
         with (
             pid_file(pid_path and node_path(pid_path, node_name.name)),
             detached_output(invocation, settings.log.file, node_name.name),
         ):
             if project is None:
-                project = _import_project(namespace, node_name, invocation, identity)
+                project = _import_project(namespace, node_name, invocation)
             else:
                 switch_log_file(settings.log, node_name.name)
             if project is None:
                 return EXIT_OK
+            for variable in TEMPLATE_VARIABLES:
+                invocation.environ.pop(variable, None)
+            project = _begin_worker(project, node_name, templates)
             return _run(namespace, node_name, invocation, identity, handover, project=project)
     except NameTakenError as exc:
         other = node_name.after_conflict(exc, os.environ)
@@ -138,19 +188,22 @@ def _run_node(
     return EXIT_OK
 
 
-def _import_project(
-    namespace: argparse.Namespace, node_name: NodeName, invocation: Invocation, identity: WorkerIdentity | None
-) -> LoadedProject | None:
-    """Set up logging and import the project. Return None if a signal has cancelled a restart that this needed.
+def _template_requests(settings: Settings, own_descriptors: Sequence[int]) -> Preload | None:
+    requests = {variable: os.environ.pop(variable) for variable in TEMPLATE_VARIABLES if variable in os.environ}
+    if not requests:
+        return None
+    from greenworker.cli.preload import Preload  # lazy: a single process needs no template
 
-    If the supervisor wants a template, start one, and raise Forked in each of its forks.
-    """
+    return Preload(settings, requests, own_descriptors)
+
+
+def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocation: Invocation) -> LoadedProject | None:
+    """Set up logging and import the project. Return None if a signal has cancelled a restart that this needed."""
     settings = node_name.settings
     backend = get_backend(settings.worker.pool)
     set_up_logging(settings.log, backend, node_name.name)
     for flag, reason in ignored_flags(namespace).items():
         logger.warning("%s has no effect here: %s", flag, reason)
-    template = _template_request(settings)
     try:
         app = _load(settings, namespace.extra)
     except AppError as exc:
@@ -165,29 +218,24 @@ def _import_project(
         invocation.reexec({**node_name.exec_environ(), CONFIG_VARIABLE: file})
         return None
     use_native_handler_locks(backend)
-    if template is None:
-        return LoadedProject(app)
-    from greenworker.cli.preload import import_ahead, wants_preload  # lazy: a single process needs no template
+    return LoadedProject(app)
 
-    del invocation.environ[TEMPLATE_VARIABLE]
-    if not wants_preload(app, settings):
-        template.decline()
-        return LoadedProject(app)
-    project = LoadedProject(app, socketio_warnings())
-    import_ahead(app, settings)
-    app.close()  # its connections reopen on demand
-    if environ := template.accept(close=_own_descriptors(node_name, identity)):
-        raise Forked(project, environ)
+
+def _begin_worker(project: LoadedProject, node_name: NodeName, preload: Preload | None) -> LoadedProject:
+    """Return the project with its worker's settings, unless this process becomes a template before or after that."""
+    app = project.app
+    app.node_alias = node_name.alias
+    if project.begun is not None and project.link is not None:
+        return project._replace(begun=app.continue_worker(project.begun, node_name.settings.worker.name, project.link))
+    if preload is None:
+        return project._replace(begun=app.begin_worker(node_name.settings))
+    project = project._replace(warnings=project.warnings or socketio_warnings())
+    if fork := preload.serve_import(app):
+        raise Forked(project._replace(is_fork=True), fork.environ)
+    project = project._replace(begun=app.begin_worker(node_name.settings))
+    if fork := preload.serve_worker(app):
+        raise Forked(project._replace(is_fork=True, link=fork.link), fork.environ)
     return project
-
-
-def _template_request(settings: Settings) -> TemplateRequest | None:
-    descriptor = os.environ.pop(TEMPLATE_VARIABLE, None)
-    if descriptor is None:
-        return None
-    from greenworker.worker.process.template import TemplateRequest  # lazy: a single process needs none
-
-    return TemplateRequest(int(descriptor), get_backend(settings.worker.pool))
 
 
 def _own_descriptors(node_name: NodeName, identity: WorkerIdentity | None) -> list[int]:
@@ -206,9 +254,8 @@ def _run(
     project: LoadedProject,
 ) -> int:
     app = project.app
-    settings = node_name.settings
-    app.node_alias = node_name.alias
-    settings = app.begin_worker(settings)
+    settings = project.begun
+    assert settings is not None
     check_broker_directory(settings)
     check_database_sharing(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
@@ -224,6 +271,8 @@ def _run(
         family=None if identity is None else os.environ.get(FAMILY_VARIABLE),
         handover=handover,
         own_descriptors=_own_descriptors(node_name, identity),
+        index=0 if identity is None else identity.index,
+        is_fork=project.is_fork,
     )
     finish = start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):

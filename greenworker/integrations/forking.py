@@ -9,6 +9,8 @@ from typing import Any
 
 from greenworker.integrations.django.release import uses_django
 
+FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
+
 
 def close_django_connections() -> None:
     """Close this thread's database connections, and Django's pools. They reopen on demand."""
@@ -57,3 +59,16 @@ def reset_libraries() -> None:
         run_hooks()
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
+
+
+def flush_libraries() -> None:
+    """Flush what libraries have buffered, before a forked process exits."""
+    if run_finalizers := getattr(sys.modules.get("multiprocessing.util"), "_run_finalizers", None):
+        run_finalizers()  # they end its pools, for example
+    # These flush in exit handlers, which a fork must not run: most of them belong to its parent.
+    if (sentry := sys.modules.get("sentry_sdk")) is not None:
+        sentry.flush(FLUSH_TIMEOUT)
+    if (datadog := sys.modules.get("ddtrace.trace")) is not None:
+        datadog.tracer.shutdown(FLUSH_TIMEOUT)  # unlike flush, it waits for a send that is under way
+    if (trace := sys.modules.get("opentelemetry.trace")) and hasattr(trace.get_tracer_provider(), "force_flush"):
+        trace.get_tracer_provider().force_flush(int(FLUSH_TIMEOUT * 1000))

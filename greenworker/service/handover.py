@@ -71,7 +71,7 @@ class Handover:
         with self._lock:
             if self.replaced or not self._predecessors:
                 return
-            self._predecessors = [pid for pid in self._predecessors if _exists(pid)]
+            self._predecessors = [pid for pid in self._predecessors if process_exists(pid)]
             if self._predecessors:
                 return
         logger.debug("The previous worker process has exited; taking over")
@@ -79,7 +79,8 @@ class Handover:
             threading.Thread(target=call, name="handover", daemon=True).start()
 
 
-def _exists(pid: int) -> bool:
+def process_exists(pid: int) -> bool:
+    """Return whether a process of this service has not been reaped yet."""
     try:
         os.kill(pid, 0)
     except OSError:  # it is gone, or another user's process has its pid by now

@@ -36,7 +36,13 @@ from greenworker.settings.urls import broker_of
 logger = logging.getLogger(__name__)
 
 FAMILY_VARIABLE = "_GREENWORKER_FAMILY"  # environment variable: an id shared by all workers of one supervisor
-TEMPLATE_VARIABLE = "_GREENWORKER_TEMPLATE"  # environment variable: the socket for a template, if one is wanted
+# Environment variables that ask for a template: see worker/process/template
+IMPORT_TEMPLATE_VARIABLE = "_GREENWORKER_IMPORT_TEMPLATE"
+WORKER_TEMPLATE_VARIABLE = "_GREENWORKER_WORKER_TEMPLATE"
+OLD_TEMPLATE_VARIABLE = "_GREENWORKER_TEMPLATE"  # from a supervisor of 0.6.0 that is reloaded after an upgrade
+TEMPLATE_VARIABLES = (IMPORT_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE, OLD_TEMPLATE_VARIABLE)
+DECLINED = b"0"  # in place of a process id
+TEMPLATE_EXIT_TIMEOUT = 30  # seconds after the exit of its last fork
 TEMPLATE_MESSAGE_BYTES = 65_536
 REPORT_INTERVAL = 1.0  # seconds
 MIN_RELOAD_TIME = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
@@ -52,7 +58,8 @@ class Report:
 
     ``started``: tasks started so far. ``late``: event loop lag in seconds. ``reloading``: it is shutting down to
     restart, or is about to be replaced. ``remote_shutdown``: remote control asked it to shut down. ``fresh_memory``:
-    its resident bytes when it started consuming. ``name``: its node name.
+    its resident bytes when it started consuming. ``name``: its node name. ``wants_recycle`` and the number of
+    ``reload_requests`` come from a fork, which does not restart itself.
     """
 
     ready: bool = False
@@ -64,6 +71,8 @@ class Report:
     remote_shutdown: bool = False
     fresh_memory: int = 0
     name: str = ""
+    wants_recycle: bool = False
+    reload_requests: int = 0
 
     @property
     def interval(self) -> float:

@@ -190,6 +190,8 @@ def _running_task() -> Any:
 class _Formatter(logging.Formatter):
     """Limits the size of a log entry, because writing a huge exception would block the event loop."""
 
+    worker_name: ClassVar[str] = ""  # see ``name_log_lines``
+
     def formatException(self, ei: Any) -> str:  # noqa: N802 - logging's name
         if ei[1] is None:
             return super().formatException(ei)
@@ -198,6 +200,11 @@ class _Formatter(logging.Formatter):
     def message_of(self, record: logging.LogRecord) -> str:
         """Return the record's message, truncated to MAX_MESSAGE_CHARS."""
         return shorten(record.getMessage(), MAX_MESSAGE_CHARS)
+
+
+def name_log_lines(worker_name: str) -> None:
+    """Add the name of this process's section [worker NAME], if it has one, to each line that it logs."""
+    _Formatter.worker_name = worker_name
 
 
 class TextFormatter(_Formatter):
@@ -219,7 +226,8 @@ class TextFormatter(_Formatter):
         task = task_of(record)
         named = f"{task[0]}[{task[1]}]" if task is not None else ""
         label = "" if named in message else f" [{named}]"
-        text = f"{at} {record.levelname:<7} {record.name}{label}: {message}"
+        worker = f"{self.worker_name} " if self.worker_name else ""
+        text = f"{at} {record.levelname:<7} {worker}{record.name}{label}: {message}"
         color = COLORS.get(record.levelno) if self._color else None
         return "\n".join(f"{color}{line}{RESET}" for line in text.split("\n")) if color else text
 
@@ -245,6 +253,8 @@ class JsonFormatter(_Formatter):
             line += f', "task_name": {json_string(str(task[0]))}, "task_id": {json_string(str(task[1]))}'
             if JsonFormatter.keys_of is not None and (keys := JsonFormatter.keys_of(str(task[1]))):
                 extras.setdefault("task_keys", keys)
+        if self.worker_name:
+            extras.setdefault("worker", self.worker_name)
         if record.exc_info:
             line += f', "exception": {json_string(self.formatException(record.exc_info))}'
         for key, value in extras.items():

@@ -48,6 +48,7 @@ def _violations(settings: Settings) -> Iterator[Violation]:
     yield from _excluded_queues(settings)
     yield from _autoscale(settings)
     yield from _min_concurrency(settings)
+    yield from _named_workers(settings)
     yield from _tls(settings)
     yield from _http(settings)
     yield from _serializers(settings)
@@ -91,6 +92,15 @@ def _min_concurrency(settings: Settings) -> Iterator[Violation]:
     if worker.min_concurrency and worker.pool == "threads" and settings.origin("worker", "concurrency").is_default:
         text = "[worker] min_concurrency needs the gevent or eventlet pool, got threads; set concurrency instead"
         yield Violation((("worker", "min_concurrency"), ("worker", "pool")), text)
+
+
+def _named_workers(settings: Settings) -> Iterator[Violation]:
+    if settings.worker_name or not settings.workers:  # without any, only a worker objects
+        return
+    for name in settings.worker.only:
+        if name not in settings.workers:
+            text = f"--only: expected one of {', '.join(settings.workers)}, got {name!r}"
+            yield Violation((("worker", "only"),), text)
 
 
 def _tls(settings: Settings) -> Iterator[Violation]:

@@ -10,7 +10,7 @@ from typing import Any
 from greenworker.base.records import record
 from greenworker.base.spelling import close_matches
 from greenworker.errors import UsageError
-from greenworker.settings import table
+from greenworker.settings import named_workers, table
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
 from greenworker.settings.kinds import Boolean
@@ -186,6 +186,18 @@ def settings_from(namespace: argparse.Namespace, environ: Mapping[str, str] | No
     )
 
 
+def refuse_flags_for_several_workers(settings: Settings) -> None:
+    """Raise UsageError if a flag such as ``-c`` is given, and it is unclear which named worker it is for."""
+    if len(settings.by_worker) < 2:
+        return
+    for key, section in named_workers.KEYS.items():
+        if settings.origin(section, key).kind == "override":
+            raise UsageError(
+                f"{table.ROW_BY_NAME[section, key].flags[0]}: expected one worker to apply it to, got "
+                f"{', '.join(settings.by_worker)}. Set {key} in a section [worker NAME], or add --only NAME"
+            )
+
+
 def config_files(namespace: argparse.Namespace) -> tuple[str, ...]:
     """Return the files named with ``-C/--config``, in order."""
     return tuple(getattr(namespace, _CONFIG_DESTINATION, ()))
@@ -205,7 +217,7 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
         for setting, given in urls
         if (names := list(dict.fromkeys(name for url in given for name in unknown_parameters(url))))
     )
-    if settings.worker.processes is None:
+    if settings.worker.processes is None and not settings.by_worker:
         ignored += tuple(
             f"[worker] {key} has no effect without [worker] processes"
             for key in ("max_tasks", "max_memory", "max_age")

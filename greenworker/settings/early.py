@@ -12,11 +12,12 @@ import stat
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from greenworker.settings.ini import CONFIG_FLAGS, read_files, read_ini
+from greenworker.settings.ini import CONFIG_FLAGS, Document, read_files, read_ini
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 from greenworker.settings.worker import PROCESS_POOLS
 
 WORKER_IDENTITY_VARIABLE = "_GREENWORKER_PLACE"  # set for a supervised worker: index, count, file descriptor
+WORKER_NAME_VARIABLE = "_GREENWORKER_WORKER"  # set for a supervised worker: its section's NAME, or ""
 _POOL = ROW_BY_NAME["worker", "pool"]
 _PROCESSES = ROW_BY_NAME["worker", "processes"]
 _DISABLED_INTEGRATIONS = ROW_BY_NAME["worker", "disabled_integrations"]
@@ -38,8 +39,14 @@ def find_disabled_integrations(argv: Sequence[str], environ: Mapping[str, str]) 
 
 
 def wants_supervisor(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
-    """Return whether these worker arguments call for a supervisor: for several processes, or for the HTTP server."""
-    return any(_value(row, argv, environ) is not None for row in (_PROCESSES, _LISTEN))
+    """Return whether these worker arguments call for a supervisor: for named workers, several processes or HTTP."""
+    if any(_value(row, argv, environ) is not None for row in (_PROCESSES, _LISTEN)):
+        return True
+    try:
+        documents = _documents(_parse_flags(_PROCESSES, argv), environ)
+    except argparse.ArgumentError:
+        return False
+    return any(header.startswith("worker ") for document in documents for _, header in document.sections)
 
 
 def is_supervised(environ: Mapping[str, str]) -> bool:
@@ -71,18 +78,24 @@ def _value(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> 
 
 def _raw_values(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the raw values given for the setting, highest precedence first."""
+    flags = _parse_flags(row, argv)
+    if flags.value is not None and not (row is _POOL and is_prefork_pool(flags.value)):
+        yield flags.value
+    entries = [entry for document in _documents(flags, environ) for entry in document.entries if entry.key == row.key]
+    if is_supervised(environ) and (name := environ.get(WORKER_NAME_VARIABLE)):
+        yield from (entry.value for entry in entries if entry.section == f"worker {name}" and entry.value)
+    if row.variable in environ:
+        yield environ[row.variable]
+    yield from (entry.value for entry in entries if entry.section == row.section)
+
+
+def _parse_flags(row: SettingRow, argv: Sequence[str]) -> argparse.Namespace:
     flags = argparse.ArgumentParser(allow_abbrev=False, add_help=False, exit_on_error=False)
     flags.add_argument(*row.flags, dest="value")
     flags.add_argument(*CONFIG_FLAGS, dest="config_files", action="append", default=[])
-    known = flags.parse_known_args(list(argv))[0]
-    if known.value is not None and not (row is _POOL and is_prefork_pool(known.value)):
-        yield known.value
-    if row.variable in environ:
-        yield environ[row.variable]
-    for source in reversed(read_files(known.config_files, environ)):
-        if source.text is not None:
-            yield from (
-                entry.value
-                for entry in read_ini(source.text).entries
-                if (entry.section, entry.key) == (row.section, row.key)
-            )
+    return flags.parse_known_args(list(argv))[0]
+
+
+def _documents(flags: argparse.Namespace, environ: Mapping[str, str]) -> list[Document]:
+    """Return the INI files, highest precedence first."""
+    return [read_ini(source.text or "") for source in reversed(read_files(flags.config_files, environ))]

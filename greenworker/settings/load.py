@@ -16,10 +16,10 @@ from typing import Any, NoReturn, TextIO
 import configargparse
 
 from greenworker.errors import SettingsError
-from greenworker.settings import checks, table
+from greenworker.settings import checks, named_workers, table
 from greenworker.settings.ini import SourceFile, read_files, read_ini
 from greenworker.settings.kinds import AutoSlots
-from greenworker.settings.model import Settings
+from greenworker.settings.model import Origin, Settings
 from greenworker.settings.sources import (
     RawValue,
     SettingsLayer,
@@ -57,13 +57,66 @@ def load_settings(
     given, problems = _gather(files, environ, overrides or {})
     effective = _effective(given, files, environ)
     settings = _settings(effective)
+    settings = replace(settings, workers=_named_workers(files, settings.workers))
 
     invalid = [(value.name, problem) for value in given if (problem := value.convert()[1]) is not None]
     problems += [problem for _, problem in invalid]
-    problems += checks.find_problems(settings, effective, {name for name, _ in invalid})
+    invalid_names = {name for name, _ in invalid}
+    problems += checks.find_problems(settings, effective, invalid_names)
+    by_worker = {}
+    for name in settings.workers:
+        own = _values_of_worker(name, settings, effective)
+        by_worker[name] = replace(_settings(own), worker_name=name)
+        problems += checks.find_problems(by_worker[name], own, invalid_names)
     if problems:
         raise SettingsError([str(problem) for problem in sorted(set(problems))])
-    return with_urls(_with_implied_concurrency(settings), environ)
+    return _with_workers(with_urls(_with_implied_concurrency(settings), environ), by_worker, environ)
+
+
+def _named_workers(files: Sequence[SourceFile], given: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the sections [worker NAME] in the order of the files. Unlike others, an empty one counts."""
+    headers = (header for file in files for _, header in read_ini(file.text or "").sections)
+    names = (name for word, name in map(table.split_section, headers) if name and word == named_workers.SECTION)
+    return MappingProxyType({name: given.get(name) or table.NAMED_WORKER.model() for name in names})
+
+
+def _values_of_worker(
+    name: str, settings: Settings, effective: Mapping[tuple[str, str], RawValue]
+) -> dict[tuple[str, str], RawValue]:
+    """Return the effective values for the named worker ``name``."""
+    header = f"{named_workers.SECTION} {name}"
+    values = dict(effective)
+    for key, section in named_workers.KEYS.items():
+        row = table.ROW_BY_NAME[section, key]
+        inherited = values.get((section, key))
+        is_flag = inherited is not None and inherited.layer is SettingsLayer.OVERRIDES
+        own = effective.get((header, key))
+        if own is not None and own.text and not is_flag:
+            values[section, key] = replace(own, row=row, section=section)
+        elif inherited is None and key in named_workers.NAMED_AFTER_SECTION:
+            text = named_workers.NAMED_AFTER_SECTION[key].format(name)
+            values[section, key] = RawValue(row, section, text, (SettingsLayer.FILES, 0), f"[{header}]")
+    # The same file may serve containers that run one worker each, so it is always the first that runs beat.
+    has_beat_flag = settings.origin("beat", "enabled").kind == "override"
+    candidates = settings.worker.only if has_beat_flag and settings.worker.only else settings.workers
+    if name != next(iter(candidates)):
+        values.pop(("beat", "enabled"), None)
+    return values
+
+
+def _with_workers(settings: Settings, by_worker: Mapping[str, Settings], environ: Mapping[str, str]) -> Settings:
+    """Add the settings of the selected named workers. Commands such as ``queues`` then see all their queues."""
+    if not by_worker:
+        return settings
+    selected = {}
+    for name in settings.worker.only or by_worker:
+        own = with_urls(_with_implied_concurrency(by_worker[name]), environ)
+        selected[name] = replace(own, worker=replace(own.worker, processes=own.worker.processes or 1))
+    if settings.origin("worker", "queues").is_default:
+        queues = tuple(dict.fromkeys(queue for each in selected.values() for queue in each.worker.consumed_queues))
+        origins = {**settings.origins, ("worker", "queues"): Origin("file", "the sections [worker NAME]")}
+        settings = replace(settings, worker=replace(settings.worker, queues=queues), origins=MappingProxyType(origins))
+    return replace(settings, by_worker=MappingProxyType(selected))
 
 
 def _with_implied_concurrency(settings: Settings) -> Settings:
@@ -153,6 +206,7 @@ def _settings(effective: Mapping[tuple[str, str], RawValue]) -> Settings:
         values.setdefault(section, {})[value.row.attribute] = value.convert()[0]
     return Settings(
         **{section.name: section.model(**values[section.name]) for section in table.SECTIONS},
+        workers=_named(table.NAMED_WORKER, values),
         queues=_named(table.QUEUE, values),
         routes=_named(table.ROUTE, values),
         limits=_named(table.LIMIT, values),

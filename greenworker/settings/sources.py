@@ -14,7 +14,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.base.spelling import close_matches
-from greenworker.settings import table
+from greenworker.settings import named_workers, table
 from greenworker.settings.ini import COMMENT, CONTROL, Document, IniEntry, SourceFile, normalize_key, read_ini
 from greenworker.settings.model import Origin
 from greenworker.settings.secrets import HIDDEN, mask_url
@@ -71,7 +71,7 @@ class RawValue:
     def origin(self) -> Origin:
         """The origin, as ``Settings.origin`` returns it."""
         if self.layer is SettingsLayer.FILES:
-            return Origin("file", f"{self.where}:{self.line}")
+            return Origin("file", f"{self.where}:{self.line}" if self.line else self.where)
         return Origin("environment" if self.layer is SettingsLayer.ENVIRONMENT else "override", self.where)
 
     def problem(self, text: str) -> SettingsProblem:
@@ -173,6 +173,9 @@ def _document_problems(document: Document) -> Iterator[tuple[int, str]]:
     for line, section in document.sections:
         if not _is_section(section):
             yield line, _unknown_section(section)
+        word, name = table.split_section(section)
+        if word == named_workers.SECTION and name and not re.fullmatch(named_workers.NAME_PATTERN, name):
+            yield line, f"bad name in [{section}]: expected letters, digits, and . _ or -, such as [worker export]"
     for entry in document.entries:
         if not _is_section(entry.section):
             continue
@@ -211,7 +214,9 @@ def _variable_hint(variable: str) -> str:
 
 def _unknown_key(entry: IniEntry) -> str:
     problem = f"unknown key {entry.written!r} in section [{entry.section}]"
-    sections = (*table.SECTIONS, *table.NAMED_SECTIONS)
+    sections = [each for each in (*table.SECTIONS, *table.NAMED_SECTIONS) if each is not table.NAMED_WORKER]
+    if table.split_section(entry.section)[0] == named_workers.SECTION and ("worker", entry.key) in table.ROW_BY_NAME:
+        return f"{problem}; it applies to all workers of the service, and belongs in [worker]"
     owners = [section.title for section in sections if entry.key in section.keys]
     if owners:
         return f"{problem}; it belongs in {' or '.join(owners)}"

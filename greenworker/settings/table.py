@@ -32,6 +32,7 @@ from greenworker.settings.named import (
     RouteSettings,
     TaskPatternSettings,
 )
+from greenworker.settings.named_workers import NamedWorkerSettings
 from greenworker.settings.worker import ConsumerSettings, WorkerSettings
 
 PREFIX = "GREENWORKER_"
@@ -163,7 +164,8 @@ ROUTE = Section("route", RouteSettings, "PATTERN", "routes", "shop.*")
 LIMIT = Section("limit", LimitSettings, "PATTERN", "limits", "shop.*")
 PERIODIC = Section("beat", PeriodicSettings, "NAME", "periodic", "nightly")
 TASK_PATTERN = Section("task", TaskPatternSettings, "PATTERN", "tasks", "reports.*")
-NAMED_SECTIONS = (QUEUE, ROUTE, LIMIT, TASK_PATTERN, PERIODIC)
+NAMED_WORKER = Section("worker", NamedWorkerSettings, "NAME", "workers", "export")
+NAMED_SECTIONS = (NAMED_WORKER, QUEUE, ROUTE, LIMIT, TASK_PATTERN, PERIODIC)
 
 
 def _rows(section: Section) -> Iterator[SettingRow]:

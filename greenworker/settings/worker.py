@@ -137,12 +137,20 @@ class WorkerSettings:
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
     )
+    only: tuple[str, ...] = setting(
+        (),
+        Names("NAME,...", "names of [worker NAME] sections separated by commas", r"[^\s,]+"),
+        "Run only these of the named workers. With one name, flags such as -c and -Q apply to that worker.",
+        flags=("--only",),
+        default_note="all",
+    )
+    nice: int = setting(0, Integer(0, 19), "How much to lower the worker's CPU priority, as with nice -n.")
     preload: bool | None = optional(
         Boolean(),
-        "Import the project once and fork the worker processes, which then share its memory. If the import leaves a "
-        "connection or thread that cannot be forked, the log names it, and each process imports the project. Has no "
-        "effect with fewer than two processes, or with reload.",
-        default_note="yes for a Celery project, unless a pool other than prefork is named",
+        "Import the project once and fork the worker processes, which then share its memory, as prefork does. If this "
+        "is not set and the import leaves something that breaks in a fork, the log names it, and each process imports "
+        "the project. Has no effect with fewer than two processes, or with reload.",
+        default_note="yes for a Celery project, unless a pool other than prefork or the spawn method is named",
     )
     max_tasks: int | None = optional(
         Integer(1, 1_000_000_000),

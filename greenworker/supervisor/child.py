@@ -61,8 +61,11 @@ class Child:
         spawn: Spawn,
         environ: Mapping[str, str],
         on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None,
+        *,
+        worker_name: str = "",
     ) -> None:
         """Start the process. Raise OSError if that fails."""
+        self.worker_name = worker_name  # of its section [worker NAME], if any
         self.index = index
         self.number = 0  # distinguishes it from the other live processes with this index
         self.report = Report()
@@ -92,7 +95,7 @@ class Child:
         self._buffer = b""
 
     def __str__(self) -> str:
-        return f"worker process {self.pid}"
+        return f"worker process {self.pid} ({self.worker_name})" if self.worker_name else f"worker process {self.pid}"
 
     @property
     def exit_code(self) -> int | None:

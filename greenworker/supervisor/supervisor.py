@@ -1,32 +1,28 @@
-"""The supervisor: starts worker processes, restarts those that exit, recycles them, and shuts them down.
+"""The supervisor: runs the workers of a service and their templates, reloads them, and shuts them down.
 
-The rules of this file:
+``group`` manages the processes of each worker. The rules of this file:
 
-* A worker is stopped only after its replacement is consuming and its own tasks have finished, so no task notices a
-  reload.
-* If a replacement fails to start, nothing changes: the old workers keep running.
 * Nothing here waits for a worker, so the supervisor stays responsive whatever tasks do.
+* A template is kept for as long as a worker may start processes from it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import math
 import os
 import select
 import signal
 import time
-from collections import deque
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from functools import partial
 from typing import Any
-from uuid import uuid4
 
-from greenworker.base.units import format_duration, format_size
-from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, SettingsError
+from greenworker.base.units import format_duration
+from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, SettingsError, UsageError
 from greenworker.service.early_signals import (
     HARMLESS_SIGNALS,
     SHUTDOWN_SIGNALS,
@@ -34,39 +30,28 @@ from greenworker.service.early_signals import (
     on_terminal,
     term_means_quit,
 )
-from greenworker.service.handover import handover_environ
-from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPLACED, REPORT_INTERVAL, WORKER_EXITED, Report
+from greenworker.service.handover import process_exists
+from greenworker.service.ipc import (
+    IMPORT_TEMPLATE_VARIABLE,
+    MIN_RELOAD_TIME,
+    REPORT_INTERVAL,
+    TEMPLATE_EXIT_TIMEOUT,
+    WORKER_EXITED,
+    WORKER_TEMPLATE_VARIABLE,
+    Report,
+)
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.supervisor.child import Child, Spawn
-from greenworker.supervisor.template import Template, TemplateError
+from greenworker.supervisor.group import Generation, WorkerGroup, describe_exit
+from greenworker.supervisor.template import Template, become_subreaper, may_preload
 
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL = 0.5  # seconds
-START_TIMEOUT = 120.0  # seconds for a replacement to start consuming
-STABLE_AFTER = 60.0  # seconds; a worker that exits sooner may be in a crash loop
-MAX_RESTART_DELAY = 30.0  # seconds of backoff in a crash loop
 HANG_MARGIN = 30.0  # seconds for a worker to detect by itself that it, or its shutdown, is hung
 STACK_DUMP_DELAY = 5.0  # seconds between asking a hung worker for its stacks and killing it
-MEMORY_HEADROOM = 4 * 1024 * 1024  # bytes by which a fresh worker may grow even while it is idle
 FORWARDED_SIGNALS = (signal.SIGTSTP, signal.SIGCONT, signal.SIGUSR1)
-
-
-@dataclass
-class WorkerRecord:
-    """The state kept for one worker index, across the processes that have had it.
-
-    ``successor`` is the process that is starting to replace ``child``. ``failures`` counts consecutive short-lived
-    processes. ``exits`` counts all that have exited, and ``last_exit`` describes the latest exit.
-    """
-
-    child: Child | None = None
-    successor: Child | None = None
-    failures: int = 0
-    start_at: float = 0.0
-    exits: int = 0
-    last_exit: str = ""
 
 
 @dataclass
@@ -74,8 +59,8 @@ class Supervisor:
     """The supervisor's loop and state.
 
     ``spawn`` starts a worker process. ``read_settings`` reloads the settings, or raises SettingsError.
-    ``later_environ`` is added to the environment of every worker except the very first. ``can_preload`` says that
-    the processes of ``spawn`` answer a request for a template.
+    ``later_environ`` is added to the environment of every process except the very first of each worker. ``can_preload``
+    says that the processes of ``spawn`` answer a request for a template.
     """
 
     settings: Settings
@@ -86,16 +71,16 @@ class Supervisor:
     service: SystemdNotifier
     on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None  # see Child
     can_preload: bool = False
-    last_report: Report = field(default_factory=Report)  # this and the next two may be read by any thread
+    last_report: Report = field(default_factory=Report)  # this and the next three may be read by any thread
     last_iteration_at: float = 0.0
     exits: int = 0  # worker processes that have exited
+    groups: tuple[WorkerGroup, ...] = ()
     _reload_requested: bool = False
     _single_worker: bool = field(init=False)
-    _template: Template = field(init=False)
-    _family: str = field(default_factory=lambda: uuid4().hex)
-    _records: list[WorkerRecord] = field(init=False)
-    _children: list[Child] = field(default_factory=list)  # all that have not exited yet
-    _recycle_queue: deque[int] = field(default_factory=deque)  # indexes of the workers to recycle
+    _templates: list[Template] = field(default_factory=list)  # those in use
+    _template_pids: set[int] = field(default_factory=set)  # of all that have not exited
+    _adopts_orphans: bool = False  # this process is the parent of its orphaned descendants, and has to reap them
+    _removed: tuple[WorkerGroup, ...] = ()  # by the reload in progress; they stop once it has succeeded
     _ready: bool = False  # every worker has started consuming at least once
     _stopping: bool = False
     _paused: bool = False  # consuming is paused by SIGTSTP
@@ -104,26 +89,24 @@ class Supervisor:
     _started: int = 0  # tasks started by all workers
     _report_at: float = 0.0  # monotonic, like all times here
     _reload_at: float = -math.inf  # when the last reload was requested
-    _outdated: tuple[Child, ...] = ()  # workers started before that reload
     _stop_on_hangup: bool = False  # SIGHUP means that the terminal was closed
     _stopping_since: float = 0.0  # when the shutdown began
-    _postponed: bool = False  # the next recycle waits for a draining worker, and this was logged
-    _ignored_max_memory: int | None = None  # the limit that was logged as too low
 
     def __post_init__(self) -> None:
-        # Without [worker] processes, the supervisor exists only to serve HTTP, and its single worker behaves as if it
-        # were unsupervised: it keeps its name, restarts in its own process, and its exit code becomes ours. It is still
-        # replaced if it dies. A reload does not change this mode.
-        self._single_worker = self.settings.worker.processes is None
-        self._records = [WorkerRecord() for _ in range(self._count)]
-        self._template = Template(self.spawn)
+        # Without [worker] processes or named workers, the supervisor exists only to serve HTTP, and its single worker
+        # behaves as if it were unsupervised: it keeps its name, restarts in its own process, and its exit code becomes
+        # ours. It is still replaced if it dies. A reload does not change this mode.
+        self._single_worker = self.settings.worker.processes is None and not self.settings.by_worker
+        self.groups = tuple(map(self._new_group, self._generations(self.settings)))
 
     def run(self) -> int:
         """Run until shutdown, and return the exit code."""
         self._stop_on_hangup = on_terminal()  # check now: the terminal may be gone later
-        self._renew_template()
         with _signals() as signal_fd:
-            while self._children or not self._stopping:
+            while self.workers or not self._stopping:
+                self.run_once(signal_fd)
+            deadline = time.monotonic() + TEMPLATE_EXIT_TIMEOUT + STACK_DUMP_DELAY
+            while self._template_pids and time.monotonic() < deadline:  # they run the project's exit handlers
                 self.run_once(signal_fd)
         return self._exit_code
 
@@ -135,41 +118,38 @@ class Supervisor:
         if self._reload_requested:
             self._reload_requested = False
             self._reload()
-        readers: list[Any] = [signal_fd, *(child.socket for child in self._children)]
-        if self._template.socket is not None:
-            readers.append(self._template.socket)
+        readers: list[Any] = [signal_fd, *(child.socket for child in self.workers)]
+        readers += [each.socket for each in self._templates if each.socket is not None]
         if signal_fd in select.select(readers, [], [], POLL_INTERVAL)[0]:
             for signum in os.read(signal_fd, 64):
                 self.handle_signal(signal.Signals(signum))
-        self._template.read()
-        for child in tuple(self._children):
-            was_ready = child.report.ready
-            was_reloading = child.report.reloading
-            child.read()
-            if child.report.reloading and not was_reloading:  # its replacement must not go back to older code
-                self._template.discard()
-            if self._paused and child.report.ready and not was_ready:
-                child.send_signal(signal.SIGTSTP)
-            if child.exit_code is not None:
-                self._on_exit(child, child.exit_code)
-        if os.getpid() == 1 or self._template.adopts_orphans:
+        for template in self._templates:
+            if template.read():
+                self._on_template_ready(template)
+        for group in self.groups:
+            for child in group.children:
+                self._read(group, child)
+        if os.getpid() == 1 or self._adopts_orphans:
             self._reap_orphans()
+        self._template_pids = set(filter(process_exists, self._template_pids))
 
-    def _renew_template(self) -> None:
-        if self.can_preload and not self._single_worker:
-            self._template.configure(self.settings)
+    def _read(self, group: WorkerGroup, child: Child) -> None:
+        before = child.report
+        child.read()
+        if child.report.reload_requests > before.reload_requests:
+            self.request_reload()
+        if self._paused and child.report.ready and not before.ready:
+            child.send_signal(signal.SIGTSTP)
+        if child.exit_code is not None:
+            self._on_exit(group, child, child.exit_code)
 
     def _reap_orphans(self) -> None:
         """Reap the processes that tasks have left behind. We adopt them as a container's init, or to preload."""
         with contextlib.suppress(ChildProcessError):  # there are no children
             while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if any(child.pid == exited.si_pid for child in self._children):
+                if any(child.pid == exited.si_pid for child in self.workers):
                     return  # the next iteration needs this worker's exit code
                 os.waitpid(exited.si_pid, 0)
-
-    @property
-    def _count(self) -> int:
-        return 1 if self._single_worker else self.settings.worker.processes or 1
 
     def _notify_systemd(self) -> None:
         now = time.monotonic()
@@ -182,11 +162,11 @@ class Supervisor:
     def _reloading(self) -> bool:
         """Whether a requested reload is in progress. Recycling because of a limit does not count."""
         since = time.monotonic() - self._reload_at
-        return since < MIN_RELOAD_TIME or any(record.child in self._outdated for record in self._records)
+        return since < MIN_RELOAD_TIME or any(group.is_reloading for group in self.groups)
 
     def report(self) -> Report:
         """Return the combined report of all workers."""
-        reports = [child.report for child in self._children]
+        reports = [child.report for child in self.workers]
         self._started = max(self._started, self._started_by_exited + sum(each.started for each in reports))
         ready = self._ready and any(each.ready for each in reports)
         return Report(
@@ -200,15 +180,16 @@ class Supervisor:
 
     @property
     def workers(self) -> tuple[Child, ...]:
-        """The workers that have not exited. Thread-safe, like the next two methods."""
-        return tuple(self._children)
+        """The worker processes that have not exited. Thread-safe, like the next two methods."""
+        return tuple(child for group in self.groups for child in group.children)
 
     def history(self, child: Child) -> tuple[int, str]:
-        """Return how many processes with this worker's index have exited, and how the last one did."""
-        record = next(
-            (record for record in tuple(self._records) if child in (record.child, record.successor)), WorkerRecord()
-        )
-        return record.exits, record.last_exit
+        """Return how many processes with this one's worker and index have exited, and how the last one did."""
+        for group in self.groups:
+            if child in group.children:
+                record = group.record_of(child)
+                return record.exits, record.last_exit
+        return 0, ""
 
     def request_reload(self) -> None:
         """Schedule a reload, as SIGHUP does."""
@@ -230,22 +211,27 @@ class Supervisor:
             self._stop(signal.SIGTERM if signum is signal.SIGHUP else signum)
 
     def _signal_all(self, signum: signal.Signals) -> None:
-        for child in self._children:
+        for child in self.workers:
             if signum is not signal.SIGCONT or not child.stopping:  # a retired worker must not resume consuming
                 child.send_signal(signum)
 
     def _stop(self, signum: signal.Signals) -> None:
         self._stopping = True
-        self._template.discard()
         self._stopping_since = self._stopping_since or time.monotonic()
-        self._signal_all(signum)
+        for group in self.groups:
+            group.close(signum)
 
     def _reload(self) -> None:
         self._reload_at = time.monotonic()
+        if self._stopping:
+            return
         try:
             settings = self.read_settings()
-        except SettingsError as exc:
+        except (SettingsError, UsageError) as exc:
             logger.error("Reload cancelled, because the new settings are invalid:\n%s", exc)
+            return
+        if bool(settings.by_worker) != bool(self.settings.by_worker):
+            logger.error("Reload cancelled: to add the first section [worker NAME] or remove the last, restart instead")
             return
         if self._single_worker and settings.worker.processes is not None:
             logger.warning("[worker] processes was added, but takes effect only after a restart")
@@ -254,195 +240,147 @@ class Supervisor:
             self._signal_all(signal.SIGHUP)
             return
         logger.warning("Reloading: replacing the workers one at a time")
-        self._renew_template()
-        self._records += [WorkerRecord() for _ in range(self._count - len(self._records))]
-        self._recycle_queue = deque(index for index, record in enumerate(self._records) if record.child is not None)
-        self._outdated = tuple(self._children)
+        running = {group.name: group for group in self.groups if not group.is_closed}
+        for generation in self._generations(settings):
+            if (group := running.pop(generation.settings.worker_name, None)) is not None:
+                group.reload(generation)
+            else:
+                self.groups += (self._new_group(generation),)
+        self._removed = tuple(running.values())
 
-    # --- worker exits ---------------------------------------------------------------------------------------------
+    def _cancel_reload(self) -> None:
+        """Leave all workers as they are, because one has failed with the new code or settings."""
+        self._removed = ()
+        for group in self.groups:
+            if not group.is_ready:
+                group.close(signal.SIGTERM)
+            elif group.is_reloading:
+                group.cancel_reload()
 
-    def _on_exit(self, child: Child, code: int) -> None:
-        child.close()
-        self._children.remove(child)
-        for other in self._children:
-            with contextlib.suppress(OSError):  # it has exited too, or is hung; each new worker checks at start-up
-                other.ask(WORKER_EXITED)
-        if not child.has_consumed:  # the template may be at fault
-            self._template.discard()
-        self.exits += 1
-        self._started_by_exited += child.report.started
-        record = self._records[child.index] if child.index < len(self._records) else WorkerRecord()
-        record.exits += 1
-        record.last_exit = f"{_describe_exit(code)}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
-        if child is record.successor and not self._stopping:
-            record.successor = None
-            record.failures += 1
-            record.start_at = time.monotonic() + _backoff(record.failures)  # delays the next attempt, if any
-            self._recycle_queue.clear()
-            self._outdated = ()
-            logger.error("The new %s exited during start-up (%s); keeping the old workers", child, _describe_exit(code))
-        elif self._stopping or child.stopping:
-            if code == EXIT_PUT_BACK or (self._single_worker and code > 0):
-                self._exit_code = code
-        elif child.report.remote_shutdown and code in (EXIT_OK, EXIT_PUT_BACK):
-            if not self._single_worker:
-                logger.warning("The %s was shut down by remote control; stopping the others", child)
-            self._exit_code = code
-            self._stop(signal.SIGTERM)
-        elif not self._ready and not child.report.ready and code > 0:
-            if not self._single_worker:
-                logger.error("The %s failed to start (%s); stopping all workers", child, _describe_exit(code))
-            self._exit_code = code
-            self._stop(signal.SIGTERM)
-        else:
-            self._replace(record, child, code)
+    # --- workers and their templates --------------------------------------------------------------------------------
 
-    def _replace(self, record: WorkerRecord, child: Child, code: int) -> None:
-        now = time.monotonic()
-        record.child, record.successor = record.successor, None
-        record.failures = 0 if now - child.started_at > STABLE_AFTER else record.failures + 1
-        delay = 0.0 if record.failures < 2 else _backoff(record.failures - 2)
-        record.start_at = now + delay
-        when = f"in {format_duration(delay)} ({record.failures} consecutive crashes)" if delay else "now"
-        logger.error("The %s exited (%s). Restarting %s", child, _describe_exit(code), when)
+    def _new_group(self, generation: Generation) -> WorkerGroup:
+        def on_metrics(metrics: Mapping[str, Any]) -> None:
+            self.on_metrics(metrics)  # which the HTTP server sets later
 
-    # --- starting and recycling workers ---------------------------------------------------------------------------
+        return WorkerGroup(generation, self.later_environ, on_metrics, is_alone=self._single_worker)
+
+    def _generations(self, settings: Settings) -> Iterator[Generation]:
+        """Yield what starts the processes of each worker. Workers with the same pool share one import."""
+        workers = list(settings.by_worker.values()) or [settings]
+        pools = Counter(each.worker.pool for each in workers if may_preload(each))
+        imports = {pool: Template(self.spawn, IMPORT_TEMPLATE_VARIABLE) for pool, count in pools.items() if count > 1}
+        for own in workers:
+            spawn = self.spawn
+            templates: list[Template] = []
+            has_siblings = (own.worker.processes or 1) > 1
+            if may_preload(own) and (own.worker.pool in imports or has_siblings) and self._can_adopt():
+                if own.worker.pool in imports:
+                    templates.append(imports[own.worker.pool])
+                    spawn = templates[-1].start_worker
+                if has_siblings:
+                    templates.append(Template(spawn, WORKER_TEMPLATE_VARIABLE, partial(self._pids_of, own.worker_name)))
+                    spawn = templates[-1].start_worker
+            yield Generation(own, spawn, tuple(templates))
+
+    def _can_adopt(self) -> bool:
+        if self.can_preload and not self._adopts_orphans:
+            self.can_preload = self._adopts_orphans = become_subreaper()
+        return self.can_preload
+
+    def _pids_of(self, name: str) -> Iterator[int]:
+        """Yield the processes of a worker, with its own templates."""
+        for group in self.groups:
+            if group.name == name:
+                group.template_pids &= self._template_pids
+                yield from group.template_pids
+                yield from (child.pid for child in group.children)
+
+    def _on_template_ready(self, template: Template) -> None:
+        self._template_pids.add(template.pid)
+        name = ""
+        for group in self.groups:
+            if template.variable == WORKER_TEMPLATE_VARIABLE and template in group.templates():
+                group.template_pids.add(template.pid)
+                name = group.name
+            group.on_template_ready(template.pid)
+        whose = f"the processes of worker {name}" if name else "worker processes"
+        logger.info("Preloaded the project; %s are forked from template process %d", whose, template.pid)
 
     def _maintain(self, now: float) -> None:
-        for child in self._children:
-            self._check_for_hang(child, now)
-        if self._stopping:
-            return
-        for child in self._children:
-            if child.drained:
-                child.stop()
-        for index, record in enumerate(self._records):
-            if record.child is None and now >= record.start_at:
-                record.child = self._start(index, record)
-            elif record.successor is not None:
-                self._promote_if_ready(record, record.successor, now)
-            elif (
-                record.child is not None
-                and index not in self._recycle_queue
-                and now >= record.start_at
-                and (reason := self._recycle_reason(record.child, now))
-            ):
-                logger.info("The %s %s; recycling it", record.child, reason)
-                self._recycle_queue.append(index)
-        if not self._ready and all(record.child is not None and record.child.report.ready for record in self._records):
+        for group in self.groups:
+            for child in group.children:
+                self._check_for_hang(child, group.settings.worker.shutdown_timeout, now)
+            if not self._stopping:
+                group.maintain(now)
+        self.groups = tuple(group for group in self.groups if group.children or not group.is_closed)
+        used = list(dict.fromkeys(template for group in self.groups for template in group.templates()))
+        for template in self._templates:
+            if template not in used:
+                template.close()
+        self._templates = used
+        running = [group for group in self.groups if not group.is_closed]
+        are_all_ready = bool(running) and all(group.is_ready for group in running)
+        if are_all_ready and not self._ready:
             self._ready = True
             self._report_at = now  # systemd may be waiting for readiness
             self.on_ready()
-        if (
-            self._recycle_queue
-            and self._ready
-            and not any(record.successor for record in self._records)
-            and not self._template.is_loading
-            and self._may_recycle()
-        ):
-            self._recycle(self._recycle_queue.popleft())
+        for group in running if self._ready else ():
+            group.recycle_next()
+        if are_all_ready and not any(group.is_reloading for group in running):
+            for group in self._removed:
+                logger.info("Worker %s is no longer configured, and will exit when its tasks finish", group.name)
+                group.close()
+            self._removed = ()
 
-    def _may_recycle(self) -> bool:
-        """Return whether the next worker may be replaced now. Draining workers are limited, as they use memory."""
-        draining = [child for child in self._children if child.draining]
-        if len(draining) < self._count or self._recycle_queue[0] >= self._count:  # removing a worker starts no process
-            self._postponed = False
-            return True
-        if not self._postponed:
-            self._postponed = True
-            logger.log(
-                logging.WARNING if self._reloading else logging.INFO,
-                "Replacing the next worker process is postponed until an older one has finished its tasks: %s",
-                ", ".join(f"{child} ({child.report.running} running)" for child in draining),
-            )
-        return False
+    def _on_exit(self, group: WorkerGroup, child: Child, code: int) -> None:
+        has_failed_to_replace = group.on_exit(child, code)
+        for other in self.workers:
+            with contextlib.suppress(OSError):  # it has exited too, or is hung; each new worker checks at start-up
+                other.ask(WORKER_EXITED)
+        self.exits += 1
+        self._started_by_exited += child.report.started
+        if has_failed_to_replace:
+            if self._ready:
+                self._cancel_reload()
+        elif group.is_closed or child.stopping:
+            if code == EXIT_PUT_BACK or (self._single_worker and code > 0):
+                self._exit_code = code
+        elif child.report.remote_shutdown and code in (EXIT_OK, EXIT_PUT_BACK):
+            self._on_remote_shutdown(group, child, code)
+        elif not group.is_ready and not child.report.ready and code > 0:
+            self._on_failed_start(child, code)
+        else:
+            group.replace(child, code)
 
-    def _start(self, index: int, record: WorkerRecord) -> Child | None:
-        if self._template.is_loading:
-            return None
-        older = [child for child in self._children if child.index == index]
-        number = next(number for number in itertools.count() if all(child.number != number for child in older))
-        try:
-            environ = self.later_environ if self._children or self._ready else {}
-            if older:
-                environ = environ | handover_environ(number, (child.pid for child in older), older[-1].report.name)
-            count = 0 if self._single_worker else self._count
-            environ = {FAMILY_VARIABLE: self._family, **environ}
-            child = Child(index, count, self._template.start_worker, environ, self.on_metrics)
-        except TemplateError as exc:
-            logger.warning("%s; the next worker imports the project", exc)
-            return self._start(index, record)
-        except OSError as exc:
-            record.failures += 1
-            record.start_at = time.monotonic() + MAX_RESTART_DELAY
-            logger.error("Cannot start a worker process: %s. Retrying in %s", exc, format_duration(MAX_RESTART_DELAY))
-            return None
-        child.number = number
-        self._children.append(child)
-        return child
-
-    def _recycle(self, index: int) -> None:
-        record = self._records[index]
-        if index < self._count:
-            record.successor = self._start(index, record)
+    def _on_remote_shutdown(self, group: WorkerGroup, child: Child, code: int) -> None:
+        if any(each is not group and not each.is_closed for each in self.groups):
+            logger.warning("Worker %s was shut down by remote control; a reload starts it again", group.name)
+            group.close(signal.SIGTERM)
             return
-        for surplus in self._records[self._count :]:  # the reload lowered the number of processes
-            if surplus.child is not None:
-                surplus.child.retire()
-        del self._records[self._count :]
-        self._recycle_queue.clear()  # the surplus indexes were last in the queue
+        if not self._single_worker:
+            logger.warning("The %s was shut down by remote control; stopping the others", child)
+        self._exit_code = code
+        self._stop(signal.SIGTERM)
 
-    def _promote_if_ready(self, record: WorkerRecord, successor: Child, now: float) -> None:
-        if successor.report.ready:
-            if record.child is not None:
-                logger.info("The %s has replaced %s, which will exit when its tasks finish", successor, record.child)
-                if successor.report.name and successor.report.name == record.child.report.name:
-                    with contextlib.suppress(OSError):  # it has just exited, or is hung
-                        record.child.ask(REPLACED)
-                record.child.retire()
-            record.child, record.successor, record.failures = successor, None, 0
-        elif now - successor.started_at > START_TIMEOUT:
-            logger.error(
-                "The new %s is still not consuming after %s; killing it", successor, format_duration(START_TIMEOUT)
-            )
-            successor.send_signal(signal.SIGKILL)
+    def _on_failed_start(self, child: Child, code: int) -> None:
+        if self._ready:  # a reload has added its worker
+            logger.error("The new %s failed to start (%s); keeping the old workers", child, describe_exit(code))
+            self._cancel_reload()
+            return
+        if not self._single_worker:
+            logger.error("The %s failed to start (%s); stopping all workers", child, describe_exit(code))
+        self._exit_code = code
+        self._stop(signal.SIGTERM)
 
-    def _recycle_reason(self, child: Child, now: float) -> str:
-        """Return why the worker must be recycled, or an empty string."""
-        worker, age = self.settings.worker, now - child.started_at
-        if self._single_worker:
-            return ""
-        if worker.max_tasks is not None and child.report.started >= worker.max_tasks:
-            return f"has run {child.report.started:,} tasks"
-        if worker.max_age is not None and age >= worker.max_age:
-            return f"is {format_duration(round(age))} old"
-        if worker.max_memory is not None and child.report.ready and self._exceeds_memory(child, worker.max_memory):
-            return f"uses more than {format_size(worker.max_memory)}"
-        return ""
-
-    def _exceeds_memory(self, child: Child, max_memory: int) -> bool:
-        """Return whether the worker exceeds ``max_memory`` and a fresh process would not."""
-        fresh = child.report.fresh_memory
-        if fresh + MEMORY_HEADROOM <= max_memory:
-            return child.memory() > max_memory
-        if self._ignored_max_memory != max_memory:
-            self._ignored_max_memory = max_memory
-            logger.warning(
-                "[worker] max_memory is %s, but a fresh worker process uses %.0f MiB already, so it is ignored. "
-                "Set it well above that",
-                format_size(max_memory),
-                fresh / 2**20,
-            )
-        return False
-
-    def _check_for_hang(self, child: Child, now: float) -> None:
+    def _check_for_hang(self, child: Child, shutdown_timeout: float, now: float) -> None:
         """Kill a worker that is so hung that its own watchdog cannot react."""
         silent = child.silent_for(now)
         limit = self.settings.guardian.hang_after + HANG_MARGIN
         if self._stopping:
             limit = min(
                 limit,
-                max(HANG_MARGIN, self.settings.worker.shutdown_timeout + HANG_MARGIN - (now - self._stopping_since)),
+                max(HANG_MARGIN, shutdown_timeout + HANG_MARGIN - (now - self._stopping_since)),
             )
         if silent > limit + STACK_DUMP_DELAY:
             blocked = child.blocked or {}
@@ -460,19 +398,6 @@ class Supervisor:
                 format_duration(round(silent)),
             )
             child.send_signal(signal.SIGUSR1)
-
-
-def _backoff(exponent: int) -> float:
-    """Return the restart delay in seconds. The power is an integer, because a float overflows in a long crash loop."""
-    return float(min(MAX_RESTART_DELAY, 2**exponent))
-
-
-def _describe_exit(code: int) -> str:
-    if code >= 0:
-        return f"exit code {code}"
-    with contextlib.suppress(ValueError):
-        return f"by {signal.Signals(-code).name}"
-    return f"by signal {-code}"
 
 
 @contextlib.contextmanager

@@ -1,11 +1,11 @@
-"""The supervisor's handle on the template, the process that forks workers from one import of the project.
+"""The supervisor's handle on a template, a process that forks workers from one import of the project.
 
-A worker that is started from scratch gets one end of a socket pair. After its import it either leaves a template behind
-(``worker/process/template``), or declines. So a project that cannot be forked costs no extra import, and
-one that is broken fails like any worker. Rules:
+A worker that is started while there is no template gets one end of a socket pair. After its import it either becomes
+the template (``worker/process/template``), or declines and stays a worker. So a project that cannot be forked costs no
+extra import, and one that is broken fails like any worker. Rules:
 
-* The supervisor adopts the template and its forks. It gets their exit codes itself, and they outlive the template.
-* A template can be discarded at any time. The next worker then starts from scratch, and leaves a new one.
+* The supervisor adopts the forks. It gets their exit codes itself, and they outlive a template that dies.
+* If a template is lost, the next worker takes its place.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from greenworker.service.ipc import TEMPLATE_MESSAGE_BYTES, TEMPLATE_VARIABLE
+from greenworker.service.ipc import DECLINED, TEMPLATE_MESSAGE_BYTES
 from greenworker.settings import Settings
 from greenworker.supervisor.child import Process, Spawn
 
@@ -54,26 +54,21 @@ class AdoptedProcess:
 
 
 class Template:
-    """Starts worker processes: by a fork if there is a template, and otherwise with ``spawn``.
+    """Starts worker processes: by a fork if the template is ready, and otherwise with ``spawn``.
 
-    ``adopts_orphans`` is set once this process is the parent of all its orphaned descendants, and has to reap them.
+    ``variable`` is the environment variable for this kind of template. ``predecessors`` returns the processes whose
+    exit a new one must await before it is the worker's. ``pid`` is 0 until it is ready.
     """
 
-    def __init__(self, spawn: Spawn) -> None:
-        self.adopts_orphans = False
+    def __init__(self, spawn: Spawn, variable: str, predecessors: Callable[[], Iterable[int]] = tuple) -> None:
         self.socket: socket.socket | None = None
+        self.pid = 0
         self._spawn = spawn
-        self._is_wanted = False
-        self._pid = 0  # 0 until the template has reported
-        self._importer: Process | None = None  # the worker that is to leave a template
+        self.variable = variable
+        self._predecessors = predecessors
+        self._is_wanted = True
+        self._importer: Process | None = None  # the worker that is to become the template
         self._import_deadline = 0.0
-
-    def configure(self, settings: Settings) -> None:
-        """Discard the template, and decide whether to ask for a new one. The project has the last word."""
-        self.discard()
-        self._is_wanted = _may_preload(settings)
-        if self._is_wanted and not self.adopts_orphans:
-            self._is_wanted = self.adopts_orphans = _become_subreaper()
 
     @property
     def is_loading(self) -> bool:
@@ -88,8 +83,8 @@ class Template:
             return self._spawn(environ, descriptors)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
-            environ = {**environ, TEMPLATE_VARIABLE: str(theirs.fileno())}
-            self._importer = self._spawn(environ, [*descriptors, theirs.fileno()])
+            request = " ".join(map(str, [theirs.fileno(), *self._predecessors()]))
+            self._importer = self._spawn({**environ, self.variable: request}, [*descriptors, theirs.fileno()])
             self.socket = socket.socket(fileno=ours.detach())
         self._import_deadline = time.monotonic() + IMPORT_TIMEOUT
         return self._importer
@@ -98,66 +93,69 @@ class Template:
         channel.settimeout(FORK_TIMEOUT)
         try:
             socket.send_fds(channel, [json.dumps(environ).encode()], descriptors)
-            return AdoptedProcess(int(channel.recv(TEMPLATE_MESSAGE_BYTES)))
+            pid = int(channel.recv(TEMPLATE_MESSAGE_BYTES))
         except (OSError, ValueError) as exc:
-            problem = f"The template process {self._pid} has exited or does not reply"
-            self.discard()
+            problem = f"The template process {self.pid} has exited or does not reply"
+            with contextlib.suppress(ChildProcessError):  # it has been reaped with the orphans
+                AdoptedProcess(self.pid).send_signal(signal.SIGKILL)
+            self.close()
             raise TemplateError(problem) from exc
+        if not pid:
+            raise OSError(f"the template process {self.pid} cannot fork")
+        return AdoptedProcess(pid)
 
-    def read(self) -> None:
-        """Notice that the template is ready, has been declined, or has exited. Does not wait."""
+    def read(self) -> bool:
+        """Notice what has become of the template, without waiting. Return True when it has just become ready."""
         if self.socket is None:
-            return
+            return False
         self.socket.setblocking(False)
         try:
             message = self.socket.recv(TEMPLATE_MESSAGE_BYTES)
         except BlockingIOError:
             self._check_importer()
-            return
-        if not message:
-            if self._pid:
-                logger.warning("The template process %d has exited; the next worker imports the project", self._pid)
-            self.discard()
-        elif pid := int(message):
-            self._pid = pid
+            return False
+        except ConnectionError:  # it has died with a request unread
+            message = b""
+        if message and message != DECLINED:
+            self.pid = int(message)
             self._importer = None
-            logger.info("Preloaded the project; worker processes are forked from template process %d", pid)
-        else:
-            self._is_wanted = False
-            self.discard()
+            return True
+        if self.pid:
+            logger.warning("The template process %d has exited; the next worker imports the project", self.pid)
+        self._is_wanted = message != DECLINED
+        self.close()
+        return False
 
     def _check_importer(self) -> None:
         if self._importer is None:
             return
         if self._importer.poll() is not None:  # a helper process of the project may keep the socket open
-            self.discard()
+            self.close()
         elif time.monotonic() > self._import_deadline:
             logger.warning("Not preloading: importing the project takes more than %g s", IMPORT_TIMEOUT)
             self._is_wanted = False
-            self.discard()
+            self.close()
 
-    def discard(self) -> None:
-        """Stop the template, if there is one. One that is not ready yet exits when it finds its socket closed."""
-        if self._pid:
-            with contextlib.suppress(ChildProcessError):  # it has been reaped with the orphans
-                AdoptedProcess(self._pid).send_signal(signal.SIGKILL)
+    def close(self) -> None:
+        """Have the template exit once its forks have."""
         if self.socket is not None:
             self.socket.close()
         self.socket = None
         self._importer = None
-        self._pid = 0
+        self.pid = 0
 
 
-def _may_preload(settings: Settings) -> bool:
-    worker = settings.worker
-    if (worker.processes or 1) == 1 or worker.reload:
+def may_preload(settings: Settings) -> bool:
+    """Return whether to ask a worker for a template. The project has the last word."""
+    if settings.worker.reload:
         return False
-    if worker.preload is None:
+    if settings.worker.preload is None:
         return settings.origin("worker", "pool").is_default
-    return worker.preload
+    return settings.worker.preload
 
 
-def _become_subreaper() -> bool:
+def become_subreaper() -> bool:
+    """Adopt all orphaned descendants from now on. Return False, and log, if the system refuses."""
     import ctypes  # imported lazily to save memory
 
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0:

@@ -43,7 +43,7 @@ from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
 from greenworker.integrations.django.release import uses_django
-from greenworker.integrations.forking import close_django_connections
+from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
@@ -71,7 +71,6 @@ logger = logging.getLogger(__name__)
 
 SHORT_RUN = 0.01  # seconds
 STACK_INTERVAL = 2.0  # seconds
-FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
 
 
 def make_fork_server(worker: WorkController, close: Iterable[int], serve: Callable[..., None]) -> ForkServer:
@@ -143,7 +142,7 @@ class ChildWorker:
         releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
-        self._handoff.start_child(index)
+        self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 
         if uses_django():
@@ -282,15 +281,7 @@ class ChildWorker:
         worker_process_shutdown.send(self._hostname, pid=os.getpid(), exitcode=0)
         self.coroutines.stop()
         self._app.close()
-        if run_finalizers := getattr(sys.modules.get("multiprocessing.util"), "_run_finalizers", None):
-            run_finalizers()  # they end its pools, for example
-        # These flush in exit handlers, which a child must not run: most of them belong to the worker.
-        if (sentry := sys.modules.get("sentry_sdk")) is not None:
-            sentry.flush(FLUSH_TIMEOUT)
-        if (datadog := sys.modules.get("ddtrace.trace")) is not None:
-            datadog.tracer.shutdown(FLUSH_TIMEOUT)  # unlike flush, it waits for a send that is under way
-        if (trace := sys.modules.get("opentelemetry.trace")) and hasattr(trace.get_tracer_provider(), "force_flush"):
-            trace.get_tracer_provider().force_flush(int(FLUSH_TIMEOUT * 1000))
+        flush_libraries()
 
 
 class ChildRun:

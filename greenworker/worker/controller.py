@@ -41,7 +41,7 @@ from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
-from greenworker.settings.baseline import baseline_of
+from greenworker.settings.baseline import baseline_of, has_one_slot
 from greenworker.signals import (
     worker_init,
     worker_process_init,
@@ -131,11 +131,14 @@ class WorkController:
         handover: Handover | None = None,
         make_fork_server: Callable[[WorkController], ForkServer] | None = None,
         engine: Engine | None = None,
+        index: int = 0,
+        is_fork: bool = False,
     ) -> None:
         """Build the worker from ``steps`` (see worker/steps).
 
         ``on_ready`` is called once, with the node name, when the worker starts consuming. ``spawn_preflight`` is passed
-        to ``Preflight``. Workers with the same ``family`` count as one for limits of scope "worker".
+        to ``Preflight``. Workers with the same ``family`` count as one for limits of scope "worker". ``index``
+        is its position among them. A fork of a template leaves restarts to its supervisor.
 
         Without ``make_fork_server`` all tasks are green, as they must be in a worker embedded in another program.
         """
@@ -159,6 +162,11 @@ class WorkController:
         )
         self.consumer_steps = load_user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
         self._announce = on_ready
+        self._index = index
+        self._is_fork = is_fork
+        self._wants_recycle = False
+        self._reload_requests = 0
+        self._is_paused = False  # by TSTP
         self._was_ready = False  # written by the consumer loop
         self._fresh_memory = 0  # resident bytes when the worker started consuming
         self._remote_shutdown = False
@@ -232,6 +240,10 @@ class WorkController:
 
     def work(self) -> int:
         """Like ``run``, but in any thread and without signal handling: run until ``shutdown`` is requested."""
+        if self._awaits_predecessor:
+            logger.info("This worker has one slot, so it takes no task until its previous process has exited")
+            self.consumer.queues.quiet = True
+            self.handover.when_done(self._resume)
         self.blueprint.start(self)
         try:
             self.consumer.run()
@@ -239,15 +251,35 @@ class WorkController:
             self._stop()
         return self._exit_code()
 
+    @property
+    def _awaits_predecessor(self) -> bool:
+        return self.handover.pending and has_one_slot(self.settings)
+
+    def _resume(self) -> None:
+        if not (self._is_paused or self._awaits_predecessor):
+            self.consumer.resume_consuming()
+
+    def process_index(self, position: int) -> int:
+        """Return a number for this process (0) or one of its children that no other of the same worker has."""
+        worker = self.settings.worker
+        if worker.preload is False:  # each process is a whole worker
+            return position
+        return position * (worker.processes or 1) + self._index
+
     def restart(self) -> None:
         """Start a warm shutdown and set ``restart_wanted``, so that the caller of ``run`` starts another worker."""
-        if not self.shutdown.begun:
+        if self._is_fork:
+            self._wants_recycle = True
+        elif not self.shutdown.begun:
             self.restart_wanted = True
             self._shut_down(ShutdownMode.WARM)
 
     def request_reload(self) -> None:
         """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""
-        self._restarter.request()
+        if self._is_fork:
+            self._reload_requests += 1
+        else:
+            self._restarter.request()
 
     def end(self) -> None:
         """Start a warm shutdown, along with the supervisor and its other workers, if any. Does not wait."""
@@ -275,6 +307,8 @@ class WorkController:
             remote_shutdown=self._remote_shutdown,
             fresh_memory=self._fresh_memory,
             name=self.hostname,
+            wants_recycle=self._wants_recycle,
+            reload_requests=self._reload_requests,
         )
 
     def info(self) -> Mapping[str, Any]:
@@ -304,9 +338,11 @@ class WorkController:
 
     def _handle_signal(self, signum: signal.Signals) -> None:
         if signum is signal.SIGTSTP:
+            self._is_paused = True
             self.consumer.quiet()
         elif signum is signal.SIGCONT:
-            self.consumer.resume_consuming()
+            self._is_paused = False
+            self._resume()
         elif signum is signal.SIGUSR1:
             self.loop_watch.log_stacks()
         elif signum is signal.SIGHUP and self._hangup is HangupAction.RESTARTS:

@@ -148,9 +148,11 @@ class Isolation:
         if not self._prefork_children:
             return limits(lambda: children, cpus)
         memory = TreeMemory(os.getpid())
-        allowance = ChildAllowance(
-            children, self._prefork_children, _memory_budget(settings), self.child_count, memory.measure
-        )
+        budget = _memory_budget(settings)
+        if settings.worker_name:  # all named workers share one budget
+            memory = TreeMemory(os.getppid())
+            budget = settings.worker.memory_budget or default_memory_budget()
+        allowance = ChildAllowance(children, self._prefork_children, budget, self.child_count, memory.measure)
         return limits(allowance.children, cpus, update=allowance.update)
 
     def watch_gevent_use(self, notify: Callable[[], None]) -> None:

@@ -50,6 +50,17 @@ def with_queues(settings: Settings, celery: Any) -> Settings:
     return replace(settings, worker=replace(worker, queues=names))
 
 
+def with_node_name(settings: Settings, celery: Any, name: str) -> Settings:
+    """Return the result of ``with_queues`` for another node name, with that node's own direct queue."""
+    names = settings.worker.queues
+    if celery.conf.worker_direct:
+        old, new = (worker_direct(node_name(each, socket.gethostname())) for each in (settings.worker.name, name))
+        celery.amqp.queues.deselect([old.name])
+        celery.amqp.queues.select_add(new)
+        names = tuple(new.name if each == old.name else each for each in names)
+    return replace(settings, worker=replace(settings.worker, name=name, queues=names))
+
+
 def project_queues(celery: Any) -> Iterator[object]:
     """Yield the names of the queues in the project's settings and tasks, except temporary ones."""
     yield from (queue.name for queue in list(celery.amqp.queues.values()) if not queue.auto_delete)

@@ -180,7 +180,7 @@ WITHOUT_EFFECT = {
     "worker_pool": "the pool is chosen before the project is imported: use -P or [worker] pool",
     "worker_pool_putlocks": "a task is only ever handed to a free slot or child process",
     "worker_pool_restarts": "SIGHUP reloads the worker, with its child processes",
-    "worker_pool_start_method": "child processes are always forked",
+    "worker_pool_start_method": "child processes are always forked; with spawn, [worker] preload defaults to no",
     "worker_state_db": "revokes are always persisted in [worker] state_directory",
     "worker_timer": "greenworker has a single, precise timer",
     "worker_timer_precision": "greenworker has a single, precise timer",

@@ -21,6 +21,7 @@ examples:
   greenworker worker -A shop.tasks:app -C shop.ini
   greenworker worker -A shop.tasks:app -b amqp://rabbit.example -Q orders,mail -c 2000
   greenworker worker -A shop.tasks:app --processes auto    use all cores
+  greenworker worker -C shop.ini --only export             run one [worker NAME]
   greenworker worker -A mysite.settings                    run Django's tasks
 
 signals:

@@ -25,6 +25,7 @@ import greenworker
 from greenworker.base.records import record
 from greenworker.diagnosis.model import UNKNOWN
 from greenworker.protocol.metrics import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_SUM, TaskNumbers
+from greenworker.supervisor.child import Child
 from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
 
 # A subset of the buckets, because each one is a time series for every task.
@@ -59,6 +60,11 @@ def _histogram(start: int, sum_at: int) -> Callable[[Overview], Values]:
 def _per_process(key: str) -> Callable[[Overview], Values]:
     """Return a reader for a value that each process reports."""
     return lambda overview: [((name_of(each),), each.metrics[key]) for each in overview.workers if each.metrics]
+
+
+def _per_worker(read: Callable[[Child], float]) -> Callable[[Overview], Values]:
+    """Return a reader for the sum over each named worker's processes."""
+    return lambda overview: [((name,), sum(map(read, each))) for name, each in overview.named_workers().items()]
 
 
 def _sum(key: str) -> Callable[[Overview], Values]:
@@ -147,9 +153,30 @@ METRICS = (
     MetricRow(
         "greenworker_ready",
         "gauge",
-        "1 if a worker is consuming tasks, otherwise 0.",
+        "1 if a process is consuming tasks, for each named worker if there are any; otherwise 0.",
         (),
         lambda overview: [((), not overview.readiness_problem())],
+    ),
+    MetricRow(
+        "greenworker_worker_ready",
+        "gauge",
+        "1 if this named worker is consuming tasks, otherwise 0.",
+        ("worker",),
+        lambda overview: [((name,), not overview.readiness_problem(name)) for name in overview.named_workers()],
+    ),
+    MetricRow(
+        "greenworker_worker_tasks_running",
+        "gauge",
+        "Running tasks of this named worker.",
+        ("worker",),
+        _per_worker(lambda child: child.report.running),
+    ),
+    MetricRow(
+        "greenworker_worker_slots",
+        "gauge",
+        "Slots of this named worker.",
+        ("worker",),
+        _per_worker(lambda child: child.metrics.get("slots", 0)),
     ),
     MetricRow(
         "greenworker_finding",

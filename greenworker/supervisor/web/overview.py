@@ -205,15 +205,18 @@ class Overview:
         stalled = time.monotonic() - self._supervisor.last_iteration_at
         return f"the supervisor's loop has been stalled for {stalled:.0f} s" if stalled > STALL_TIMEOUT else ""
 
-    def readiness_problem(self) -> str:
-        """Return why no worker is consuming, or an empty string if one is."""
-        reasons = []
-        for child in self.workers:
-            reason = _readiness_problem(child)
-            if not reason:
-                return self.liveness_problem()
-            reasons.append(f"{name_of(child)}: {reason}")
-        return "; ".join(reasons) or "no worker is running"
+    def named_workers(self) -> dict[str, list[Child]]:
+        """Return the processes of each named worker, unless remote control has shut it down."""
+        groups = self._supervisor.groups
+        return {group.name: list(group.children) for group in groups if group.name and not group.is_closed}
+
+    def readiness_problem(self, name: str = "") -> str:
+        """Return why a worker has no process that is consuming, or "". With ``name``, consider only that one."""
+        workers = self.named_workers() or {"": list(self.workers)}
+        if name:
+            workers = {name: workers.get(name, [])}
+        problems = [_worker_problem(each, children) for each, children in workers.items()]
+        return "; ".join(filter(None, problems)) or self.liveness_problem()
 
     def status(self, detailed: bool) -> dict[str, Any]:
         """Return the body of /status."""
@@ -396,6 +399,7 @@ class Overview:
         return {
             "number": child.index,
             "name": name_of(child),
+            "worker": child.worker_name,
             "pid": child.pid,
             "state": _state_of(child),
             "idle_because": metrics.get("idle_because", ""),
@@ -470,6 +474,15 @@ def _state_of(child: Child) -> str:
     if report.ending or child.stopping:
         return "ending"
     return "reloading" if report.reloading else "ready" if report.ready else "starting"
+
+
+def _worker_problem(name: str, children: Sequence[Child]) -> str:
+    reasons = [_readiness_problem(child) for child in children]
+    if not reasons:
+        return f"worker {name} is not running" if name else "no worker is running"
+    if not all(reasons):
+        return ""
+    return "; ".join(f"{name_of(child)}: {reason}" for child, reason in zip(children, reasons, strict=True))
 
 
 def _readiness_problem(child: Child) -> str:

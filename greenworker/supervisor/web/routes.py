@@ -147,7 +147,7 @@ class HttpRoutes:
         return _health(self._overview.liveness_problem())
 
     def _readyz(self, request: HttpRequest) -> HttpResponse:
-        return _health(self._overview.readiness_problem())
+        return _health(self._overview.readiness_problem(request.query.get("worker", "")))
 
     def _metrics(self, request: HttpRequest) -> HttpResponse:
         self.poller.note("metrics")
@@ -213,7 +213,7 @@ class HttpRoutes:
     async def _running(self, request: HttpRequest, trusted: bool) -> Any:
         limit = _number(request.query.get("limit", "100"), MAX_RUNNING)
         task, process = request.query.get("task"), request.query.get("process")
-        workers = [each for each in self._overview.workers if process in (None, str(each.index))]
+        workers = [each for each in self._overview.workers if process in (None, str(each.index), name_of(each))]
         answers = await self._ask_each(workers, "running", limit=limit, task=task, detailed=trusted)
         answered = [child for child, _ in answers]
         silent = [child for child in workers if child not in answered]

@@ -5,6 +5,8 @@ That is child processes, shared database connections, and reports to a superviso
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import cast
@@ -21,6 +23,8 @@ from greenworker.worker.controller import WorkController
 from greenworker.worker.process.restart import SpawnPreflight
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep
 
+logger = logging.getLogger(__name__)
+
 
 def build_worker(
     app: App,
@@ -31,8 +35,12 @@ def build_worker(
     family: str | None,
     handover: Handover,
     own_descriptors: Iterable[int],
+    index: int,
+    is_fork: bool,
 ) -> WorkController:
     """Build the worker. Its children close ``own_descriptors``. For the other arguments, see WorkController."""
+    if settings.worker.nice:
+        _lower_priority(settings.worker.nice)
     controller = WorkController(
         app,
         settings,
@@ -41,11 +49,20 @@ def build_worker(
         spawn_preflight=spawn_preflight,
         family=family,
         handover=handover,
+        index=index,
+        is_fork=is_fork,
         make_fork_server=partial(_make_fork_server, close=own_descriptors),
     )
     if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
         _share_django_connections(controller)
     return controller
+
+
+def _lower_priority(nice: int) -> None:
+    try:
+        os.setpriority(os.PRIO_PROCESS, 0, max(nice, os.getpriority(os.PRIO_PROCESS, 0)))
+    except OSError as exc:
+        logger.warning("[worker] nice has no effect, because this system refuses setpriority: %s", exc)
 
 
 def _share_django_connections(controller: WorkController) -> None:

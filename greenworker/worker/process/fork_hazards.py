@@ -9,14 +9,12 @@ import os
 import socket
 import stat
 import sys
-import tempfile
 import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from greenworker.base.resources import child_pids
 from greenworker.green.base import Backend
 from greenworker.green.forking import other_green_threads
 from greenworker.green.unpatching import GREEN_MODULES
@@ -39,16 +37,15 @@ class ForkHazards:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._files = {(status.st_dev, status.st_ino) for _, status in _open_files()}
-        self._children = set(child_pids(os.getpid()))
 
-    def find(self) -> list[str]:
-        """Describe each hazard."""
+    def find(self) -> tuple[list[str], list[str]]:
+        """Describe what would break in our forks, and what they would share or lack just as prefork's children do."""
         gc.collect()  # which closes what the project has dropped
-        found = [*self._threads(), *self._descriptors(), *_objects()]
-        found += [f"the subprocess {pid}" for pid in child_pids(os.getpid()) if pid not in self._children]
+        breaking = [*_native_threads(), *_asyncio_loops()]
         if "ddtrace" in sys.modules:  # 4.16 can hang for ever in the first span of a template's fork
-            found.append("ddtrace, which can deadlock after repeated forks")
-        return list(dict.fromkeys(found))
+            breaking.append("ddtrace, which can deadlock after repeated forks")
+        shared = [*self._threads(), *self._descriptors()]
+        return list(dict.fromkeys(breaking)), list(dict.fromkeys(shared))
 
     def _threads(self) -> Iterator[str]:
         green = other_green_threads(self._backend)
@@ -58,11 +55,6 @@ class ForkHazards:
             stack = _stack(frame)
             if not any(_module(each).startswith(RESTARTING_MODULES) for each in stack):
                 yield _describe_thread(stack)
-        for path in Path("/proc/self/task").glob("*/comm"):
-            with suppress(OSError):  # the thread has ended
-                name = path.read_text(errors="replace").strip()
-                if name.startswith(LOST_NATIVE_THREADS):
-                    yield f"the native thread {name}"
 
     def _descriptors(self) -> Iterator[str]:
         for descriptor, status in _open_files():
@@ -77,13 +69,19 @@ class ForkHazards:
                     yield f"the open file {path}"
 
 
-def _objects() -> Iterator[str]:
+def _native_threads() -> Iterator[str]:
+    for path in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):  # the thread has ended
+            name = path.read_text(errors="replace").strip()
+            if name.startswith(LOST_NATIVE_THREADS):
+                yield f"the native thread {name}"
+
+
+def _asyncio_loops() -> Iterator[str]:
+    """A worker keeps the default loop running, so each process would take the wakeups of the others."""
     loop_class = getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())
     for each in gc.get_objects():
-        kind = type(each)  # isinstance would evaluate lazy proxies
-        if kind is tempfile.TemporaryDirectory and os.path.lexists(each.name):
-            yield f"the temporary directory {each.name}"  # which the first process to exit would remove
-        elif issubclass(kind, loop_class) and not each.is_closed():
+        if issubclass(type(each), loop_class) and not each.is_closed():  # isinstance would evaluate lazy proxies
             yield "an asyncio loop"
 
 

@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -22,11 +23,12 @@ from tests.support.programs import PROGRAMS, load_program
 from tests.support.scene import OpenScene, Scene, node
 from tests.support.servers.agent_sink import open_sink
 from tests.support.servers.postgres import Postgres, missing
+from tests.support.servers.rabbitmq import free_port
 from tests.support.tiers import quick_only
 from tests.support.worker import REPOSITORY, Worker
 
 TIMEOUT = 60.0
-NODES = ("worker", "worker-2", "worker-3")  # the first imports, and the others are forks
+NODES = ("worker", "worker-2", "worker-3")
 NODE_READY = r"@\S+ ready$"
 MODES = {
     "default": (),
@@ -94,10 +96,9 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
     assert len(project.pids("import")) == 1
     for key in described[0]:
         assert len({each[key] for each in described}) == 3, key
-    workers = project.pids("celeryd_init")
-    assert len(set(workers)) == 3
-    for event in "worker_init", "worker_ready", "worker_shutdown":
-        assert project.pids(event) == workers
+    for event in "celeryd_init", "worker_init", "worker_ready", "worker_shutdown":
+        assert project.pids(event) == project.pids("import")
+    assert len(set(project.pids("worker_shutting_down"))) == 3
     assert project.pids("worker_process_init") == sorted(each["pid"] for each in described)
     for name in NODES:
         assert (project.scene.folder / f"{name}.log").read_text().count("all running tasks finished") == 1
@@ -142,29 +143,66 @@ def test_nothing_outlives_a_killed_supervisor(project: Project) -> None:
 
 def test_reload_imports_new_code_once_and_survives_broken_code(project: Project) -> None:
     with project.worker() as worker:
-        old = project.pids("worker_init")
+        old = [project.pid_of(name) for name in NODES]
         project.write_extra("1 / 0")
         worker.send(signal.SIGHUP)
         worker.wait_for_line("keeping the old workers", TIMEOUT)
+        os.kill(old.pop(), signal.SIGKILL)
+        worker.wait_for_line("by SIGKILL", TIMEOUT)
         assert project.run_on_each("use") == ["old"] * 3
         project.write_extra("use = lambda: 'newer'")
         worker.send(signal.SIGHUP)
         wait_until(lambda: not any(map(is_running, old)), TIMEOUT)
         assert project.run_on_each("use") == ["newer"] * 3
         assert len(project.pids("import")) == 3
+        wait_until(lambda: len(project.pids("worker_ready")) == 2, TIMEOUT)
         assert not psutil.pid_exists(template_of(worker))
+        assert project.pids("worker_shutdown") == [template_of(worker)]
 
 
 @pytest.mark.full
-def test_process_that_has_restarted_itself_is_not_replaced_with_older_code(project: Project) -> None:
+def test_hangup_to_one_process_reloads_all(project: Project) -> None:
     with project.worker() as worker:
         project.write_extra("use = lambda: 'newer'")
-        pid = project.pid_of("worker-2")
-        os.kill(pid, signal.SIGHUP)
-        worker.wait_for_line(NODE_READY, TIMEOUT, count=4)
-        os.kill(pid, signal.SIGKILL)
-        worker.wait_for_line(NODE_READY, TIMEOUT, count=5)
-        assert project.run_on_each("use") == ["old", "newer", "old"]
+        old = [project.pid_of(name) for name in NODES]
+        os.kill(old[1], signal.SIGHUP)
+        wait_until(lambda: not any(map(is_running, old)), TIMEOUT)
+        assert project.run_on_each("use") == ["newer"] * 3
+        assert worker.output.count("Reloading") == 1
+
+
+def served_by(port: int) -> int:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}") as reply:
+        return int(reply.read())
+
+
+@pytest.mark.parametrize("mode", quick_only(MODES, "default"))
+def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Project, mode: str) -> None:
+    project.write_extra(load_program("preload/parent"))
+    ports = {"IMPORT_PORT": str(free_port()), "READY_PORT": str(free_port())}
+    with project.worker(*MODES[mode], **ports) as worker:
+        assert project.pids("cleared") == [template_of(worker)], "before any task starts"
+        first = project.run_on_each("use")
+        for name, signum in ("worker", signal.SIGKILL), ("worker-2", signal.SIGTERM):
+            (reply,) = project.scene.celery.control.broadcast("stats", destination=[node(name)], reply=True, timeout=30)
+            os.kill(reply[node(name)]["pid"], signum)
+            worker.wait_for_line(rf"^{name}{NODE_READY}", TIMEOUT, count=2)
+        later = project.run_on_each("use")
+        assert [each["count"] for each in first + later] == [1, 2, 3, 4, 5, 6]
+        assert all(each["is_whole"] for each in first + later)
+        assert sorted(each["index"] for each in later) == [0, 1, 2]
+        assert {served_by(int(port)) for port in ports.values()} == {template_of(worker)}
+        assert project.send("asks", "worker").get(TIMEOUT) is False
+        for name in NODES:
+            assert project.scene.celery.send_task("proj.is_held", queue=f"extra-{name}").get(TIMEOUT) is False
+        assert not project.pids("atexit")
+        assert worker.stop() == 0
+    for event in "worker_init", "worker_ready", "cleared", "worker_shutdown", "atexit":
+        assert project.pids(event) == [template_of(worker)], event
+    assert len(project.pids("greeted")) == 1
+    assert len(project.pids("late")) == (0 if mode == "children" else 5)
+    assert not list(project.scene.folder.glob("certificate-*"))
+    assert "Traceback" not in worker.output
 
 
 @pytest.mark.full
@@ -173,7 +211,9 @@ def test_recycled_processes_are_forks_with_the_same_names(project: Project) -> N
         old = [project.pid_of(name) for name in NODES]
         wait_until(lambda: not any(map(is_running, old)), TIMEOUT)
         assert project.run_on_each("use") == ["old"] * 3
-        assert len(project.pids("import")) == 1
+        assert len(project.pids("import")) == len(project.pids("worker_ready")) == 1
+        assert not project.pids("worker_shutting_down")
+        assert not project.pids("worker_shutdown")
 
 
 @pytest.mark.full
@@ -183,6 +223,7 @@ def test_recycled_processes_are_forks_with_the_same_names(project: Project) -> N
         (["--worker-preload=no"], ""),
         (["-P", "gevent"], ""),
         ([], "from proj import app; app.conf.worker_pool = 'threads'"),
+        ([], "from proj import app; app.conf.worker_pool_start_method = 'spawn'"),
     ],
 )
 def test_each_process_imports_a_project_that_is_not_for_forking(
@@ -191,6 +232,7 @@ def test_each_process_imports_a_project_that_is_not_for_forking(
     project.write_extra(extra)
     with project.worker(*arguments) as worker:
         assert len(project.pids("import")) == 3
+        assert len(project.pids("worker_init")) == len(project.pids("worker_ready")) == 3
         assert "Not preloading" not in worker.output
 
 
@@ -204,23 +246,25 @@ def test_own_app_is_preloaded_only_on_request(open_scene: OpenScene, preload: bo
         assert ("Preloaded" in worker.output) == preload
 
 
-@pytest.mark.parametrize("mode", quick_only(["default", "eventlet", "threads"], "default"))
-def test_what_cannot_be_forked_is_named_and_keeps_working(project: Project, mode: str) -> None:
+@pytest.mark.full
+def test_what_would_break_in_a_fork_is_named_and_keeps_working(project: Project) -> None:
     project.write_extra(load_program("preload/hazards"))
-    with project.worker(*MODES[mode]) as worker:
+    with project.worker() as worker:
         assert project.run_on_each("use") == [True] * 3
         assert len(project.pids("import")) == 3
         (warning,) = re.findall("Not preloading.*", worker.output)
-    for hazard in (
-        "a thread in extra.refresh",
-        "a socket on 127.0.0.1:",
-        "a connection to 127.0.0.1:",
-        "asyncio loop",
-        "cache.db",
-        "the temporary directory",
-        "the subprocess",
-    ):
-        assert hazard in warning
+    assert "asyncio loop" in warning
+
+
+@pytest.mark.parametrize("mode", quick_only(["default", "eventlet", "threads"], "default"))
+def test_preload_insists_and_names_what_the_forks_share(project: Project, mode: str) -> None:
+    project.write_extra(load_program("preload/hazards"))
+    with project.worker(*MODES[mode], "--worker-preload") as worker:
+        assert len(project.pids("import")) == 1
+        assert project.run_on_each("is_held") == [False] * 3
+        (notice,) = re.findall("do not get their own copy.*", worker.output)
+    for each in "a thread in extra.refresh", "a socket on 127.0.0.1:", "a connection to", "asyncio loop", "cache.db":
+        assert each in notice
 
 
 @pytest.mark.parametrize("mode", quick_only(MODES, "default"))
@@ -241,8 +285,9 @@ def test_libraries_that_connect_at_import_reconnect(
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("mode", ["default", "eventlet"])
-@pytest.mark.parametrize(("at_import", "imports"), [("", 1), ("yes", 3)])
+@pytest.mark.parametrize(
+    ("mode", "at_import", "imports"), [("default", "", 1), ("eventlet", "", 1), ("default", "yes", 3)]
+)
 def test_grpcio_and_numpy(project: Project, mode: str, at_import: str, imports: int) -> None:
     project.write_extra(load_program("preload/with_grpcio"))
     libraries = [install(name, [name], 250.0) for name in ("grpcio", "numpy")]

@@ -26,7 +26,8 @@ asyncio.run(asyncio.to_thread(time.sleep, 0.001))
 
 import extra
 
-for name in "celeryd_init", "worker_init", "worker_process_init", "worker_ready", "worker_shutdown":
+STARTING = "celeryd_init", "worker_init", "worker_process_init", "worker_ready"
+for name in (*STARTING, "worker_shutting_down", "worker_shutdown"):
     getattr(signals, name).connect(lambda signal, **_: note(signal.name), weak=False)
 
 

@@ -35,6 +35,7 @@ _TEXTS = {
     "class": "backlog, shop.agents:Own",
     "middleware": "shop.audit:Audit, shop.audit:Timing",
     "steps": "shop.steps:Audit, shop.steps:Other.Inner",
+    "only": "alpha, beta",
     "queues": "alpha, beta",
     "exclude_queues": "alpha, beta",
     "keys": "0123456789abcdefghijklmnopqrstuv, ABCDEFGHIJKLMNOPQRSTUVWXYZ+/=_-.",

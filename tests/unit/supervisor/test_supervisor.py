@@ -107,7 +107,7 @@ def test_restart_delay_is_capped_after_long_crash_loop(workers, heard, caplog) -
     ready: list[str] = []
     supervisor = supervisor_of(workers, ready, processes=1)
     turn_until(supervisor, heard, lambda: ready)
-    supervisor._records[0].failures = 2_879
+    supervisor.groups[0]._records[0].failures = 2_879
     workers.started[0].kill()
     turn_until(supervisor, heard, lambda: "Restarting in 30s (2880 consecutive crashes)" in caplog.text)
 

@@ -1,0 +1,193 @@
+"""One service runs several workers, from sections [worker NAME] and one import of the project."""
+
+import json
+import os
+import signal
+import socket
+import urllib.error
+import urllib.request
+from contextlib import contextmanager
+
+import psutil
+import pytest
+
+from tests.integration.supervisor.test_preload import TIMEOUT, is_running
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import node
+from tests.support.servers.rabbitmq import free_port
+from tests.support.worker import Worker
+
+SOURCE = load_program("named_workers/project")
+SECTIONS = """
+[worker default]
+queues = celery, notify
+concurrency = 4
+
+[worker ledger]
+concurrency = 1
+
+[worker export]
+concurrency = 2
+max_tasks_per_child = 1
+soft_time_limit = 1s
+nice = 5
+"""
+
+
+class Service:
+    def __init__(self, scene):
+        self.scene = scene
+        self.write(SECTIONS)
+
+    def write(self, sections, source=SOURCE):
+        (self.scene.folder / "proj.py").write_text(source)
+        (self.scene.folder / "service.ini").write_text(sections)
+
+    def worker(self, *arguments, **environ):
+        environ |= {"BROKER": self.scene.url, "BACKEND": self.scene.results_url, "PYTHONDONTWRITEBYTECODE": "1"}
+        arguments = ["-C", "service.ini", *arguments]
+        return Worker(self.scene.folder, app="proj", named=False, arguments=arguments, environ=environ)
+
+    @contextmanager
+    def running(self, *arguments, **environ):
+        with self.worker(*arguments, **environ) as worker:
+            worker.wait_for_line("worker processes are ready", TIMEOUT)
+            yield worker
+
+    def send(self, task, queue, *args):
+        return self.scene.celery.send_task(f"proj.{task}", args, queue=queue)
+
+    def describe(self, queue):
+        return self.send("describe", queue).get(TIMEOUT)
+
+    def events(self, *prefixes):
+        lines = map(str.split, (self.scene.folder / "events").read_text().splitlines())
+        return [event for _, event in lines if event.startswith(prefixes)]
+
+    def pid_of(self, name):
+        (reply,) = self.scene.celery.control.broadcast("stats", destination=[node(name)], reply=True, timeout=TIMEOUT)
+        return reply[node(name)]["pid"]
+
+
+@pytest.fixture
+def service(open_scene):
+    return Service(open_scene("redis", results="redis"))
+
+
+def get(port, path):
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            f"http://127.0.0.1:{port}{path}"
+        ) as reply:
+            return reply.status, reply.read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
+
+
+def test_each_worker_has_its_own_queues_flags_and_signals_from_one_import(service):
+    service.write(f"[beat]\nenabled = yes\n{SECTIONS}")
+    port = free_port()
+    with service.running("--http-listen", f"127.0.0.1:{port}", BEAT="yes") as worker:
+        nodes = [service.describe(queue)["node"] for queue in ("celery", "notify", "ledger", "export")]
+        assert nodes == ["default", "default", "ledger", "export"]
+        assert service.describe("export")["pid"] != service.describe("export")["pid"]
+        assert [service.describe(queue)["nice"] for queue in ("celery", "export")] == [os.nice(0), max(5, os.nice(0))]
+        sleeps = [service.send("sleep", queue, 1.5) for queue in ("celery", "export")]
+        assert [each.get(TIMEOUT) for each in sleeps] == ["slept", "limited"]
+        wait_until(lambda: service.events("tick"), TIMEOUT)
+        assert len(service.scene.celery.control.ping([f"celery@{socket.gethostname()}"], timeout=TIMEOUT)) >= 1
+        assert 'greenworker_worker_slots{worker="ledger"} 1.0' in get(port, "/metrics")[1]
+        assert get(port, "/readyz")[0] == get(port, "/readyz?worker=ledger")[0] == 200
+        assert get(port, "/readyz?worker=other")[0] == 503
+        family = psutil.Process(worker.pid).children(recursive=True)
+        assert worker.stop() == 0
+    assert not any(is_running(each.pid) for each in family)
+    assert service.events("import", "beat") == ["import", "beat"]
+    for event in "init", "ready":
+        assert sorted(service.events(event)) == [f"{event}:{name}" for name in ("default", "export", "ledger")]
+    lines = [json.loads(line) for line in worker.output.splitlines() if "proj.describe" in line]
+    assert {line["worker"] for line in lines} == {"default", "ledger", "export"}
+
+
+def test_reload_keeps_the_order_of_a_worker_with_one_slot(service):
+    with service.running() as worker:
+        results = [service.send("post", "ledger", number, "release" if number == 0 else None) for number in range(8)]
+        wait_until(lambda: service.events("begin"), TIMEOUT)
+        service.write(SECTIONS, SOURCE.replace('"old"', '"new"'))
+        worker.send(signal.SIGHUP)
+        worker.wait_for_line("has replaced", TIMEOUT, count=3)
+        assert service.describe("celery")["version"] == "new"
+        (service.scene.folder / "release").touch()
+        results[-1].get(TIMEOUT)
+        assert service.describe("ledger")["version"] == "new"
+    assert service.events("begin", "end") == [f"{event}:{number}" for number in range(8) for event in ("begin", "end")]
+    assert service.events("import") == ["import"] * 2
+
+
+@pytest.mark.full
+def test_a_crash_or_a_remote_shutdown_concerns_one_worker(service):
+    with service.running() as worker:
+        before = {name: service.pid_of(name) for name in ("default", "ledger", "export")}
+        os.kill(before["ledger"], signal.SIGKILL)
+        worker.wait_for_line(r"\(ledger\) exited \(by SIGKILL\)", TIMEOUT)
+        assert service.describe("ledger")["node"] == "ledger"
+        service.scene.celery.control.shutdown(destination=[node("export")])
+        worker.wait_for_line("Worker export was shut down by remote control", TIMEOUT)
+        assert service.pid_of("default") == before["default"]
+        assert service.events("import") == ["import"]
+        worker.send(signal.SIGHUP)
+        assert service.describe("export")["node"] == "export"
+        wait_until(lambda: service.events("ready").count("ready:default") == 2, TIMEOUT, "it has taken over")
+        wait_until(lambda: service.events("ready").count("ready:ledger") == 3, TIMEOUT, "it has taken over")
+        wait_until(lambda: len(service.scene.celery.control.ping(limit=3)) == 3, TIMEOUT)
+        service.scene.celery.control.shutdown()
+        assert worker.wait(TIMEOUT) == 0
+
+
+@pytest.mark.full
+def test_reload_adds_and_removes_workers_unless_the_new_code_is_broken(service):
+    changed = SECTIONS.replace("[worker export]", "[worker mail]")
+    with service.running() as worker:
+        export = service.pid_of("export")
+        service.write(changed, "1 / 0")
+        worker.send(signal.SIGHUP)
+        worker.wait_for_line("keeping the old workers", TIMEOUT)
+        os.kill(service.pid_of("ledger"), signal.SIGKILL)
+        worker.wait_for_line("by SIGKILL", TIMEOUT)
+        assert [service.describe(queue)["version"] for queue in ("ledger", "export")] == ["old", "old"]
+        service.write(changed)
+        worker.send(signal.SIGHUP)
+        assert service.describe("mail")["node"] == "mail"
+        wait_until(lambda: not is_running(export), TIMEOUT)
+
+
+@pytest.mark.full
+def test_a_worker_may_have_several_processes_or_another_pool(service):
+    service.write("[worker default]\n[worker wide]\nprocesses = 2\n[worker native]\npool = threads\n")
+    with service.running() as worker:
+        assert not service.describe("native")["patched"]
+        os.kill(service.pid_of("wide-2"), signal.SIGKILL)
+        worker.wait_for_line(r"^wide-2@\S+ ready", TIMEOUT, count=2)
+        assert service.describe("wide")["node"] in {"wide", "wide-2"}
+        assert worker.stop() == 0
+    assert service.events("import") == ["import"] * 2
+    for event in "init", "ready":
+        assert sorted(service.events(event)) == [f"{event}:{name}" for name in ("default", "native", "wide")]
+
+
+@pytest.mark.full
+def test_only_runs_one_worker_with_the_flags_and_without_the_first_ones_beat(service):
+    service.write(f"[beat]\nenabled = yes\n{SECTIONS}")
+    with service.running("--only", "export", "-Q", "other", BEAT="yes"):
+        assert service.describe("other")["node"] == "export"
+    assert service.events("init", "beat") == ["init:export"]
+
+
+@pytest.mark.full
+def test_a_worker_that_cannot_start_fails_the_start_and_is_named(service):
+    service.write("[worker default]\n[worker broken]\n")
+    worker = service.worker()
+    worker.launch()
+    assert worker.wait(TIMEOUT) == 70
+    assert "(broken) failed to start" in worker.output
