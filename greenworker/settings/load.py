@@ -93,7 +93,7 @@ def _values_of_worker(
         own = effective.get((header, key))
         if own is not None and own.text and not is_flag:
             values[section, key] = replace(own, row=row, section=section)
-        elif inherited is None and key in named_workers.NAMED_AFTER_SECTION:
+        elif not is_flag and key in named_workers.NAMED_AFTER_SECTION:
             text = named_workers.NAMED_AFTER_SECTION[key].format(name)
             values[section, key] = RawValue(row, section, text, (SettingsLayer.FILES, 0), f"[{header}]")
     # The same file may serve containers that run one worker each, so it is always the first that runs beat.
@@ -112,8 +112,9 @@ def _with_workers(settings: Settings, by_worker: Mapping[str, Settings], environ
     for name in settings.worker.only or by_worker:
         own = with_urls(_with_implied_concurrency(by_worker[name]), environ)
         selected[name] = replace(own, worker=replace(own.worker, processes=own.worker.processes or 1))
-    if settings.origin("worker", "queues").is_default:
-        queues = tuple(dict.fromkeys(queue for each in selected.values() for queue in each.worker.consumed_queues))
+    queues = tuple(dict.fromkeys(queue for each in selected.values() for queue in each.worker.consumed_queues))
+    selected = {name: replace(each, service_queues=queues) for name, each in selected.items()}
+    if settings.origin("worker", "queues").kind != "override":
         origins = {**settings.origins, ("worker", "queues"): Origin("file", "the sections [worker NAME]")}
         settings = replace(settings, worker=replace(settings.worker, queues=queues), origins=MappingProxyType(origins))
     return replace(settings, by_worker=MappingProxyType(selected))

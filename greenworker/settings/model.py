@@ -505,6 +505,8 @@ class Settings:
     # Not a setting: the complete settings of each named worker that is to run, in which ``worker_name`` is its NAME.
     by_worker: Mapping[str, Settings] = field(default_factory=_empty_mapping, repr=False, compare=False, kw_only=True)
     worker_name: str = field(default="", repr=False, compare=False, kw_only=True)
+    # Not a setting: the queues of all those workers, which the service's metrics cover.
+    service_queues: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     origins: Mapping[tuple[str, str], Origin] = field(default_factory=_empty_mapping, repr=False, compare=False)
     # Not a setting: creates kombu connections with a Celery project's options (ConnectionOptions.make_kombu).
     make_kombu: Callable[..., Any] | None = field(default=None, repr=False, compare=False)

@@ -23,7 +23,7 @@ KEYS = {
     **dict.fromkeys(("max_tasks_per_child", "max_memory_per_child", "max_tasks", "max_memory", "max_age"), "worker"),
     **dict.fromkeys(("isolation", "soft_time_limit", "time_limit"), "task"),
 }
-NAMED_AFTER_SECTION = {"queues": "{}", "name": "{}@%h"}  # the defaults that come from NAME
+NAMED_AFTER_SECTION = {"queues": "{}", "name": "{}@%h"}  # these are never inherited
 
 DESCRIPTION = """One of several workers that a single service runs, each with its own queues and slots.
 

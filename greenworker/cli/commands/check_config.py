@@ -77,13 +77,24 @@ def _count(problems: int) -> str:
     return "1 error" if problems == 1 else f"{problems} errors"
 
 
+def _pool_line(settings: Settings) -> str:
+    return f"  pool     {settings.worker.pool}, {settings.worker.concurrency} slots"
+
+
+def _worker_line(settings: Settings) -> str:
+    worker = settings.worker
+    is_default = settings.origin("worker", "concurrency").is_default
+    slots = "the default concurrency" if is_default else f"{worker.concurrency} slots"
+    return f"  worker   {settings.worker_name}: {worker.pool}, {slots}, for {', '.join(worker.consumed_queues)}"
+
+
 def _summary(settings: Settings) -> str:
     given = sum(origin.is_set_by_operator for origin in settings.origins.values())
     return "\n".join(
         (
             f"OK: {given} {'setting' if given == 1 else 'settings'} given, the rest are defaults",
             f"  app      {find_app_name(settings) or 'none'}",
-            f"  pool     {settings.worker.pool}, {settings.worker.concurrency} slots",
+            *(map(_worker_line, settings.by_worker.values()) if settings.by_worker else [_pool_line(settings)]),
             f"  broker   {mask(settings.broker.url)}",
             f"  results  {mask(settings.results.url) or 'none'}",
             f"  queues   {', '.join(settings.worker.consumed_queues)}",

@@ -55,7 +55,8 @@ class Surveyor(Backlog):
         """Return the nodes, their errors and vitals, the queues as they see them, and the schedule."""
         with self._one_at_a_time():
             asks = self._app.settings.cluster.control
-            found = self._survey(self.consumer.queues.names, {}, nodes=asks)
+            queues = dict.fromkeys((*self.consumer.queues.names, *self._app.settings.service_queues))
+            found = self._survey(list(queues), {}, nodes=asks)
             self._last_nodes = time.monotonic(), found.nodes
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
@@ -149,9 +150,9 @@ class Surveyor(Backlog):
             return {"count": purge.run().total(), "notes": [*purge.notes, *filter(None, [purge.order_notice])]}
 
     def _queues(self) -> list[str]:
-        """Return the queues of this worker, and those that the nodes named when they were last asked."""
+        """Return the queues of this service, and those that the nodes named when they were last asked."""
         theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))
-        return sorted({*self.consumer.queues.names, *theirs})
+        return sorted({*self.consumer.queues.names, *self._app.settings.service_queues, *theirs})
 
     def _backlog(self, found: Survey) -> dict[str, Any]:
         here = self._ages([queue.name for queue in found.queues])

@@ -98,6 +98,8 @@ def test_each_worker_has_its_own_queues_flags_and_signals_from_one_import(servic
         wait_until(lambda: service.events("tick"), TIMEOUT)
         assert len(service.scene.celery.control.ping([f"celery@{socket.gethostname()}"], timeout=TIMEOUT)) >= 1
         assert 'greenworker_worker_slots{worker="ledger"} 1.0' in get(port, "/metrics")[1]
+        for queue in "celery", "ledger", "export":
+            wait_until(lambda queue=queue: f'queue_messages{{queue="{queue}"}}' in get(port, "/metrics")[1], TIMEOUT)
         assert get(port, "/readyz")[0] == get(port, "/readyz?worker=ledger")[0] == 200
         assert get(port, "/readyz?worker=other")[0] == 503
         family = psutil.Process(worker.pid).children(recursive=True)
