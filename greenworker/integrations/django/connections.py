@@ -29,36 +29,27 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
-from greenworker.integrations.django.database_limits import (
-    database_limits,
-    grow_own_pool,
-    has_gevent_pool,
-    own_pool_size,
-)
+from greenworker.integrations.django.database_limits import database_limits, has_gevent_pool
 from greenworker.integrations.django.database_pool import (
     WAIT_TIMEOUT,
     DatabasePool,
-    Permit,
     Session,
     in_logging_handler,
     warn_from_thread,
 )
-from greenworker.integrations.django.database_servers import Headroom, is_behind_pooler, kept_connections
+from greenworker.integrations.django.database_servers import Headroom, kept_connections
+from greenworker.integrations.django.limited_connections import BY_SETTING, LimitedConnection, UnsharedConnection
 from greenworker.settings.baseline import Baseline
 from greenworker.settings.kinds import ALWAYS
-
-if TYPE_CHECKING:
-    DatabaseWrapper = Any
-else:
-    DatabaseWrapper = object
 
 logger = logging.getLogger("greenworker.middleware.django_connections")  # the released name
 
@@ -67,13 +58,8 @@ PING_AFTER = 1.0  # seconds of idleness after which a session is tested before i
 CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 MIN_STREAK = 10  # sessions in a row that the same code must touch to be reported
 
-POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")
 SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
 IDLE, ACTIVE, IN_TRANSACTION, IN_ERROR = 0, 1, 2, 3  # libpq's transaction statuses
-TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
-    "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
-    re.IGNORECASE,
-)
 
 # The modules whose cursors leave nothing behind in the session: the ORM, savepoints, quoting, type look-ups, the cache.
 ORM_MODULES = frozenset(
@@ -88,7 +74,12 @@ ORM_MODULES = frozenset(
 # The modules that set up all sessions alike while connecting
 SETUP_MODULES = ("django.db.backends.", "django.contrib.")
 # The packages that use the driver's objects without changing the session
-TRUSTED_PACKAGES = ("django.db.", "django.contrib.", "django_prometheus.", "celery.fixups.", "sentry_sdk.")
+TRUSTED_PACKAGES = (
+    *("django.db.", "django.contrib.", "django_prometheus.", "celery.fixups.", "sentry_sdk."),
+    LimitedConnection.__module__,
+)
+# What an ``ensure_connection`` may use of the driver's connection to find out whether it is alive
+STATUS_ATTRIBUTES = ("closed", "broken", "open", "status", "info", "get_transaction_status")
 # A backend that overrides one of these gets the driver's connection or cursor, on which its SQL cannot be seen.
 DRIVER_METHODS = (
     *("get_new_connection", "_configure_connection", "_configure_timezone", "_configure_role", "create_cursor"),
@@ -104,7 +95,6 @@ SESSION_LOCKS = ("advisory_lock", "get_lock", "lock tables", "foreign_key_checks
 BEGINS_TRANSACTION = re.compile(r"\s*(begin|start\s+transaction)\b")
 # The packages whose backends keep each task's tenant in its session
 STATEFUL_BACKENDS = ("django_tenants.", "tenant_schemas.", "django_pgschemas.")
-BY_SETTING = "share_database_connections = no"
 
 
 class TouchLog:
@@ -120,7 +110,7 @@ class TouchLog:
         previous, count = self._streaks.get(alias, (None, 0))
         count = count + 1 if toucher == previous else 1
         self._streaks[alias] = toucher, count
-        if count == MIN_STREAK and toucher and toucher != BY_SETTING and toucher not in self._logged:
+        if count == MIN_STREAK and toucher and toucher not in self._logged:
             self._logged.add(toucher)
             warn_from_thread(
                 "Connections to database %r are not shared, because of %s. Each task keeps its own until it ends, so "
@@ -170,7 +160,7 @@ def share_connections(
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
-    the limit applies, but every session counts as touched. It may also be ALWAYS. ``reuse_max`` is
+    only the limit applies, and no session is shared. It may also be ALWAYS. ``reuse_max`` is
     CELERY_DB_REUSE_MAX. The limit can grow to the ``baseline``, unless ``size`` ``is_explicit``.
     """
     db = sys.modules["django.db"]
@@ -196,7 +186,7 @@ def share_connections(
             "trusts_sql": share == ALWAYS,
             "always_touched_by": _always_touched_by(plain, share),
         }
-        return type(plain.__name__, (PooledConnection, plain), members)
+        return type(plain.__name__, (PooledConnection if share else UnsharedConnection, plain), members)
 
     load_backend = functools.cache(db.utils.load_backend)
 
@@ -248,9 +238,7 @@ def _send_once_per_session() -> None:
 
 
 def _always_touched_by(plain: type, share: bool | str) -> str | None:
-    """Describe what touches all sessions: the setting, or third-party code that handles the driver's objects."""
-    if not share:
-        return BY_SETTING
+    """Describe what touches all sessions: third-party code that handles the driver's objects."""
     if share == ALWAYS:
         return None
     methods = (vars(cls)[name] for cls in plain.__mro__ for name in DRIVER_METHODS if name in vars(cls))
@@ -272,13 +260,25 @@ class Lease:
     is_passed_on: bool = False  # to the next task, although it is touched
 
 
-class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
+class StatusView:
+    """The driver's connection as a third-party ``ensure_connection`` sees it. Using more than its status touches it."""
+
+    def __init__(self, owner: PooledConnection) -> None:
+        vars(self)["_owner"] = owner
+
+    def __getattr__(self, name: str) -> Any:
+        if name in STATUS_ATTRIBUTES:
+            return getattr(self._owner._lease.connection, name)
+        return getattr(self._owner.hand_over(sys._getframe(1)), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._owner.hand_over(sys._getframe(1)), name, value)
+
+
+class PooledConnection(LimitedConnection):
     """A mixin for a Django backend's DatabaseWrapper."""
 
-    shared_pool: DatabasePool
     touch_log: TouchLog
-    headroom: Headroom
-    celery_processes: int
     reuse_max: int
     trusts_sql: bool
     always_touched_by: str | None
@@ -286,10 +286,10 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._lease = Lease()
-        self._permit: Permit = self.shared_pool.permit
         self._open_cursors: WeakSet[Any] = WeakSet()
         self._user: object = None  # a token that lasts from the first query until ``close``
         self._is_initialized = False
+        self._is_ensuring = False  # ``ensure_connection`` is running
         self._installed_wrappers: tuple[Any, ...] = ()  # by receivers; known only with ``trusts_sql``
         super().__init__(*args, **kwargs)
 
@@ -297,17 +297,35 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def connection(self) -> Any:
         """The driver's connection. If the project's code asks for it, the session is touched."""
         caller = sys._getframe(1)
-        if not caller.f_globals.get("__name__", "").startswith(TRUSTED_PACKAGES):
-            if self._user is not None and not self._lease.is_busy:
-                self.ensure_connection()
-            is_trusted_setup = self.trusts_sql and self._lease.is_busy
-            if self._lease.connection is not None and not is_trusted_setup:
-                self._touch(f"the use of the driver's connection in {_describe(caller)}")
-        return self._lease.connection
+        lease = self._lease
+        if caller.f_globals.get("__name__", "").startswith(TRUSTED_PACKAGES):
+            return lease.connection
+        if self._is_ensuring and not lease.is_pinned:
+            return None if lease.connection is None else StatusView(self)
+        return self.hand_over(caller)
 
     @connection.setter
     def connection(self, value: Any) -> None:
-        self._lease.connection = value
+        lease = self._lease
+        if lease.is_busy or value is lease.connection:
+            lease.connection = value
+            return
+        if lease.touched_by:
+            self._lease = Lease()  # as in Django, it stays open: the project may have kept it
+        self.discard_session()
+        self._lease = Lease(value)
+        if value is not None:
+            self._lease.session = Session(value, self.alias, {}, None)
+            self._touch(f"the use of the driver's connection in {_describe(sys._getframe(1))}")
+
+    def hand_over(self, caller: FrameType) -> Any:
+        """Return the driver's connection for the project's code, or None if Django would have none."""
+        if self._user is not None and not (self._lease.is_busy or self._is_ensuring):
+            PooledConnection.ensure_connection(self)  # a patch of this object may be the caller
+        is_trusted_setup = self.trusts_sql and self._lease.is_busy
+        if self._lease.connection is not None and not is_trusted_setup:
+            self._touch(f"the use of the driver's connection in {_describe(caller)}")
+        return self._lease.connection
 
     @property
     def kept_by(self) -> str | None:
@@ -329,27 +347,21 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     # --- borrowing
 
-    def connect(self) -> None:
-        pool, settings = self.shared_pool, self.settings_dict
-        server = self.vendor, settings["HOST"], str(settings["PORT"])
-        deadline = time.monotonic() + pool.timeout
-        while True:
-            pool.acquire(self._permit)
-            self._permit.holders[self] = server
-            self._user = self._user or object()
-            try:
-                self.headroom.on_borrowed()
-                while (session := pool.take(server, self.alias)) is not None:
-                    if self._reuse(session):
-                        return
-                    session.close()
-                self._open(Lease(is_busy=True))
+    def ensure_connection(self) -> None:
+        """Packages such as django-dbconn-retry replace Django's with one that reads ``connection``."""
+        was_ensuring, self._is_ensuring = self._is_ensuring, True
+        try:
+            super().ensure_connection()
+        finally:
+            self._is_ensuring = was_ensuring
+
+    def _get_session(self, server: Hashable) -> None:
+        self._user = self._user or object()
+        while (session := self.shared_pool.take(server, self.alias)) is not None:
+            if self._reuse(session):
                 return
-            except BaseException as exc:
-                is_refused = self._lease.connection is None and TOO_MANY_CONNECTIONS.search(str(exc))
-                self.discard_session()
-                if not (is_refused and time.monotonic() < deadline and pool.back_off(self._permit, server)):
-                    raise
+            session.close()
+        self._open(Lease(is_busy=True))
 
     def _reuse(self, session: Session) -> bool:
         """Connect with an idle session. Return False if it is dead or does not suit this task."""
@@ -391,7 +403,11 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         elif not self.trusts_sql and any(option.endswith("_factory") for option in self.settings_dict["OPTIONS"]):
             self._touch("the cursor or connection factory in its OPTIONS")
         earlier_wrappers = tuple(self.execute_wrappers)
-        super().connect()
+        was_ensuring, self._is_ensuring = self._is_ensuring, False  # receivers get the driver's own object
+        try:
+            super()._get_session(self._permit.holders[self])
+        finally:
+            self._is_ensuring = was_ensuring
         if lease.session is not None:
             if self.trusts_sql:
                 self._carry_wrappers(lease.session, earlier_wrappers)
@@ -409,24 +425,9 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             # In front, because the end of an ``execute_wrapper`` block removes the last one.
             self.execute_wrappers[:0] = [each for each in session.execute_wrappers if each not in earlier]
 
-    def open_unshared(self, **options: Any) -> Any:
-        """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
-        settings = self.settings_dict
-        unpooled = {name: value for name, value in settings["OPTIONS"].items() if name not in POOL_OPTIONS}
-        plain = self.__class__({**settings, "OPTIONS": unpooled}, self.alias)
-        parameters = {**plain.get_connection_params(), **options}
-        if has_gevent_pool(settings):  # its backend cannot do without the pool
-            return plain.Database.connect(**parameters)
-        return plain.get_new_connection(parameters)
-
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         lease = self._lease
-        if getattr(self, "pool", None):
-            # Each permit needs one connection. A task's threads have permits too, and in prefork had its whole pool.
-            in_celery = (own_pool_size(self.settings_dict) or 0) * self.celery_processes
-            grow_own_pool(self, min(self.shared_pool.acquired_permits(), in_celery))
-            return super().get_new_connection(conn_params)
-        if not lease.is_busy:  # the project wants an extra one
+        if getattr(self, "pool", None) or not lease.is_busy:  # from the backend's pool, or an extra one for the project
             return super().get_new_connection(conn_params)
         if lease.session is None:
             address = _address(conn_params)  # first, because some backends remove what they use
@@ -446,17 +447,6 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         if session is None or session.last_user is None or not self._is_initialized:
             super().init_connection_state()
             self._is_initialized = True
-
-    def _wait_for_server(self) -> None:
-        """Send a new session's first query, unless it is known that no pooler can make it wait."""
-        pool = self.shared_pool
-        server = self._permit.holders[self]
-        lease = self._lease
-        if lease.session is None and server in pool.is_pooler:
-            return  # the backend's own pool has opened it, perhaps long ago
-        if pool.is_pooler.get(server, True) and hasattr(lease.connection, "info"):  # both psycopgs have it
-            with pool.connecting(server):
-                pool.is_pooler[server] = is_behind_pooler(lease.connection)
 
     def get_autocommit(self) -> bool:
         if self._lease.connection is None and self.settings_dict["AUTOCOMMIT"]:
@@ -481,6 +471,16 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     def chunked_cursor(self) -> Any:
         return self._track(super().chunked_cursor(), sys._getframe(1))
+
+    @contextmanager
+    def temporary_connection(self) -> Iterator[Any]:
+        caller = sys._getframe(2)  # past contextlib
+        if self._user is not None:
+            self.ensure_connection()  # or Django would close it afterwards, as if the task had had none
+        with super().temporary_connection() as cursor:
+            if not (self.trusts_sql or caller.f_globals.get("__name__", "").startswith(SETUP_MODULES)):
+                self._touch(f"raw SQL in {_describe(caller)}", by_sql=True)
+            yield cursor
 
     def _track(self, cursor: Any, caller: FrameType) -> Any:
         module = caller.f_globals.get("__name__", "")
@@ -633,7 +633,6 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         return is_idle and self.autocommit and not self.in_atomic_block and not self._open_cursors
 
     def discard_session(self) -> None:
-        """Close the session if there still is one, and release the permit. Any thread may call this."""
         lease = self._lease
         connection, lease.is_busy = lease.connection, True
         try:
@@ -648,10 +647,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         finally:
             self._lease = Lease(connection if self.in_atomic_block else None)
             self._open_cursors.clear()
-            server = self._permit.holders.pop(self, None)
-            if connection is not None:
-                self.shared_pool.note_closed(server)
-            self.shared_pool.release(self._permit)
+            self._release_permit(has_closed=connection is not None)
 
 
 def _describe(frame: FrameType) -> str:

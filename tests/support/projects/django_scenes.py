@@ -309,8 +309,14 @@ def a_touched_session_is_closed_and_not_reset() -> None:
         with connection.execute_wrapper(set_tenant):
             Order.objects.count()
 
+    def with_a_temporary_connection() -> None:
+        Order.objects.count()
+        with connection.temporary_connection() as cursor:
+            cursor.execute("SET app.tenant = 'a'")
+
     changes = (
         with_a_wrapper,
+        with_a_temporary_connection,
         lambda: run_sql("SET app.tenant = 'a'"),
         lambda: evaluate("Set_Config('app.tenant', 'a', false)"),
     )
@@ -431,6 +437,97 @@ def always_sets_up_each_session_once() -> None:
         assert [as_task(body) for _ in range(5)] == [["54321ms"] * 2] * 5
     assert len(sessions) == 1
     assert len(queries) == 10
+
+
+@contextmanager
+def before_ensure_connection(function: Callable[[Any], object]) -> Iterator[None]:
+    """Patch Django as django-dbconn-retry does."""
+    original = DatabaseWrapper.ensure_connection
+
+    def ensure_connection(self: Any) -> None:
+        function(self)
+        original(self)
+
+    with mock.patch.object(DatabaseWrapper, "ensure_connection", ensure_connection):
+        yield
+
+
+def forget_closed_connection(wrapper: Any) -> None:
+    if wrapper.connection is not None and wrapper.connection.closed:
+        wrapper.connection = None
+
+
+def an_ensure_connection_that_reads_the_status_keeps_no_connection() -> None:
+    share(REFUSED)
+    with before_ensure_connection(forget_closed_connection):
+        for body in (between_queries, after_a_transaction):
+            with others(body):
+                assert not is_refused(), body
+        with others(with_the_drivers_connection):
+            assert is_refused()
+
+
+def an_ensure_connection_that_runs_sql_touches_the_session() -> None:
+    def set_tenant(wrapper: Any) -> None:
+        if wrapper.in_atomic_block:
+            wrapper.connection.cursor().execute("SET app.tenant = 'a'")
+
+    def body() -> Any:
+        with transaction.atomic():
+            return evaluate("current_setting('app.tenant', true)")
+
+    share(TIMEOUT)
+    with before_ensure_connection(set_tenant):
+        assert as_task(body) == "a"
+    assert as_task(body) is None
+
+
+def a_connection_that_the_task_drops_frees_its_permit() -> None:
+    def drop(pause: Callable[[], None]) -> None:
+        run_sql("SELECT 1")
+        connection.connection = None
+        connection.close()
+        pause()
+
+    for mode in True, False:
+        share(REFUSED, mode)
+        with others(drop):
+            assert not is_refused(), mode
+
+
+def a_connection_that_the_task_sets_aside_stays_its_own() -> None:
+    def body() -> None:
+        run_sql("SET app.tenant = 'a'")
+        own, connection.connection = connection.connection, None
+        assert evaluate("current_setting('app.tenant', true)") is None
+        connection.connection = own
+        assert [evaluate("current_setting('app.tenant')") for _ in range(2)] == ["a", "a"]
+        connection.close()
+        assert own.closed
+
+    share(TIMEOUT)
+    as_task(body)
+
+
+def the_drivers_connection_outlasts_a_look_at_the_version() -> None:
+    share(TIMEOUT)
+    assert as_task(lambda: (Order.objects.count(), connection.pg_version, connection.connection))[-1] is not None
+
+
+def without_sharing_only_the_limit_remains() -> None:
+    def body() -> None:
+        with connection.cursor() as cursor:
+            assert "execute" not in vars(cursor)
+        assert vars(connections["default"])["connection"] is cursor.connection
+
+    share(REFUSED, False)
+    with before_ensure_connection(forget_closed_connection):
+        as_task(body)
+        with others(between_queries):
+            assert is_refused()
+    share(TIMEOUT, False)
+    for thread in [Thread(body) for _ in range(3 * PERMITS)]:  # they do not close their connections
+        thread.finish()
 
 
 def idle_sessions_are_counted_per_server() -> None:
@@ -582,7 +679,7 @@ class DatabaseHandler(logging.Handler):
         self.messages.append(record.getMessage())
 
 
-def a_logging_handler_that_writes_to_the_database() -> None:
+def a_logging_handler_that_writes_to_the_database(mode: bool = True) -> None:
     """Tasks in transactions wait for the handler's lock, whose owner queues for a permit behind more such tasks."""
     handler, tasks = DatabaseHandler(), 6 * PERMITS
 
@@ -597,13 +694,17 @@ def a_logging_handler_that_writes_to_the_database() -> None:
         logging.warning("again")
         logs_in_a_transaction()
 
-    share(TIMEOUT)
+    share(TIMEOUT, mode)
     with mock.patch.object(logging.root, "handlers", [handler]):
         with others(logs_in_a_transaction):
             threads = [Thread(body) for body in (logs_in_a_transaction, logs_first) for _ in range(tasks)]
         for thread in threads:
             thread.finish()
     assert handler.messages.count("in a transaction") == PERMITS + 2 * tasks
+
+
+def a_logging_handler_that_writes_to_the_database_without_sharing() -> None:
+    a_logging_handler_that_writes_to_the_database(False)
 
 
 @mock.patch.object(database_pool, "STALL_TIMEOUT", REFUSED / 3)
@@ -638,6 +739,10 @@ SCENES = [
     green_threads_that_end_without_closing,
     always_shares_after_raw_sql,
     a_health_check_between_queries_keeps_no_connection,
+    an_ensure_connection_that_reads_the_status_keeps_no_connection,
+    an_ensure_connection_that_runs_sql_touches_the_session,
+    the_drivers_connection_outlasts_a_look_at_the_version,
+    without_sharing_only_the_limit_remains,
 ]
 if not HAS_OWN_POOL:
     SCENES += [
@@ -647,6 +752,9 @@ if not HAS_OWN_POOL:
         idle_sessions_are_closed,
         a_forked_process_opens_its_own_session,
         a_logging_handler_that_writes_to_the_database,
+        a_logging_handler_that_writes_to_the_database_without_sharing,
+        a_connection_that_the_task_drops_frees_its_permit,
+        a_connection_that_the_task_sets_aside_stays_its_own,
         the_overflow_is_bounded,
         a_backend_that_gets_the_drivers_connection_shares_nothing,
         idle_sessions_are_counted_per_server,

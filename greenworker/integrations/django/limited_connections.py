@@ -1,0 +1,162 @@
+"""Makes Django's database connections wait for a permit of the worker's pool before they connect.
+
+That is all that ``share_database_connections = no`` leaves. ``connections`` adds the sharing of sessions.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import re
+import sys
+import time
+from collections.abc import Hashable
+from typing import TYPE_CHECKING, Any
+
+from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
+from greenworker.integrations.django.database_pool import DatabasePool, Permit, in_logging_handler
+from greenworker.integrations.django.database_servers import Headroom, is_behind_pooler
+
+if TYPE_CHECKING:
+    DatabaseWrapper = Any
+else:
+    DatabaseWrapper = object
+
+logger = logging.getLogger("greenworker.middleware.django_connections")  # the released name
+
+BY_SETTING = "share_database_connections = no"
+POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")
+TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
+    "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
+    re.IGNORECASE,
+)
+
+
+class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
+    """The base of the mixins for a Django backend's DatabaseWrapper."""
+
+    shared_pool: DatabasePool
+    headroom: Headroom
+    celery_processes: int
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._permit: Permit = self.shared_pool.permit
+        super().__init__(*args, **kwargs)
+
+    def connect(self) -> None:
+        pool, settings = self.shared_pool, self.settings_dict
+        server = self.vendor, settings["HOST"], str(settings["PORT"])
+        deadline = time.monotonic() + pool.timeout
+        while True:
+            pool.acquire(self._permit)
+            self._permit.holders[self] = server
+            try:
+                self.headroom.on_borrowed()
+                self._get_session(server)
+                return
+            except BaseException as exc:
+                is_refused = self.connection is None and TOO_MANY_CONNECTIONS.search(str(exc))
+                self.discard_session()
+                if not (is_refused and time.monotonic() < deadline and pool.back_off(self._permit, server)):
+                    raise
+
+    def _get_session(self, server: Hashable) -> None:
+        """Run Django's ``connect``. The permit has been acquired."""
+        super().connect()
+
+    def discard_session(self) -> None:
+        """Close the session if there still is one, and release the permit. Any thread may call this."""
+        raise NotImplementedError
+
+    def _release_permit(self, *, has_closed: bool) -> None:
+        server = self._permit.holders.pop(self, None)
+        if has_closed:
+            self.shared_pool.note_closed(server)
+        self.shared_pool.release(self._permit)
+
+    def open_unshared(self, **options: Any) -> Any:
+        """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
+        settings = self.settings_dict
+        unpooled = {name: value for name, value in settings["OPTIONS"].items() if name not in POOL_OPTIONS}
+        plain = self.__class__({**settings, "OPTIONS": unpooled}, self.alias)
+        parameters = {**plain.get_connection_params(), **options}
+        if has_gevent_pool(settings):  # its backend cannot do without the pool
+            return plain.Database.connect(**parameters)
+        return plain.get_new_connection(parameters)
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        if getattr(self, "pool", None):
+            # Each permit needs one connection. A task's threads have permits too, and in prefork had its whole pool.
+            in_celery = (own_pool_size(self.settings_dict) or 0) * self.celery_processes
+            grow_own_pool(self, min(self.shared_pool.acquired_permits(), in_celery))
+        return super().get_new_connection(conn_params)
+
+    def _wait_for_server(self) -> None:
+        """Send a new session's first query, unless it is known that no pooler can make it wait."""
+        pool = self.shared_pool
+        server = self._permit.holders[self]
+        if getattr(self, "pool", None) and server in pool.is_pooler:
+            return  # the backend's own pool has opened it, perhaps long ago
+        if pool.is_pooler.get(server, True) and hasattr(self.connection, "info"):  # both psycopgs have it
+            with pool.connecting(server):
+                pool.is_pooler[server] = is_behind_pooler(self.connection)
+
+
+class UnsharedConnection(LimitedConnection):
+    """Django's own connection, which holds the permit from ``connect`` until ``close``."""
+
+    connection: Any  # the driver's; Django sets it
+    kept_by = BY_SETTING
+    _is_connecting = False
+
+    def _get_session(self, server: Hashable) -> None:
+        self._is_connecting = True
+        try:
+            super()._get_session(server)
+        finally:
+            self._is_connecting = False
+
+    def init_connection_state(self) -> None:
+        if self.vendor == "postgresql" and self._is_connecting:
+            self._wait_for_server()
+        super().init_connection_state()
+
+    def close(self) -> None:
+        self._permit.first_used_at = 0.0
+        try:
+            super().close()
+        finally:
+            if self.connection is None or self.closed_in_transaction:
+                self._release_permit(has_closed=self in self._permit.holders)
+
+    def discard_session(self) -> None:
+        has_session = self.connection is not None
+        try:
+            if has_session:
+                self._close()
+        except sys.modules["django.db"].Error as exc:  # some drivers raise if it was already lost
+            logger.debug("Cannot close the connection to database %r: %r", self.alias, exc)
+        finally:
+            self.connection = None
+            self._release_permit(has_closed=has_session)
+
+    # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
+
+    def cursor(self) -> Any:
+        cursor = super().cursor()
+        if self._permit.for_logging:
+            cursor.close = functools.partial(self._close_cursor, cursor.close)
+        return cursor
+
+    def _close_cursor(self, close: Any) -> None:
+        close()
+        self._close_if_logging()
+
+    def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
+        super().set_autocommit(*args, **kwargs)
+        self._close_if_logging()
+
+    def _close_if_logging(self) -> None:
+        is_idle = self.autocommit and not (self.in_atomic_block or self._is_connecting)
+        if self._permit.for_logging and is_idle and in_logging_handler():
+            self.close()
