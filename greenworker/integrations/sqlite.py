@@ -46,7 +46,8 @@ class Connection(sqlite3.Connection):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._owner = TransactionOwner(self.threads.can_wait, sqlite3.OperationalError)
+        # A transaction that writes locks the whole file, and children would fail where tasks now wait.
+        self._owner = TransactionOwner(self.threads.can_wait, sqlite3.OperationalError, children_help=False)
         self.take_over_timeout()
 
     def take_over_timeout(self) -> None:

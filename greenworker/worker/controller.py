@@ -31,6 +31,7 @@ from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
+from greenworker.integrations.drivers.contention import Contention
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.middleware.start_context import StartContext
@@ -222,6 +223,7 @@ class WorkController:
             tasks = [getattr(task, "celery", task) for task in self.app.tasks.values()]
             self.execution.start_context.survey_modules([task.__module__ for task in tasks])
             self.isolation.server.start()
+            Contention.max_children = lambda: int(self.isolation.info()["max_children"])
             if self.isolation.in_worker:
                 worker_process_init.send(self.hostname)
         self.execution.prepare_project()

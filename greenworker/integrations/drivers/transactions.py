@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.green.task_runs import green_run
+from greenworker.integrations.drivers.contention import Contention
 
 TIMEOUT = 300.0  # seconds for which the first in line waits
 POLL_INTERVAL = 0.02  # seconds; nothing signals the end of a task that has left its transaction open
@@ -20,13 +22,16 @@ QUEUE_INTERVAL = 5.0  # seconds between checks whether another thread of the wai
 class TransactionOwner:
     """The task that a connection belongs to. Surround each call of the driver with ``enter`` and ``leave``."""
 
-    def __init__(self, can_wait: Callable[[], bool], error: type[Exception]) -> None:
+    def __init__(self, can_wait: Callable[[], bool], error: type[Exception], *, children_help: bool = True) -> None:
+        """Without ``children_help``, tasks would wait for each other even with a connection each."""
         self._can_wait = can_wait
         self._error = error
         self._is_global = current_run() is None  # it was opened outside any task
         self._owner: CurrentRun | None = None
         self._queue = threading.Lock()  # held by the first in line
         self._released: threading.Event | None = None
+        self._max_children = Contention.max_children if children_help else None
+        self._contention: Contention | None = None  # from the first wait on, so that other connections pay nothing
 
     def enter(self) -> None:
         """Wait until the connection belongs to the calling task. Raise the driver's OperationalError on timeout."""
@@ -36,6 +41,7 @@ class TransactionOwner:
         # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
         if not self._is_global and run.frame() is not None:
             return
+        began = time.monotonic()
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
             if run is self._owner:
                 return
@@ -45,6 +51,8 @@ class TransactionOwner:
             self._owner = run
         finally:
             self._queue.release()
+        if self._contention is not None and green_run() is not None:
+            self._contention.on_taken(run, time.monotonic() - began)
 
     def _wait(self, run: CurrentRun) -> None:
         deadline = time.monotonic() + TIMEOUT
@@ -54,6 +62,8 @@ class TransactionOwner:
                     f"expected the transaction of task {owner.subject} to end within {TIMEOUT:g} s, because this task "
                     "uses the same connection. Open a connection for each task, or give them isolation = process."
                 )
+            if self._contention is None:
+                self._contention = Contention(self._queue.locked, self._max_children)
             self._released = threading.Event()
             self._released.wait(POLL_INTERVAL)
 
@@ -61,6 +71,8 @@ class TransactionOwner:
         """Let the next task in, unless the call has left a transaction open."""
         if not in_transaction:
             self._owner = None
+            if self._contention is not None and self._can_wait():
+                self._contention.on_released()
             released, self._released = self._released, None
             if released is not None and self._can_wait():
                 released.set()

@@ -1,0 +1,107 @@
+"""A connection that makes tasks take turns is reported, and they move to children only if that runs more at once."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery
+
+from tests.conftest import skip_or_fail
+from tests.support.celery_compat.celery_client import celery_client
+from tests.support.programs import load_program
+from tests.support.servers.postgres import Postgres, missing
+from tests.support.worker import Worker
+
+MOVED = "takes turns with other tasks, because they share a database connection"
+LOGGED = "keeps other tasks waiting for a database connection"
+FILES = {"project.py": load_program("shared_connection/project")}
+
+Start = Callable[..., tuple[Worker, Celery]]
+
+
+@pytest.fixture(scope="module")
+def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
+    skip_or_fail(request, missing())
+    with Postgres(60) as server:
+        server.execute("SET ROLE shop; CREATE TABLE notes (number int)")
+        yield server
+
+
+@pytest.fixture
+def start(server: Postgres, redis_url: str, tmp_path: Path) -> Iterator[Start]:
+    def start(driver: str, *arguments: str, open_at: str = "worker_process_init") -> tuple[Worker, Celery]:
+        database = "notes.db" if driver == "sqlite3" else server.url()
+        environ = {"BROKER": redis_url, "DRIVER": driver, "DATABASE": database, "OPEN_AT": open_at}
+        worker = Worker(tmp_path, app="project", files=FILES, environ=environ, arguments=arguments)
+        return stack.enter_context(worker), stack.enter_context(celery_client(redis_url, redis_url))
+
+    with closing(sqlite3.connect(tmp_path / "notes.db")) as file:
+        file.execute("CREATE TABLE notes (number)")
+    with ExitStack() as stack:
+        yield start
+
+
+def pids(client: Celery, calls: list[tuple[Any, ...]]) -> list[int]:
+    """Run the calls, each a task's name and its arguments, and return the process of each."""
+    results = [client.send_task(name, args) for name, *args in calls]
+    return [result.get(timeout=60) for result in results]
+
+
+@pytest.mark.parametrize(
+    ("driver", "commits"),
+    [
+        ("psycopg2", True),
+        pytest.param("psycopg", True, marks=pytest.mark.full),
+        pytest.param("psycopg2", False, marks=pytest.mark.full),
+    ],
+)
+def test_tasks_that_wait_inside_their_transactions_move(start: Start, driver: str, commits: bool) -> None:
+    worker, client = start(driver, "-c", "2")
+    pids(client, [("work", 0.2, 0, commits)] * 10)
+    worker.wait_for_line(MOVED)
+    assert pids(client, [("work", 0)]) != [worker.pid]
+
+
+@pytest.mark.full
+def test_only_the_name_that_holds_the_connection_moves(start: Start) -> None:
+    worker, client = start("psycopg2", "-c", "8")
+    pids(client, [("work", 0.2), ("other", 0, 0.1)] * 15)
+    assert [pid == worker.pid for pid in pids(client, [("work", 0), ("other", 0)])] == [False, True]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "calls",
+    [[("work", 0)] * 1000, [("work", 2), *[("work", 0)] * 100]],
+    ids=["short transactions", "one slow transaction"],
+)
+def test_a_harmless_wait_is_not_reported(start: Start, calls: list[tuple[Any, ...]]) -> None:
+    worker, client = start("psycopg2", "-c", "8")
+    pids(client, calls)
+    assert MOVED not in worker.output
+    assert LOGGED not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("driver", "open_at", "outside", "arguments"),
+    [
+        pytest.param("psycopg2", "worker_process_init", 1, ["-c", "100", "--children", "4"], id="children are fewer"),
+        pytest.param("psycopg2", "worker_process_init", 0, ["-c", "8", "--isolation", "green"], id="no children"),
+        pytest.param("psycopg2", "import", 0, ["-c", "8"], id="children would inherit it"),
+        pytest.param("sqlite3", "worker_process_init", 0, ["-c", "8"], id="children would lock the file"),
+    ],
+)
+def test_the_wait_is_only_logged_if_children_would_not_help(
+    start: Start, driver: str, open_at: str, outside: float, arguments: list[str]
+) -> None:
+    worker, client = start(driver, *arguments, open_at=open_at)
+    assert set(pids(client, [("work", 0.05, outside)] * 100)) == {worker.pid}
+    worker.wait_for_line(LOGGED)
+    assert worker.output.count(LOGGED) == 1
+    assert MOVED not in worker.output
