@@ -35,6 +35,7 @@ class Outgoing:
     mandatory: bool = True  # whether it is an error if the message is routed to no queue
     exchange_type: str = ""
     fallback: Callable[[], Outgoing] | None = None
+    needs_sent_event: bool = True  # False if Celery's client has built it, which sends that event itself
 
     def later(self, seconds: float) -> Outgoing:
         """Return this message for publishing ``seconds`` from now.

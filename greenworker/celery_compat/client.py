@@ -164,6 +164,7 @@ def outgoing_task(
         app.declared_queue_spec(declare[0]) if declare else None,
         mandatory=kind != FANOUT,  # a broadcast may have no listeners
         exchange_type=kind,
+        needs_sent_event=False,
     )
 
 

@@ -112,6 +112,7 @@ class CeleryExecutor(TaskExecutor):
             return _escaped_outcome(request, exc)
         request.trace.reported = True
         if info is None:
+            request.trace.result_repr = text
             if not is_fast:
                 request.celery.on_success((False, text, runtime))
             if value is None:
@@ -132,10 +133,10 @@ class CeleryExecutor(TaskExecutor):
 def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
     """Return the outcome for an exception that escaped Celery's tracer.
 
-    That happens for SystemExit and the like, which would kill a prefork child, and when the result cannot be stored. If
-    it still cannot be stored, this raises and the message is requeued.
+    That happens for a BaseException, such as asyncio's CancelledError, and when the result cannot be stored. If it
+    still cannot be stored, this raises and the message is requeued.
     """
-    would_kill_child = isinstance(exc, MemoryError) or not isinstance(exc, Exception)
+    would_kill_child = isinstance(exc, SystemExit | KeyboardInterrupt | MemoryError)
     if would_kill_child:
         status = type(exc).__name__
         if isinstance(exc, SystemExit):

@@ -32,7 +32,7 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
-from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, CeleryRequest
+from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, CeleryRequest, has_own_call
 from greenworker.celery_compat.results.backends import NoBackend
 from greenworker.celery_compat.running_tasks import patch_stacks
 from greenworker.celery_compat.speedups import quick_repr
@@ -115,9 +115,7 @@ class FastTracer:
         always_ignores = task.ignore_result and VERSION < MESSAGE_OVERRIDES_IGNORE_RESULT
         self._stores = not always_ignores and not isinstance(task.backend, NoBackend)
         self._inherits_priority = bool(task.app.conf.task_inherit_parent_priority)
-        # Celery's tracer chooses the body in the same way. Any instrumentation has wrapped one of the two by now.
-        has_own_call = type(task).__call__ is not BaseTask.__call__
-        self._body = task if has_own_call else task.run
+        self._body = task if has_own_call(task) else task.run  # any instrumentation has wrapped one of them by now
 
     def __call__(self, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         """Run the task for a wrapper of the tracer, which calls this with the arguments of Celery's tracer."""
@@ -202,12 +200,12 @@ class FastTracer:
         if can_store_later:
             is_part = bool(request.message.chord)
             must_count_now = is_part and (writer.chords is None or self._is_sending_observed())
-            if not must_count_now:
-                request.trace.record = writer.record(request, value) if stores else None
-                must_store_now = stores and request.trace.record is None
-                if not must_store_now:
-                    request.trace.uncounted = is_part
-                    return
+            # Even if it is not stored, a record proves that the value of a part can be encoded.
+            record = None if must_count_now else writer.record(request, value)
+            if record is not None:
+                request.trace.record = record if stores else None
+                request.trace.uncounted = is_part
+                return
         self._task.backend.mark_as_done(request.id, value, request.celery_context, stores)
 
     def _is_sending_observed(self) -> bool:

@@ -156,6 +156,7 @@ class CeleryHandoff(Handoff):
     def report(self, request: Request, outcome: Outcome) -> tuple[Outcome, TraceReport | None]:
         request, text = cast(CeleryRequest, request), None
         if isinstance(outcome, Succeeded) and outcome.value is not None:
+            request.trace.result_repr = request.result_repr(outcome.value)
             outcome, text = Succeeded(None), bounded_repr(outcome.value)
         trace = request.trace
         queues: list[tuple[str, Any] | None] = []

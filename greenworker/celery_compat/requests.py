@@ -20,6 +20,7 @@ from weakref import ref
 from billiard.einfo import ExceptionInfo
 from celery.app.autoretry import add_autoretry_behaviour
 from celery.app.task import Context
+from celery.app.task import Task as BaseTask
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_revoked
 from celery.worker.strategy import hybrid_to_proto2
@@ -28,6 +29,7 @@ from greenworker.app.context import CURRENT
 from greenworker.app.retries import without_overridden
 from greenworker.app.task import Task
 from greenworker.celery_compat.client import CeleryClient
+from greenworker.celery_compat.speedups import quick_repr
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
 from greenworker.execution.request import RUNNING, Request, cache_run_options
@@ -82,6 +84,7 @@ class TraceState:
     * ``requeue``: None unless Celery's Request rejected the message, and then whether to requeue it.
     * ``record``: the result for the settler to store (``results/batched``).
     * ``uncounted``: it has succeeded, and the settler is to count it as a part of its chord.
+    * ``result_repr``: Celery's text for the return value, if it has been made.
     * ``successors``: the task's retry, replacement or next step, for the settler to publish (``publishing``).
     """
 
@@ -89,6 +92,7 @@ class TraceState:
     requeue: bool | None = None
     record: Record | None = None
     uncounted: bool = False
+    result_repr: str | None = None
     successors: tuple[Link, ...] = ()
 
 
@@ -130,6 +134,13 @@ class CeleryRequest(Request):
         """See ``soft_time_limit``."""
         return self.message.time_limit or (self.task.for_runs or cache_run_options(self.task)).time_limit or None
 
+    def result_repr(self, value: Any) -> str:
+        """See Request. This is Celery's text, which has the task's ``resultrepr_maxsize``."""
+        try:
+            return self.trace.result_repr or quick_repr(value, self.task.celery.resultrepr_maxsize)
+        except Exception:  # the value's __repr__ is broken, which the other text says
+            return super().result_repr(value)
+
     @property
     def celery(self) -> Any:
         """Celery's Request, or the task's subclass of it. Created on first use."""
@@ -151,7 +162,7 @@ class CeleryRequest(Request):
     def _make(self) -> Any:
         task = self.task.celery
         message, envelope = self.message, self.delivery.envelope
-        body = (list(message.args), message.kwargs, embed(message))
+        body = (message.args[:], message.kwargs, embed(message))
         return self.task.request_class(
             ReceivedMessage(message, self.delivery, envelope),
             on_ack=_on_ack,
@@ -178,6 +189,9 @@ class CeleryRequest(Request):
             self._celery_context = Context(
                 self.tracer_request(), args=message.args, kwargs=message.kwargs, called_directly=False
             )
+            if not has_own_call(self.task.celery):
+                # Celery's Task.__call__ would have set this. Without it, a task that calls itself keeps its request.
+                self._celery_context._protected = 1
         return self._celery_context
 
     @property
@@ -231,6 +245,11 @@ class CeleryRequest(Request):
             else:  # raised by a revoke, not by a time limit
                 fields = {"terminated": True, "signum": signal.SIGUSR1, "expired": False}
                 task_revoked.send(self.task.celery, request=self.task.celery.request, **fields)
+
+
+def has_own_call(task: Any) -> bool:
+    """Return whether a Celery task overrides ``__call__``. If not, the fast path calls ``run`` directly."""
+    return type(task).__call__ is not BaseTask.__call__
 
 
 def own_request(task_id: str | None) -> CeleryRequest | None:

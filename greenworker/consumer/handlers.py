@@ -72,7 +72,7 @@ class ReceivedMessage:
     def payload(self) -> tuple[Any, Any, Any]:
         """The decoded body in protocol 2 format."""
         message = self.task_message
-        return list(message.args), message.kwargs, embed(message)
+        return message.args[:], message.kwargs, embed(message)
 
     @property
     def body(self) -> Any:

@@ -16,6 +16,7 @@ from greenworker.app.hooks import ExceptionInfo
 from greenworker.app.options import RunOptions
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.errors import Retry
+from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent
 from greenworker.protocol.redelivery import RETURNED, mark_returned
 
@@ -252,6 +253,10 @@ class Request:
     def kwargs(self) -> Mapping[str, Any]:
         """The body's keyword arguments."""
         return self.message.kwargs
+
+    def result_repr(self, value: Any) -> str:
+        """Return the text that monitors show for the task's return value."""
+        return bounded_repr(value)
 
     @property
     def time_start(self) -> float | None:

@@ -160,7 +160,7 @@ class TaskEvents(Middleware):
             return
         task_id, send = request.message.id, self._events.send_encoded
         if isinstance(outcome, Succeeded):
-            send(texts.task_succeeded(task_id, outcome.value, request.runtime))
+            send(texts.task_succeeded(task_id, request.result_repr(outcome.value), request.runtime))
         elif isinstance(outcome, Retried):
             send(texts.task_retried(task_id, outcome.retry.exc, outcome.traceback))
         elif isinstance(outcome, Revoked):

@@ -97,11 +97,11 @@ def task_started(task_id: str) -> EncodedEvent:
     return f'{{"type":"task-started","timestamp":{time_ns()}e-9,"uuid":{_quoted(task_id)}'
 
 
-def task_succeeded(task_id: str, result: Any, runtime: float) -> EncodedEvent:
-    """Encode the event that a task returned ``result`` after ``runtime`` seconds."""
+def task_succeeded(task_id: str, result_repr: str, runtime: float) -> EncodedEvent:
+    """Encode the event that a task returned after ``runtime`` seconds."""
     return (
         f'{{"type":"task-succeeded","timestamp":{time_ns()}e-9,"uuid":{_quoted(task_id)},'
-        f'"result":{_quoted(bounded_repr(result))},"runtime":{int(runtime * 1e6)}e-6'
+        f'"result":{_quoted(result_repr)},"runtime":{int(runtime * 1e6)}e-6'
     )
 
 

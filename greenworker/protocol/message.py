@@ -416,7 +416,7 @@ def _read(  # noqa: PLR0915 - a helper would cost every message a call
         task_id = required_text(task_id, "id", _max_id_bytes(envelope))
     if not _is_plain(task):
         task = required_text(task, "task")
-    if type(args) is not list:
+    if type(args) is not list and type(args) is not tuple:  # pickle keeps a tuple
         args = sequence(args, "args") or []
     if kwargs or type(kwargs) is not dict:
         kwargs = keyword_arguments(kwargs)

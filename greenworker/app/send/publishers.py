@@ -188,7 +188,8 @@ class SentEventPublisher(_PublisherWrapper):
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         self._publisher.replace(replacements, timeout)
-        sent = [each.outgoing for each in replacements if each.outgoing.envelope != each.delivery.envelope]
+        changed = [each for each in replacements if each.outgoing.envelope != each.delivery.envelope]
+        sent = [each.outgoing for each in changed if not each.moves]
         try:
             self._publisher.publish(self._events(sent), RETRY_EVENT_TIMEOUT)
         except BrokerError as exc:
@@ -196,7 +197,7 @@ class SentEventPublisher(_PublisherWrapper):
 
     def _events(self, messages: Sequence[Outgoing]) -> list[Outgoing]:
         """Return one message with the events for the tasks in ``messages``, or none if there are no tasks."""
-        tasks = [message for message in messages if is_task_call(message.envelope.headers)]
+        tasks = [message for message in messages if message.needs_sent_event and is_task_call(message.envelope.headers)]
         events = [encode_event("task-sent", _event_fields(task)) for task in tasks]
         return [event_message(events, sender_name(), self._clock, self._exchange_type)] if events else []
 

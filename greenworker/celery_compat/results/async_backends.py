@@ -205,6 +205,8 @@ class SharedRedis(ListeningBackend):
         """Retry during an outage. Counting a part is idempotent, and the chord would never finish without it."""
         if self.chords is None or not (request.id and request.group):
             return self.outage.retry(partial(super().on_chord_part_return, request, state, result, *args, **kwargs))
+        if state == SUCCESS:
+            self.encode(result)  # as in Celery, its EncodeError fails the task
         part = TaskMessage(
             request.id,
             "",

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from celery import _state
 from celery import exceptions as celery_errors
+from celery.app.task import Context
 from celery.canvas import maybe_signature
 from celery.states import EXCEPTION_STATES
 from kombu import exceptions as kombu_errors
@@ -63,12 +66,29 @@ class CeleryChords(Chords):
         return str(self._backend.get_state(task_id))
 
     def _send(self, last: TaskMessage, results: list[Any]) -> None:
-        body = maybe_signature(last.chord, app=self._backend.app)
-        lineage = {"parent_id": last.id, "root_id": last.root_id or last.id}  # there may be no current task to ask
-        body.apply_async((results,), **{key: value for key, value in lineage.items() if not body.options.get(key)})
+        app = self._backend.app
+        with _as_current_task(app, last):
+            maybe_signature(last.chord, app=app).delay(results)
 
     def _fail(self, last: TaskMessage, error: Exception) -> None:
         try:
             raise celery_errors.ChordError(*error.args) from error.__cause__
         except celery_errors.ChordError as exc:  # Celery reads the traceback of the exception being handled
             self._backend.chord_error_from_stack(maybe_signature(last.chord, app=self._backend.app), exc)
+
+
+@contextmanager
+def _as_current_task(app: Any, part: TaskMessage) -> Iterator[None]:
+    """Let a part that has ended be the current task again. Celery's client takes the parent and the root from that."""
+    current = app.current_worker_task
+    if current is not None and current.request.id == part.id:
+        yield
+        return
+    task = app.tasks.get(part.task) or app.tasks["celery.chord"]
+    _state._task_stack.push(task)
+    task.request_stack.push(Context(id=part.id, root_id=part.root_id, delivery_info={}, called_directly=False))
+    try:
+        yield
+    finally:
+        task.request_stack.pop()
+        _state._task_stack.pop()

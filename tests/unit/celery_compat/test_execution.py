@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import weakref
 from collections.abc import Callable
@@ -204,7 +205,6 @@ def test_custom_request_is_notified_of_soft_limit(bench: CeleryBench) -> None:
         (SystemExit(), "Worker exited prematurely: exitcode 0."),
         (SystemExit("no"), "Worker exited prematurely: exitcode 1."),
         (KeyboardInterrupt(), "Worker exited prematurely: KeyboardInterrupt."),
-        (GeneratorExit(), "Worker exited prematurely: GeneratorExit."),
         (MemoryError("full"), "full"),
     ],
 )
@@ -213,6 +213,18 @@ def test_process_exiting_exception_fails_the_task(bench: CeleryBench, raised: Ba
     assert isinstance(outcome, Failed)
     assert str(outcome.error) == stored
     assert bench.state == states.FAILURE
+
+
+@pytest.mark.parametrize("raised", [asyncio.CancelledError(), GeneratorExit()], ids=repr)
+def test_other_base_exceptions_are_ordinary_failures(bench: CeleryBench, raised: BaseException) -> None:
+    outcome = bench.execute(raising(raised), acks_late=True, reject_on_worker_lost=True)
+    assert isinstance(outcome, Failed)
+    assert type(bench.celery.backend.get_task_meta(bench.task_id)["result"]) is type(raised)
+
+
+def test_result_repr_is_celerys(bench: CeleryBench) -> None:
+    outcome = bench.execute(lambda: "x" * 100, resultrepr_maxsize=5)
+    assert bench.request.result_repr(outcome.value) == "'xxxxx...'"
 
 
 def test_repeatedly_crashing_task_fails_despite_reject_on_worker_lost(bench: CeleryBench) -> None:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
 from greenworker import App
 from greenworker.app.send.publishers import SentEventPublisher
-from greenworker.broker.publisher import Outgoing
+from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.errors import BulkError, PublishError
 from greenworker.settings import Settings
-from tests.support.execution.fakes import RecordingPublisher
+from tests.support.execution.fakes import RecordingPublisher, RecordingSource, make_delivery
 
 
 class Losing(RecordingPublisher):
@@ -51,6 +52,14 @@ def test_bulk_publishes_one_event_message_in_same_batch_as_tasks(app: App, broke
         (result.id, f"({number},)", "celery") for number, result in enumerate(results)
     ]
     assert len(tasks) == 3
+
+
+def test_no_event_for_a_message_of_celerys_client_or_a_moved_one(app: App, broker: Losing) -> None:
+    outgoing = app.prepare("shop.add", (1,), {}, {})
+    app.publisher.publish([replace(outgoing, needs_sent_event=False)])
+    received = replace(outgoing.envelope, headers={**outgoing.envelope.headers, "x-delivery-count": 1})
+    app.publisher.replace([Replacement(make_delivery(received, RecordingSource()), outgoing, moves=True)])
+    assert "celeryev" not in [message.exchange for message in broker.sent]
 
 
 def test_unconfirmed_event_is_ignored_but_unconfirmed_task_raises(app: App, broker: Losing) -> None:
