@@ -76,6 +76,7 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         return ()
     import _thread  # noqa: F401 - ddtrace-run unloads it, and _capture_findings needs its lock types
 
+    truststore = _unload_truststore()
     before = dict(sys.modules)
     unpatched = {name: dict(vars(before[name])) for name in PATCHED_MODULES if name in before}
     findings = list(_thread_findings(before))
@@ -95,9 +96,33 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
     pin_context_setters()
+    if truststore:
+        importlib.import_module(truststore).inject_into_ssl()
+        findings = [each for each in findings if not _is_repaired_by_injection(each)]
     module, name = ("gevent.monkey", "patch_all") if pool == "gevent" else ("eventlet", "monkey_patch")
     unpatching.repeat_after_undo(sys.modules[module], name)
     return tuple(findings)
+
+
+def _unload_truststore() -> str:
+    """Undo an injection of truststore by ``sitecustomize``, and return the name of its package, or "" if there is none.
+
+    Its classes are built on those of ``ssl``, so it must be imported again after patching. pip has a copy of its own.
+    """
+    context = getattr(sys.modules.get("ssl"), "SSLContext", object)
+    package = context.__module__.rpartition(".")[0]
+    if package.rpartition(".")[2] != "truststore":
+        return ""
+    sys.modules[package].extract_from_ssl()
+    for name in list(sys.modules):
+        if f"{name}.".startswith(f"{package}."):
+            del sys.modules[name]
+    return package
+
+
+def _is_repaired_by_injection(finding: PatchFinding) -> bool:
+    is_about_ssl = finding.module == "gevent" and "truststore" in finding.problem
+    return is_about_ssl or finding.module.endswith("urllib3.util.ssl_")
 
 
 @contextlib.contextmanager
@@ -133,7 +158,7 @@ def blocking_drivers(pool: str) -> tuple[PatchFinding, ...]:
         for driver in BLOCKING_DRIVERS
         if driver.module in sys.modules
         and not any(name in sys.modules for name in driver.fixed_by)
-        and not _is_cooperative(driver.module)
+        and not _is_harmless(driver.module)
     )
 
 
@@ -352,8 +377,11 @@ class _Loader:
         self._call()
 
 
-def _is_cooperative(module: str) -> bool:
-    """Return True if the driver has a cooperative mode and it is enabled."""
+def _is_harmless(module: str) -> bool:
+    """Return True if the driver's cooperative mode is enabled, or if no task has used it (``integrations/pycurl``)."""
+    if module == "pycurl":
+        curl = getattr(sys.modules[module], "Curl", None)
+        return not getattr(curl, "has_blocked", False)
     if module == "oracledb":
         return bool(sys.modules[module].is_thin_mode())
     return False

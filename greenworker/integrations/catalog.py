@@ -157,6 +157,15 @@ _ROWS = (
         private_names=("grpc._cython.cygrpc:AioChannel", "grpc._cython.cygrpc:AioServer"),
     ),
     Integration(
+        name="pycurl",
+        module="pycurl",
+        kind=Kind.GREEN,
+        installer="pycurl:install",
+        change="The first green task that waits in it causes a warning.",
+        loss=BLOCKS,
+        tested=Versions("pycurl", "7.45", "7.49"),
+    ),
+    Integration(
         name="uvloop",
         module="uvloop",
         kind=Kind.GREEN,

@@ -42,7 +42,7 @@ _CLASSES = Names(
 # The rows of ``integrations/catalog``, which is in a higher layer. A test compares them.
 INTEGRATION_NAMES = (
     "aiohttp", "asgiref", "certificates", "ddtrace", "django", "django_cache", "grpc", "http", "httpx", "httpx2",
-    "logging", "mysql", "newrelic", "opentelemetry", "psycopg", "psycopg2", "redis", "scoped_session",
+    "logging", "mysql", "newrelic", "opentelemetry", "psycopg", "psycopg2", "pycurl", "redis", "scoped_session",
     "smtp", "sqlalchemy", "sqlite", "trio", "urllib3", "uvloop",
 )  # fmt: skip
 _INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))

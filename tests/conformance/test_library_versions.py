@@ -32,6 +32,7 @@ TESTS = {
     "httpx2": [f"{CALLS}[httpx2]"],
     "psycopg[binary]": [f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]"],
     "psycopg2-binary": [f"{DRIVERS}::test_psycopg2[features-gevent]", f"{DRIVERS}::test_psycopg2[timeouts-gevent]"],
+    "pycurl": ["integration/integrations/test_pycurl.py"],
     "redis": [POOLS],
     "sqlalchemy": [
         POOLS,

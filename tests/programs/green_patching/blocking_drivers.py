@@ -7,6 +7,7 @@ from greenworker.green.patching import blocking_drivers
 assert blocking_drivers(POOL) == ()
 import psycopg2
 import pycurl
+import pylibmc
 import zmq.green
 
 for finding in blocking_drivers(POOL):

@@ -21,8 +21,10 @@ authority = os.environ["SSL_CERT_FILE"] = str(Path(certificate).with_name("ca.pe
 os.environ["no_proxy"] = "*"
 server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 server.load_cert_chain(certificate, key)
-truststore.inject_into_ssl()
+if "sitecustomize" not in os.environ:
+    truststore.inject_into_ssl()
 from_import = ssl.create_default_context()
+assert type(from_import) is truststore.SSLContext
 if where == "child":
     unpatching.undo()
 listener = socket.create_server(("127.0.0.1", 0))

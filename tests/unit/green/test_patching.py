@@ -49,6 +49,12 @@ def test_thread_started_before_patching_is_reported(pool: str) -> None:
     assert "thread 'sampler' was started before patching" in out
 
 
+@pytest.mark.full
+def test_truststore_that_was_injected_earlier_is_no_finding() -> None:
+    source = "import truststore; truststore.inject_into_ssl(); from greenworker.green.patching import patch"
+    assert run_python(f"{source}; print(patch('gevent'))") == "()\n"
+
+
 def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
     out = run_python(load_program("green_patching/early_ssl"))
     assert out.startswith("gevent Monkey-patching ssl"), out
@@ -57,14 +63,14 @@ def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
 @green_pools
 @pytest.mark.quick_cases("gevent")
 def test_blocking_c_drivers_are_reported_with_alternative(pool: str, tmp_path: Path) -> None:
-    for name in ("pycurl", "zmq", "confluent_kafka"):
+    for name in ("pycurl", "pylibmc", "zmq", "confluent_kafka"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("")
     (tmp_path / "zmq" / "green.py").write_text("")
     out = run_patched(pool, load_program("green_patching/blocking_drivers"), str(tmp_path))
     lines = out.splitlines()
-    assert [line.partition(":")[0] for line in lines] == ["pycurl"]
-    assert "use requests" in lines[0]
+    assert [line.partition(":")[0] for line in lines] == ["pylibmc"]
+    assert "use pymemcache" in lines[0]
 
 
 @pytest.mark.parametrize("pool", ["threads", "solo"])

@@ -38,6 +38,17 @@ def test_https_works_with_truststore(pool: str, where: str, files: tuple[str, st
     run_patched(pool, load_program("green_patching/with_truststore"), where, *files)
 
 
+@pytest.mark.full
+@green_pools
+@pytest.mark.parametrize("where", ["green", "child"])
+def test_https_works_with_truststore_from_sitecustomize(
+    pool: str, where: str, files: tuple[str, str], tmp_path: Path
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import truststore; truststore.inject_into_ssl()")
+    env = {"PYTHONPATH": str(tmp_path), "sitecustomize": "yes"}
+    run_patched(pool, load_program("green_patching/with_truststore"), where, *files, env=env)
+
+
 @green_pools
 @pytest.mark.parametrize("where", ["green", "child"])
 def test_a_project_may_replace_the_context_class(pool: str, where: str) -> None:
