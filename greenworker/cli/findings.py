@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from greenworker.app.remote.survey import Survey
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.diagnosis.errors import NO_EVICTION
-from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
+from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
+from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.green.fork_watch import FORK, TERMINAL
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
@@ -62,16 +63,35 @@ def _check_eviction(role: str, health: ServerHealth) -> Iterator[Finding]:
 
 
 def check_consumers(found: Survey) -> Iterator[Finding]:
-    """Check the empty queues, and those whose consumers are unknown. ``diagnosis`` reports the others."""
+    """Check who consumes the queues. This replaces the findings of kind NO_CONSUMER, one for each queue."""
+    yield from _check_unconsumed(found)
     for queue in found.queues:
-        if queue.consumers == 0 and not (queue.depth or queue.paused):
-            fix = f"start a worker with -Q {queue.name}, or correct the route"
-            yield Finding(WARNING, "queues", f"No worker consumes {queue.name}", fix)
-        elif queue.depth and not found.broker.has_broadcasts:
+        if queue.depth and not found.broker.has_broadcasts:
             text = f"{queue.depth:,} task(s) wait in {queue.name}, and this broker does not tell who consumes it"
             yield Finding(UNKNOWN, "queues", text, "if that number does not fall, ask the workers' /readyz")
     if consumed := [queue.name for queue in found.queues if queue.consumers]:
         yield Finding(OK, "queues", f"Workers consume {listing(consumed)}")
+
+
+def _check_unconsumed(found: Survey) -> Iterator[Finding]:
+    waiting = [queue.name for queue in found.queues if queue.unconsumed]
+    empty = [queue.name for queue in found.queues if queue.consumers == 0 and not (queue.depth or queue.paused)]
+    count = sum(queue.depth or 0 for queue in found.queues if queue.unconsumed)
+    if not found.nodes:  # the workers may only be too busy to reply
+        if waiting:
+            yield Finding(UNKNOWN, "queues", f"{count:,} task(s) wait in {listing(waiting)}, with no known consumer")
+        return
+    if waiting:
+        text = f"No worker consumes {listing(waiting)}; {count:,} task(s) wait"
+        yield Finding(PROBLEM, "queues", text, _consume_advice(waiting), NO_CONSUMER, ",".join(waiting))
+    if empty:
+        yield Finding(WARNING, "queues", f"No worker consumes {listing(empty)}", _consume_advice(empty))
+
+
+def _consume_advice(queues: Sequence[str]) -> str:
+    if len(queues) > MAX_NAMES:
+        return "start workers for them with -Q, or correct the routes; greenworker queues lists them"
+    return f"start a worker with -Q {','.join(queues)}, or correct the route"
 
 
 def check_strays(strays: Iterable[StrayQueue]) -> Iterator[Finding]:

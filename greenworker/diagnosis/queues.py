@@ -18,6 +18,7 @@ MIN_GROWTH = 1.05
 LONG_WAIT, LONG_DRAIN = 5 * MINUTE, 10 * MINUTE
 PATIENT_RUNS = 5  # a task is not late before this many of its queue's could have run in a row
 CPU_BOUND = 0.8  # of one CPU
+NO_CONSUMER = "no_consumer"  # a kind of finding
 
 # What the side queues of timed limits and of ``fair`` add to a task's name
 IN_TURNS = " in turns"
@@ -65,7 +66,7 @@ def check_queues(found: Deployment) -> Iterator[Finding]:
             yield Finding(WARNING, "queues", text, fix, "paused", name, ("resume", name))
         elif queue["consumers"] == 0 and waiting:
             fix = f"start a worker with -Q {name}, or correct the route"
-            yield Finding(PROBLEM, "queues", f"No worker consumes {name}{waiting}", fix, "no_consumer", name)
+            yield Finding(PROBLEM, "queues", f"No worker consumes {name}{waiting}", fix, NO_CONSUMER, name)
         else:
             yield from _check_backlog(found, queue)
             yield from _check_limits(found, name)

@@ -27,6 +27,7 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.replies import make_console, make_table
 from greenworker.diagnosis.errors import check_room
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
+from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.diagnosis.rules import check_deployment
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
 from greenworker.settings.secrets import mask, mask_url
@@ -127,7 +128,7 @@ def _diagnose(app: App, found: Survey, facts: Facts, timeout: float) -> Iterator
         schedule={} if found.broker.alarms else schedule_report(app),
         time=time.time(),
     )
-    results = list(check_deployment(state))
+    results = [each for each in check_deployment(state) if each.kind != NO_CONSUMER]  # see check_consumers
     for each in results:  # a task's own failures do not change the exit code
         yield replace(each, level=WARNING) if each.check == "failures" else each
     if fault := state.schedule.get("fault"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import resource
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -131,17 +132,38 @@ def test_celery_workers_are_surveyed_without_unknown_commands(open_scene: OpenSc
 
 def test_doctor_warns_about_file_limit_connections_and_blocking_drivers(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("redis"), "native")
-    (shop.scene.folder / "pycurl.py").touch()  # only the module's name matters
+    (shop.scene.folder / "pylibmc.py").touch()  # only the module's name matters
     (shop.scene.folder / "site_settings.py").write_text(
         'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
     )
     shop.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
-    worker = shop.start(worker={"concurrency": 200, "database_connections": 500, "include": "pycurl, django.db"})
+    worker = shop.start(worker={"concurrency": 200, "database_connections": 500, "include": "pylibmc, django.db"})
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (256, 256))
     warnings = shop.findings("warning")
     assert "256 for 200 slots" in warnings["files"]
     assert "may open 200 connections" in warnings["connections"]
-    assert "use requests or httpx" in warnings["drivers"]
+    assert "use pymemcache" in warnings["drivers"]
+
+
+def test_doctor_makes_one_finding_of_unconsumed_queues_and_only_if_a_worker_replied(open_scene: OpenScene) -> None:
+    shop = Shop(open_scene("redis"), "native")
+    queues = [f"queue-{number}" for number in range(10)]
+    for queue in queues[:5]:
+        shop.send("fail", "unseen", queue=queue)
+
+    def about_queues(done: subprocess.CompletedProcess[str]) -> list[str]:
+        findings = json.loads(done.stdout)["findings"]
+        return [f"{each['level']}: {each['text']}" for each in findings if "queue-" in each["text"]]
+
+    command = "doctor", "--json", "-Q", ",".join(queues)
+    assert about_queues(shop.run(*command)) == [
+        "unknown: 5 task(s) wait in queue-0, queue-1, queue-2 and 2 more, with no known consumer"
+    ]
+    shop.start(worker={"queues": "celery, mail"})
+    assert about_queues(shop.run_with_workers(*command)) == [
+        "warning: No worker consumes queue-5, queue-6, queue-7 and 2 more",
+        "problem: No worker consumes queue-0, queue-1, queue-2 and 2 more; 5 task(s) wait",
+    ]
 
 
 def test_doctor_warns_about_clock_skew(open_scene: OpenScene) -> None:
