@@ -10,6 +10,7 @@ import logging
 import os
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import billiard
@@ -28,8 +29,10 @@ from greenworker.celery_compat.parent_signals import ParentSignals
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.speedups import bypass_django_fixup
 from greenworker.celery_compat.worker_facades import HeartFacade, WorkerFacade
+from greenworker.errors import MalformedMessage
 from greenworker.green.backends import get_backend
 from greenworker.green.spawning import set_up_django_when_spawned
+from greenworker.protocol.compression import decompress
 from greenworker.protocol.message import Envelope
 from greenworker.service.logs import LogHandler, use_color, use_native_handler_locks
 from greenworker.service.template_link import TemplateLink
@@ -162,14 +165,20 @@ class WorkerSignals:
 
     def _message(self, envelope: Envelope) -> Message:
         """Build a kombu Message for receivers to inspect. greenworker still settles the delivery."""
-        return Message(  # type: ignore[no-untyped-call]
-            body=envelope.body,
+        body = envelope.body
+        compression = envelope.headers.get("compression")
+        if compression:
+            with suppress(MalformedMessage):  # that is why it was refused, and receivers get it as it came
+                body = decompress(body, compression, self._app.settings.worker.max_body_bytes)
+        message = Message(  # type: ignore[no-untyped-call]
+            body=body,
             content_type=envelope.content_type,
             content_encoding=envelope.content_encoding,
             properties=dict(envelope.properties),
-            headers=dict(envelope.headers),
             accept=prepare_accept_content(self._celery.conf.accept_content),  # type: ignore[no-untyped-call]
         )
+        message.headers = dict(envelope.headers)  # only now, or kombu would decompress the body without a limit
+        return message
 
     def _shutdown(self, **kwargs: Any) -> None:
         self._celery.loader.shutdown_worker()

@@ -119,6 +119,8 @@ A task is *confirmed* once its `delay()` has returned. To survive a power failur
 
 ### Redis
 
+- Redis serves nobody while it hands over a message, for about two seconds per 100 MB, even if the worker then refuses
+  the message as too large. Send a reference to large data instead.
 - Redis copies data to its replicas with a delay. A failover after a crash can lose the latest tasks and results, and
   repeat tasks that were just acked.
 - If Redis is killed while it writes its append-only file, the file may end with half of a script. Redis then loses tasks,

@@ -71,8 +71,22 @@ def test_lowest_memory_limit_applies() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("broker", ["redis", "sqlite"])
-def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: str) -> None:
+def test_a_celery_project_does_not_decompress_a_refused_message(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis", app="project", worker={"max_body_bytes": "4MiB"})
+    (scene.folder / "project.py").write_text(load_program("large_messages/rejecting"))
+    with scene.worker() as worker:
+        before = worker.peak_rss_bytes
+        scene.celery.send_task("unknown", ["small"], compression="gzip")
+        worker.wait_for_line(r"unknown \['small'\] application/x-gzip")
+        scene.celery.send_task("unknown", ["x" * 100_000_000], compression="gzip")
+        worker.wait_for_line("rejected application/x-gzip")
+        assert worker.peak_rss_bytes - before < 50_000_000
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("broker", "heartbeat"), [("redis", "30s"), ("redis", "1s"), ("sqlite", "30s")])
+def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: str, heartbeat: str) -> None:
+    """With the short heartbeat, Redis takes longer to hand it over than the worker waits, as on a crowded machine."""
     scene = open_scene(broker, results=True, worker={"max_body_bytes": "200MiB"})  # for the client
 
     def is_dead_lettered() -> bool:
@@ -81,7 +95,7 @@ def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: st
         except redis.TimeoutError:  # Redis is blocked while it moves the message
             return False
 
-    with scene.worker(worker={"max_body_bytes": "128MiB"}):
+    with scene.worker(worker={"max_body_bytes": "128MiB"}, broker={"heartbeat": heartbeat}):
         sent = scene.call("carries", "x" * 140_000_000, 0)
         wait_until(is_dead_lettered, 60.0)
         assert "max_body_bytes" in str(scene.outcome(sent.id))

@@ -38,6 +38,9 @@ logger = logging.getLogger(__name__)
 
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 REFUSED_DELAY = 1.0  # seconds between retries of refused commands
+# Scripts move about 60 MB of a message a second, and Redis is silent meanwhile. This allows for a crowded machine.
+SCRIPT_BYTES_PER_SECOND = 4_000_000
+SLOW_REPLY_PERIOD = 120.0  # seconds
 
 PipelineStep = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
 
@@ -58,6 +61,8 @@ class ConsumerConnection:
         self.has_wakeups = True  # False once Redis has refused pub/sub, which is logged once
         self.has_tracking = True  # the same for CLIENT TRACKING
         self._retry_at, self._retry_delay = 0.0, RETRY_DELAY
+        self._slow_timeout = 0.0
+        self._slow_until = 0.0  # monotonic
         self._down_since: float | None = None  # monotonic; None while connected
         try:
             self._connect()
@@ -87,11 +92,22 @@ class ConsumerConnection:
         """Like ``RedisConnection.call``. After one of CONNECTION_ERRORS, the connection is down."""
         if self._commands is None:
             raise ConnectionError("the connection to Redis is down")
+        timeout = self._slow_timeout if time.monotonic() < self._slow_until else self.reply_timeout
         try:
-            return self._commands.call(commands, self.reply_timeout, meanwhile)
+            return self._commands.call(commands, timeout, meanwhile)
         except CONNECTION_ERRORS as exc:
             self.disconnect(exc)
             raise
+
+    def expect_message(self, size: int) -> None:
+        """For a while, wait long enough for scripts that move a message of ``size`` bytes.
+
+        Otherwise a take that times out is followed by a requeue and the same take, and no other message ever arrives.
+        """
+        timeout = size / SCRIPT_BYTES_PER_SECOND
+        if timeout > self.reply_timeout:
+            self._slow_timeout = timeout
+            self._slow_until = time.monotonic() + SLOW_REPLY_PERIOD
 
     def execute(self, command: Command) -> Any:
         """Send one command and return its reply. Like ``call``, but raise an error reply as ResponseError."""

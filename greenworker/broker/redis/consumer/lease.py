@@ -222,6 +222,7 @@ class Restorer:
         lists: list[str] = []
         arguments: list[Argument] = []
         for tag, raw in entries.items():
+            self._connection.expect_message(len(raw or b""))
             entry = _decode_entry(tag, raw, is_redelivery)
             targets = [entry.list_of(queue, self._session.layout) for queue in self._queues_of(entry)] if entry else []
             lists += targets
