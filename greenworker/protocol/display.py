@@ -9,6 +9,7 @@ the log.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -18,6 +19,7 @@ MAX_REPR_LEVELS = 3  # levels of nested containers, same as Celery's task_repr_m
 
 _EXCEPTION_REPR: Any = BaseException.__repr__
 _EXCEPTION_ARGS: Any = BaseException.args  # a subclass may override args with a property
+_CONTROLS = re.compile(r"(?!\x1b\[[0-9;]*m)[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _OFTEN_EMPTY = frozenset({tuple, list, dict})
 _SCALARS = frozenset({type(None), bool, float, complex})
 
@@ -50,6 +52,11 @@ def safe_str(value: object) -> str:
 def bounded_text(text: str, max_chars: int) -> str:
     """Return ``text``, truncated with ``...`` to ``max_chars`` characters."""
     return text if len(text) <= max_chars else text[: max(0, max_chars - 3)] + "..."
+
+
+def escape_controls(text: str) -> str:
+    """Escape what could break a line, move the cursor or reverse the text. Keep newlines, tabs and colours."""
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)  # which is valid inside JSON too
 
 
 def shorten(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:

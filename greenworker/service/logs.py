@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import json
 import logging
@@ -18,7 +19,7 @@ from types import FunctionType
 from typing import Any, ClassVar, TextIO, cast
 
 from greenworker.green.base import Backend
-from greenworker.protocol.display import bounded_repr, shorten
+from greenworker.protocol.display import bounded_repr, escape_controls, shorten
 from greenworker.protocol.tracebacks import traceback_text
 from greenworker.settings.model import LogSettings
 
@@ -27,6 +28,8 @@ OWN_LOGGERS = ("greenworker", "celery")  # including their children
 OUTCOME_LOGGER = "celery.app.trace"
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
+# A newline before what looks like the start of a record: a date and a time, perhaps after a colour or a bracket
+FALSE_START = re.compile(r"\n(?=(?:\x1b\[[0-9;]*m|[^\w\s]){0,20}\d{4}-\d\d-\d\d.\d\d:)")
 CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
 JSON_KEYS = frozenset({"at", "level", "logger", "message", "task_name", "task_id", "exception"})
 # What a record has without ``extra``, once filters and formatters have seen it
@@ -149,6 +152,18 @@ class LogHandler(logging.StreamHandler[TextIO]):
         if not self.to_journal(record):
             super().emit(record)
 
+    def format(self, record: logging.LogRecord) -> str:
+        """Format a record so that no text in it, which may be a customer's, can pass for another record."""
+        text = super().format(record)
+        if type(self.formatter) is JsonFormatter or text.isprintable():
+            return text
+        if _is_single_line(record):
+            escaped = copy.copy(record)
+            escaped.msg = record.getMessage().replace("\n", "\\n").replace("\x1b", "\\u001b")
+            escaped.args = None
+            text = super().format(escaped)
+        return FALSE_START.sub("\n    ", escape_controls(text))
+
     def to_journal(self, record: logging.LogRecord, *, may_lose: bool = True) -> bool:
         """Write to the journal, without blocking or locking. Return False if the line must be written elsewhere."""
         if self._journal is None:
@@ -164,6 +179,13 @@ class LogHandler(logging.StreamHandler[TextIO]):
         other.setFormatter(self.formatter)
         other.filters = list(self.filters)
         return other
+
+
+def _is_single_line(record: logging.LogRecord) -> bool:
+    """Return whether this is one of the worker's own messages whose values have no business starting a line."""
+    is_own = str(record.name).startswith("greenworker.") and record.name != "greenworker.task"  # it has tracebacks
+    template = str(record.msg)
+    return is_own and bool(record.args) and template != "%s" and "\n" not in template
 
 
 class TaskFilter(logging.Filter):

@@ -355,6 +355,35 @@ def test_progress_is_drawn_names_stay_whole_and_errors_add_up(browser: Browser, 
             assert browser.evaluate("document.documentElement.scrollWidth") == width, table
 
 
+def test_a_customers_text_does_not_reorder_what_follows_it(browser: Browser, stub_server: StubServer) -> None:
+    status = healthy_status(browser)
+    keys = "acme\u202egnp.exe", "\u05e9\u05dc\u05d5\u05dd \u05e2\u05d5\u05dc\u05dd"  # an override, and Hebrew
+    finding = {"level": "problem", "kind": "breaker", "fix": "", "action": []}
+    findings = [{**finding, "subject": key, "text": f"The breaker of customer={key}: 12 of 34 failed"} for key in keys]
+    stub_server(
+        {
+            "status": {**status, "detailed": True, "findings": findings},
+            "fleet": {"measured_at": status["time"], "nodes": [], "errors": []},
+            "failed": {"groups": []},
+            "history": {"interval": 5, "points": []},
+        }
+    )
+    browser.wait_for(f"{text_of('faults')}.includes('12 of 34')")
+    if folder := os.environ.get("PICTURES"):
+        browser.picture(Path(folder) / "dashboard-directions.png", 1280, "light")
+    # For each finding, where the characters from the end of the key on are drawn
+    positions = browser.evaluate("""[...document.querySelectorAll("#faults p:first-child")].map(line => {
+        const text = line.lastChild, range = new Range();
+        return [": ", "12", "34", "failed"].map(word => {
+            range.setStart(text, text.data.indexOf(word));
+            range.setEnd(text, text.data.indexOf(word) + 1);
+            return range.getBoundingClientRect().left;
+        });
+    })""")
+    assert [each == sorted(each) for each in positions] == [True, True]
+    assert "acme\\u202egnp.exe" in browser.evaluate(text_of("faults"))
+
+
 def test_views_fit_phone_width(browser: Browser) -> None:
     browser.resize(360, 740)
     for view in "tasks", "errors", "delayed", "dead", "nodes", "worker", "overview":

@@ -57,6 +57,29 @@ def test_text_shows_the_traceback() -> None:
     assert "it broke\nTraceback" in logged(LogSettings(format="text"), fail=True)
 
 
+FORGED = "2026-01-31 12:00:00.123 ERROR   shop: forged"
+
+
+@pytest.mark.parametrize("project_format", [None, "[%(asctime)s] %(message)s"])
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [
+        ("greenworker.middleware.breakers", "a\nb\r\x1b[8m\u202e", r"a\nb\u000d\u001b[8m\u202e"),
+        ("shop", "a\rb\x1b[2K\x85\u2028", r"a\u000db\u001b[2K\u0085\u2028"),
+        ("shop", f"a\n{FORGED}\n\x1b[31m[{FORGED}", f"a\n    {FORGED}\n    \x1b[31m[{FORGED}"),
+        ("shop", "two\n\tlines in \x1b[1mbold\x1b[0m, café", "two\n\tlines in \x1b[1mbold\x1b[0m, café"),
+        ("greenworker.task", "failed\nTraceback", "failed\nTraceback"),
+    ],
+)
+def test_text_cannot_forge_a_line(name: str, value: str, shown: str, project_format: str | None) -> None:
+    stream = io.StringIO()
+    set_up(LogSettings(format="text"), get_backend("threads"), stream)
+    if project_format:
+        logging.getLogger().handlers[0].setFormatter(logging.Formatter(project_format))
+    logging.getLogger(name).warning("Key %s", value)
+    assert stream.getvalue().endswith(f" Key {shown}\n")
+
+
 def test_text_names_a_task_once() -> None:
     """A message that names its task, as the worker's own lines do, gets no label."""
     stream = io.StringIO()
