@@ -229,7 +229,8 @@ def test_one_garbage_field_in_a_valid_message(name: str, value: Any, protocol: i
     except MalformedMessage as exc:
         assert exc.reason
     else:
-        assert (type(message.id), type(message.task), type(message.args)) == (str, str, list)
+        assert (type(message.id), type(message.task)) == (str, str)
+        assert type(message.args) in (list, tuple)
         message.id.encode()
 
 
