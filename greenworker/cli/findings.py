@@ -77,7 +77,8 @@ def _check_unconsumed(found: Survey) -> Iterator[Finding]:
     waiting = [queue.name for queue in found.queues if queue.unconsumed]
     empty = [queue.name for queue in found.queues if queue.consumers == 0 and not (queue.depth or queue.paused)]
     count = sum(queue.depth or 0 for queue in found.queues if queue.unconsumed)
-    if not found.nodes:  # the workers may only be too busy to reply
+    # The workers may only be too busy to reply. During an alarm, a count of consumers is the broker's own.
+    if not found.nodes and not found.broker.alarms:
         if waiting:
             yield Finding(UNKNOWN, "queues", f"{count:,} task(s) wait in {listing(waiting)}, with no known consumer")
         return
