@@ -25,11 +25,11 @@ from typing import Any, Self, cast
 
 import amqp
 from celery import Celery
-from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
 from greenworker.app.app import App
 from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
+from greenworker.broker.amqp.delays import MAX_LEVEL, level_name
 from greenworker.settings import load_settings
 from greenworker.settings.urls import broker_of, database_path
 from tests.support.broker import queue_file

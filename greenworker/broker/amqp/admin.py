@@ -21,14 +21,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from amqp.exceptions import AMQPError, NotFound, ResourceLocked
-from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
 from greenworker.base.records import record
 from greenworker.broker.amqp.channel import AmqpRawMessage
 from greenworker.broker.amqp.codec import make_decoder
 from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import is_missing
-from greenworker.broker.amqp.delays import relay_of, relay_suffix, routing_suffix
+from greenworker.broker.amqp.delays import MAX_LEVEL, level_name, relay_of, relay_suffix, routing_suffix
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.publisher import AmqpPublisher
 from greenworker.broker.amqp.task_stores import lock_queue

@@ -3,8 +3,8 @@
 These are the exchanges and queues of Celery's native delayed delivery. There are 28 levels, each with a topic exchange
 and a queue. A message expires from that queue after 2**level seconds and moves to the next lower level. The first 28
 words of the routing key are the delay in binary, so a message waits only in the queues whose TTLs add up to its delay.
-The topology is declared on first use by kombu's own code (``kombu.transport.native_delayed_delivery``), so Celery's
-clients can share it.
+The topology is declared on first use. Celery's clients share it, so it must equal what kombu declares
+(``kombu.transport.native_delayed_delivery``). That module is not used, because kombu has it only since 5.5.
 
 Two routes lead from the last exchange to the destination queue:
 
@@ -25,19 +25,14 @@ import time
 from typing import Any
 
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
-from kombu.transport.native_delayed_delivery import (
-    CELERY_DELAYED_DELIVERY_EXCHANGE,
-    MAX_LEVEL,
-    calculate_routing_key,
-    declare_native_delayed_delivery_exchanges_and_queues,
-    level_name,
-)
 
 from greenworker.broker.amqp.codec import MAX_NAME_BYTES
 from greenworker.broker.delivery import QueueSpec
 
 logger = logging.getLogger(__name__)
 
+CELERY_DELAYED_DELIVERY_EXCHANGE = "celery_delayed_delivery"  # follows the lowest level
+MAX_LEVEL = 27
 ROUTE_TTL = 10.0  # seconds after which a queue's route is declared again before its next use
 MAX_DELAY = 2 ** (MAX_LEVEL + 1) - 1  # seconds, about 8.5 years
 MAX_SUFFIX_BYTES = MAX_NAME_BYTES - len("0.") * (MAX_LEVEL + 1)  # routing key bytes left after the delay
@@ -45,6 +40,11 @@ MAX_SUFFIX_BYTES = MAX_NAME_BYTES - len("0.") * (MAX_LEVEL + 1)  # routing key b
 # Possible types of delay queues and relays, Celery's default first. If they already exist with the other type, the
 # broker rejects the first declaration and accepts the second.
 _QUEUE_TYPES = ("quorum", "classic")
+
+
+def level_name(level: int) -> str:
+    """Return the name of the exchange and the queue that delay messages by 2**level seconds."""
+    return f"celery_delayed_{level}"
 
 
 def relay_of(queue: str) -> str:
@@ -94,7 +94,8 @@ class DelayTopology:
             self._suffixes[queue] = relay_suffix(queue) if not temporary and self._make_relay(queue) else queue
             self._routed_at[queue] = time.monotonic()
         seconds = min(int(delay), MAX_DELAY)
-        return str(level_name(seconds.bit_length() - 1)), str(calculate_routing_key(seconds, self._suffixes[queue]))
+        bits = format(seconds, f"0{MAX_LEVEL + 1}b")
+        return level_name(seconds.bit_length() - 1), ".".join([*bits, self._suffixes[queue]])
 
     def invalidate_routes(self) -> None:
         """Declare every route again before its next use, because queues were deleted."""
@@ -174,14 +175,35 @@ class DelayTopology:
                     raise
 
     def _declare(self) -> None:
-        before = set(self._connection.channels)
         for queue_type in _QUEUE_TYPES:
             try:
-                declare_native_delayed_delivery_exchanges_and_queues(self._connection, queue_type)
+                with self._connection.channel() as channel:
+                    _declare_levels(channel, queue_type)
                 return
             except PreconditionFailed:
                 if queue_type == _QUEUE_TYPES[-1]:
                     raise
-            finally:
-                for number in set(self._connection.channels or ()) - before:  # kombu leaves its channel open
-                    self._connection.channels[number].close()
+
+
+def _declare_levels(channel: Any, queue_type: str) -> None:
+    """Declare the levels. A 1 in a level's word of the routing key leads into its queue, and a 0 leads past it.
+
+    The final exchange is declared last, because ``DelayTopology.exists`` takes it as proof of the rest.
+    """
+    channel.exchange_declare(level_name(MAX_LEVEL), "topic", durable=True, auto_delete=False)
+    for level in range(MAX_LEVEL, -1, -1):
+        name = level_name(level)
+        lower = level_name(level - 1) if level else CELERY_DELAYED_DELIVERY_EXCHANGE
+        higher_words = "*." * (MAX_LEVEL - level)
+        arguments = {
+            "x-queue-type": queue_type,
+            "x-message-ttl": 2**level * 1000,
+            "x-dead-letter-exchange": lower,
+            "x-overflow": "reject-publish",
+        }
+        if queue_type == "quorum":
+            arguments["x-dead-letter-strategy"] = "at-least-once"
+        channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
+        channel.queue_bind(name, name, f"{higher_words}1.#")
+        channel.exchange_declare(lower, "topic", durable=True, auto_delete=False)
+        channel.exchange_bind(lower, name, f"{higher_words}0.#")

@@ -11,8 +11,8 @@ from typing import Any
 
 from amqp import Message, spec
 from amqp.exceptions import AccessRefused, AMQPError, NotFound, ResourceLocked
-from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
+from greenworker.broker.amqp.delays import MAX_LEVEL, level_name
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.health import DISK, MEMORY, BrokerCounts, QueueCounts, ServerHealth

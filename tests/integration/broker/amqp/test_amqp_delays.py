@@ -5,9 +5,10 @@ from __future__ import annotations
 import celery
 import kombu
 import pytest
+from kombu.transport import native_delayed_delivery
 from kombu.transport.native_delayed_delivery import CELERY_DELAYED_DELIVERY_EXCHANGE
 
-from greenworker.broker.amqp.delays import relay_of
+from greenworker.broker.amqp.delays import MAX_DELAY, DelayTopology, relay_of, relay_suffix
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
@@ -136,3 +137,25 @@ def test_parking_reuses_delay_topology_of_other_queue_type(rabbitmq_url: str) ->
         load_program("amqp_delays/other_topology"),
         rabbitmq_url,
     )
+
+
+@pytest.mark.full
+def test_topology_and_routing_keys_equal_those_of_kombu(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
+    """The broker itself refuses a second declaration with other arguments, which leaves the bindings to compare."""
+
+    def count_bindings() -> int:
+        vhost = rabbitmq_url.rpartition("/")[2]
+        return int(rabbitmq.evaluate(f'length(rabbit_binding:list(<<"{vhost}">>)).'))
+
+    with kombu.Connection(rabbitmq_url) as connection:
+        connection.default_channel.queue_declare("orders", durable=True, auto_delete=False)
+        topology = DelayTopology(connection.connection)
+        for seconds in (1, 6, 3_000, MAX_DELAY):
+            exchange, key = topology.route(seconds, "orders")
+            assert exchange == native_delayed_delivery.level_name(seconds.bit_length() - 1)
+            assert key == native_delayed_delivery.calculate_routing_key(seconds, relay_suffix("orders"))
+        ours = count_bindings()
+        native_delayed_delivery.declare_native_delayed_delivery_exchanges_and_queues(connection, "quorum")
+    assert count_bindings() == ours
+    # A level has two bindings, and its queue one to the default exchange. The queue and its relay have two each.
+    assert ours == 28 * 3 + 4
