@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from greenworker.base.gc_threshold import raise_gc_threshold
+from greenworker.base.platforms import IS_LINUX
 from greenworker.cli.order import command_first
 from greenworker.integrations.apm import postpone_agents, start_agents
-from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:
     from greenworker.green.patching import PatchFinding
@@ -28,7 +28,9 @@ def main() -> int:
     _replace_closed_streams()
     findings = None
     arguments = command_first(sys.argv[1:])
-    if arguments[:1] == ["worker"]:
+    if IS_LINUX and arguments[:1] == ["worker"]:  # elsewhere, ``run`` refuses it
+        from greenworker.service.early_signals import record_early_signals  # names signals that only Linux has
+
         # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
         # the middle of patching has been seen to make the process hang on exit.
         signal.signal(signal.SIGINT, signal.SIG_DFL)

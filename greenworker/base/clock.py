@@ -13,6 +13,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Protocol
 
+from greenworker.base.platforms import IS_LINUX
+
 UNIX_TIMES = (1e9, 1e11)  # dates since 2001, in seconds or milliseconds; as a delay, over thirty years
 MAX_LOG_INTERVAL = 60.0  # seconds between log lines about an ongoing failure
 
@@ -39,6 +41,8 @@ class SystemClock:
 @functools.cache
 def boot_id() -> str:
     """Return the id of the machine's current boot, or an empty string if the kernel does not provide one."""
+    if not IS_LINUX:
+        return ""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import math
+import mmap
 import os
-import resource
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+from greenworker.base.platforms import IS_LINUX
+
+if sys.platform != "win32":
+    import resource
+
 GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PAGE_BYTES = mmap.PAGESIZE
 
 
 def resident_bytes(pid: int | str = "self") -> int:
@@ -97,6 +103,8 @@ def cpu_count(groups: Path = GROUPS, root: Path = ROOT) -> int:
 
 def cpu_limit(groups: Path = GROUPS, root: Path = ROOT) -> float:
     """Return the number of CPUs this process can use, which a quota can make a fraction."""
+    if not IS_LINUX:
+        return float(os.cpu_count() or 1)
     shares = [float(len(os.sched_getaffinity(0)))]
     for directory in _directories("cpu", groups, root):
         quota, period = (*_read(directory / "cpu.max").split(), "", "")[:2]

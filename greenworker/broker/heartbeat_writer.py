@@ -10,10 +10,13 @@ from __future__ import annotations
 import _thread
 import contextlib
 import os
-import posix
 import ssl
+import sys
 import weakref
 from typing import Any
+
+if sys.platform != "win32":
+    import posix
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -114,6 +117,8 @@ def _forget_if_lost(sock: Any, identity: tuple[int, int] | None) -> bool:
 
 def socket_identity(sock: Any) -> tuple[int, int] | None:
     """Return an identity that distinguishes ``sock`` from a later user of its descriptor, or None if that is closed."""
+    if sys.platform == "win32":  # its sockets are not descriptors, and its processes do not daemonize
+        return None
     try:
         status = os.fstat(sock.fileno())
     except (OSError, ValueError):  # closed

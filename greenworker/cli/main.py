@@ -10,10 +10,11 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import greenworker
+from greenworker.base.platforms import IS_LINUX, NEEDS_LINUX
 from greenworker.base.spelling import close_matches
 from greenworker.cli.order import command_first
 from greenworker.cli.output import print_stderr, run_and_flush
-from greenworker.errors import EXIT_OK, EXIT_USAGE, GreenworkerError, SettingsError
+from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, EXIT_USAGE, GreenworkerError, SettingsError
 from greenworker.settings.command_line import parse_arguments
 
 if TYPE_CHECKING:
@@ -101,6 +102,9 @@ def _multi_advice(arguments: Sequence[str]) -> str:
 
 
 def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> int:
+    if not _runs_here(name):
+        print_stderr(f"greenworker {name} {NEEDS_LINUX}")
+        return EXIT_UNAVAILABLE
     command = importlib.import_module(COMMANDS[name])
     namespace = parse(name, command, arguments)
     namespace.patch_findings = findings
@@ -127,13 +131,24 @@ def parse(name: str, command: ModuleType, arguments: Sequence[str]) -> argparse.
     return parse_arguments(parser, arguments)
 
 
+def _runs_here(name: str) -> bool:
+    """Return whether this system can run the command. Most import the worker, if only for its remote commands."""
+    return IS_LINUX or name == "call"
+
+
+def _summary(name: str) -> str:
+    if not _runs_here(name):
+        return "This command needs Linux."
+    return str(importlib.import_module(COMMANDS[name]).SUMMARY)
+
+
 def overview() -> str:
     """Return the top-level help: the commands with their summaries, and the location of the manual."""
     import sysconfig  # imported lazily: it would add a millisecond to every start
 
     manual = Path(sysconfig.get_path("data"), "share", "doc", "greenworker")  # missing if the package is not installed
     width = max(map(len, COMMANDS)) + 2
-    lines = [f"  {name:<{width}}{importlib.import_module(module).SUMMARY}" for name, module in COMMANDS.items()]
+    lines = [f"  {name:<{width}}{_summary(name)}" for name in COMMANDS]
     return "\n".join(
         [
             "usage: greenworker COMMAND [OPTIONS]",

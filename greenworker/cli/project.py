@@ -14,6 +14,7 @@ from typing import Any, cast
 
 from greenworker.app.app import App
 from greenworker.app.loader import is_django_settings, load_app
+from greenworker.base.platforms import IS_LINUX
 from greenworker.cli.django_project import django_app, settings_module
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.errors import AppError, SettingsError
@@ -65,6 +66,8 @@ def _adopt(found: Any, name: str, extra: ExtraArguments | None) -> App:
 
 
 def _wrap_celery(celery: Any, name: str, extra: ExtraArguments | None) -> App:
+    if not IS_LINUX:
+        raise AppError(f"reading the Celery project {name} needs Linux: on this system, use 'celery -A {name} call'")
     from greenworker.celery_compat.versions import importing_celery_compat  # imported lazily: it imports Celery
 
     with importing_celery_compat(celery):

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from greenworker.app.client import Client
 from greenworker.app.services import limit_store, results_store
+from greenworker.base.platforms import IS_LINUX
 from greenworker.broker.sqlite.store import QueueStore
 from greenworker.settings.urls import database_path, is_embedded
 
@@ -41,6 +42,8 @@ def create_embedded_files(app: Client) -> None:
 
 def _may_create_in(directory: Path) -> bool:
     """Return False for another user's directory: that user's worker could not write to our files."""
+    if not IS_LINUX:  # no worker runs there
+        return True
     try:
         owner = directory.stat().st_uid
     except FileNotFoundError:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import posix
 import select
 import sys
 import traceback
@@ -23,6 +22,9 @@ from typing import Any
 
 from greenworker.base.threads import run_with_restart, without_gc
 from greenworker.green.base import Backend
+
+if sys.platform != "win32":
+    import posix
 
 logger = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ import contextlib
 import json
 import logging
 import os
-import posix
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -32,6 +32,9 @@ from greenworker.settings.early import WORKER_IDENTITY_VARIABLE, is_supervised
 from greenworker.settings.kinds import SlotRange
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import broker_of
+
+if sys.platform != "win32":
+    import posix
 
 logger = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import pwd
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +12,9 @@ from greenworker.errors import SettingsError
 from greenworker.settings import urls
 from greenworker.settings.credentials import with_password
 from greenworker.settings.model import Settings
+
+if sys.platform != "win32":
+    import pwd
 
 DIRECTORY_NAME = "greenworker"
 BROKER_FILE_NAME = "broker.db"
@@ -86,6 +89,9 @@ def for_current_user(settings: Settings) -> Settings:
 
 
 def _home(environ: Mapping[str, str]) -> Path | None:
+    if sys.platform == "win32":
+        profile = environ.get("USERPROFILE")
+        return Path(profile) if profile else None
     home = Path(environ.get("HOME", ""))
     # ``--uid`` and supervisord's ``user=`` leave root's HOME in the environment.
     is_forbidden = os.access(home, os.F_OK) and not os.access(home, os.X_OK)

@@ -13,15 +13,19 @@ Rules:
 
 from __future__ import annotations
 
-import grp
 import logging
 import os
-import pwd
 import stat
+import sys
 from pathlib import Path
 
+from greenworker.base.platforms import IS_LINUX, NEEDS_LINUX
 from greenworker.base.records import record
 from greenworker.errors import StateFolderError
+
+if sys.platform != "win32":
+    import grp
+    import pwd
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +60,9 @@ def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
 
     Raise StateFolderError with the reason on failure.
     """
+    if sys.platform == "win32":  # it has neither groups nor modes
+        _create_plain_file(path, purpose)
+        return
     try:
         gid = None if file_group is None else grp.getgrnam(file_group).gr_gid
     except KeyError:
@@ -71,6 +78,14 @@ def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
                 f"{purpose.name}: user {_user(os.geteuid())} cannot assign {path} to group {file_group!r} "
                 "([broker] file_group) without being a member; add the user to the group, or unset file_group"
             ) from exc
+        raise StateFolderError(cannot_open(path, purpose, str(exc.strerror))) from exc
+
+
+def _create_plain_file(path: Path, purpose: Purpose) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    except OSError as exc:
         raise StateFolderError(cannot_open(path, purpose, str(exc.strerror))) from exc
 
 
@@ -150,10 +165,17 @@ def check_access(path: Path, purpose: Purpose) -> None:
     except PermissionError as exc:
         raise StateFolderError(cannot_open(path, purpose, "permission denied")) from exc
     except OSError:
+        if not IS_LINUX:
+            raise StateFolderError(
+                f"{purpose.name}: {path} does not exist. Only the worker creates it, and the worker {NEEDS_LINUX}. "
+                f"Then set {purpose.setting} to that server"
+            ) from None
         raise StateFolderError(
             f"{purpose.name}: {path} does not exist, and only the worker creates it. Start the worker first, or set "
             f"{purpose.setting} to the worker's file (point GREENWORKER_CONFIG at the service's INI file)"
         ) from None
+    if sys.platform == "win32":  # os.access ignores its access control lists; SQLite reports a refusal
+        return
     if not os.access(path, os.R_OK | os.W_OK, effective_ids=True):
         raise StateFolderError(cannot_open(path, purpose, "permission denied"))
     if not os.access(path.parent, os.W_OK | os.X_OK, effective_ids=True):  # SQLite creates -wal and -shm there
@@ -162,6 +184,8 @@ def check_access(path: Path, purpose: Purpose) -> None:
 
 def cannot_open(path: Path, purpose: Purpose, reason: str) -> str:
     """Return an error message that names the file, the user, the owner and the fix."""
+    if sys.platform == "win32":
+        return f"{purpose.name}: cannot open {path}: {reason}. Set {purpose.setting} to another file"
     return (
         f"{purpose.name}: cannot open {path} as user {_user(os.geteuid())}: {reason}; {_ownership(path)}. A worker "
         "needs a writable [worker] state_directory. A client must be in the worker's [broker] file_group, or set "

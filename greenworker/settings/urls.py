@@ -232,12 +232,13 @@ def is_embedded(urls: Iterable[str]) -> bool:
 
 def sqlite_url(path: Path) -> str:
     """Return the URL for an absolute path, with reserved characters percent-encoded."""
-    return f"{EMBEDDED}:///{quote(str(path))}"
+    return f"{EMBEDDED}:////{quote(path.as_posix().removeprefix('/'))}"
 
 
 def database_path(url: str) -> Path:
     """Return the file path in a ``sqlite:////absolute/path`` URL, without the query."""
-    return Path("/" + unquote(url.partition("://")[2].partition("?")[0]).lstrip("/"))
+    path = Path(unquote(url.partition("://")[2].partition("?")[0]).lstrip("/"))
+    return path if path.drive else "/" / path  # only Windows has drives
 
 
 def _merge_sentinels(urls: Iterable[str]) -> tuple[str, ...]:

@@ -50,6 +50,10 @@ def eager_app(greenworker_app: App, tmp_path: Path) -> Iterator[App]:
 @pytest.fixture
 def greenworker_worker(greenworker_app: App, tmp_path: Path) -> Iterator[InProcessWorker]:
     """An in-process worker that runs the App's tasks, with its own broker and result store."""
+    from greenworker.base.platforms import IS_LINUX
+
+    if not IS_LINUX:
+        pytest.skip("the fixture greenworker_worker needs Linux: run this test in a container")
     from greenworker.testing.worker import InProcessWorker, worker_settings
 
     settings = worker_settings(greenworker_app, embedded_settings(greenworker_app.settings, tmp_path))
@@ -96,10 +100,12 @@ def _without_worker(app: App, settings: Settings) -> Iterator[None]:
 
 def embedded_settings(settings: Settings, folder: Path) -> Settings:
     """Return the project's settings, with the broker, results and state moved to ``folder``."""
+    from greenworker.settings.urls import sqlite_url
+
     return replace(
         settings,
-        broker=replace(settings.broker, url=(f"sqlite:///{folder}/broker.db",)),
-        results=replace(settings.results, url=f"sqlite:///{folder}/results.db"),
+        broker=replace(settings.broker, url=(sqlite_url(folder / "broker.db"),)),
+        results=replace(settings.results, url=sqlite_url(folder / "results.db")),
         worker=replace(settings.worker, state_directory=str(folder)),
         task=replace(settings.task, always_eager=False),
     )

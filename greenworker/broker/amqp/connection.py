@@ -39,6 +39,7 @@ from amqp.method_framing import frame_writer
 from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
+from greenworker.base.platforms import IS_LINUX
 from greenworker.broker.amqp.codec import wire
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.green.base import LoopWaiter
@@ -164,8 +165,9 @@ class AmqpConnection(pyamqp.Connection):
         self._at = 0  # offset of the first unhandled byte in _data
         self._heartbeat_at = 0.0  # when keep_alive sends the next heartbeat (monotonic)
         self._decrypted: Callable[[], int] | None = None  # TLS only: returns the number of decrypted, unread bytes
-        socket_settings = kwargs.get("socket_settings") or {}
-        kwargs["socket_settings"] = {socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS, **socket_settings}
+        if IS_LINUX:
+            socket_settings = kwargs.get("socket_settings") or {}
+            kwargs["socket_settings"] = {socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS, **socket_settings}
         super().__init__(*args, frame_writer=_locked_frame_writer, **kwargs)
 
     @property
@@ -264,7 +266,8 @@ class AmqpConnection(pyamqp.Connection):
 
     def _set_user_timeout(self, milliseconds: int) -> None:
         """Set how long written data may stay unread by the broker before the kernel drops the connection."""
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+        if IS_LINUX:
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
     # --- reading ----------------------------------------------------------------------------------------------------
 

@@ -15,9 +15,8 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Matches
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
 from greenworker.broker.sqlite.store import PARKED, ClaimedMessage, MessageRow, QueueStore, declare
-from greenworker.broker.sqlite.wakeup import WakeupNotifier
+from greenworker.broker.sqlite.wakeup import open_notifier
 from greenworker.broker.virtual import decode_message, envelope_of
-from greenworker.settings.state_files import wakeup_directory
 
 CHUNK = 200  # messages per transaction
 
@@ -64,7 +63,7 @@ class SqliteDeadQueue:
         self._store.close()
 
     def _wake_consumers(self) -> None:
-        notifier = WakeupNotifier(wakeup_directory(self._store.path))
+        notifier = open_notifier(self._store)
         notifier.notify()
         notifier.close()
 

@@ -15,6 +15,7 @@ import stat
 from pathlib import Path
 from uuid import uuid4
 
+from greenworker.base.platforms import IS_LINUX
 from greenworker.broker.heartbeat_writer import socket_identity
 from greenworker.broker.sqlite.database import Database
 from greenworker.errors import StateFolderError
@@ -158,8 +159,25 @@ class WakeupNotifier:
             self._directory.close()
 
 
+class NoConsumers(WakeupNotifier):
+    """The notifier outside Linux, where no worker runs. It opens nothing."""
+
+    is_lost = False
+
+    def __init__(self) -> None:
+        pass
+
+    def notify(self, exclude: str | None = None) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
 def open_notifier(store: Database) -> WakeupNotifier:
     """Return a notifier for the consumers of ``store``. On failure, close ``store`` and raise StateFolderError."""
+    if not IS_LINUX:
+        return NoConsumers()
     directory = wakeup_directory(store.path)
     try:
         return WakeupNotifier(directory)

@@ -22,7 +22,6 @@ import selectors
 import sys
 import threading
 import time
-from asyncio import unix_events
 from asyncio.events import _get_running_loop, _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
 from collections import deque
@@ -45,6 +44,9 @@ from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
 from greenworker.green.task_runs import run_of_slot
+
+if sys.platform != "win32":
+    from asyncio import unix_events
 
 FOREVER = 3_600.0  # seconds; the select timeout of an idle loop
 MAX_THREADS = 32  # for ``asyncio.to_thread``, per process; asyncio's own maximum per loop

@@ -14,11 +14,10 @@ from typing import Any
 from greenworker.green import unpatching
 from greenworker.green.base import Backend
 
-POLL_EVENTS = {0: 0, 1: select.POLLIN, 2: select.POLLOUT, 3: select.POLLIN | select.POLLOUT}  # by libev's
-
 
 def patch_polling(backend: Backend) -> None:
     """Call once, when asyncio has been imported."""
+    poll_events = {0: 0, 1: select.POLLIN, 2: select.POLLOUT, 3: select.POLLIN | select.POLLOUT}  # by libev's
     green_select = select.select
     native_select = backend.original("select", "select")
     native_poll = backend.original("select", "poll")
@@ -36,7 +35,7 @@ def patch_polling(backend: Backend) -> None:
             return green_poll(poll, timeout)
         native = native_poll()
         for fd, events in poll.fds.items():
-            native.register(fd, POLL_EVENTS[events])
+            native.register(fd, poll_events[events])
         return native.poll(0)
 
     with unpatching.recording([select]):
