@@ -107,7 +107,7 @@ _ROWS = (
         installer="redis:install",
         change="Tasks wait for a full connection pool.",
         loss="Tasks fail beyond a pool's max_connections: raise it, or set max_running",
-        tested=Versions("redis", "4.6", "8.2"),
+        tested=Versions("redis", "4.3", "8.2"),
     ),
     Integration(
         name="psycopg",

@@ -9,12 +9,29 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
 
-from tests.support.programs import load_program
-from tests.support.worker import REPOSITORY, Worker
+from greenworker.cli.project import OLDEST_DJANGO
+from tests.support.celery_compat.celery_versions import install, python_with
+from tests.support.polling import wait_until
+from tests.support.programs import PROGRAMS, load_program
+from tests.support.scene import BROKERS, OpenScene
+from tests.support.worker import REPOSITORY, Worker, environment
 
 PINS = ("celery==5.4.0", "redis==5.0.8")
+# The tests that show where old releases differ from new ones
+SENSITIVE_TESTS = (
+    "tests/integration/broker/amqp/test_amqp_tls.py::test_unanswered_handshake_times_out",
+    "tests/integration/broker/redis/test_redis_connections.py",
+    "tests/integration/broker/redis/test_redis_custom_consumers.py",
+    "tests/unit/cli/test_replies.py",
+    "tests/unit/green/aio/test_hub_calls.py",
+    "tests/unit/protocol",
+    "tests/unit/settings/test_load.py",
+    "tests/unit/supervisor/web",
+    "tests/unit/test_schedules.py",
+)
 
 
 def requirements(*extras: str) -> list[str]:
@@ -22,6 +39,16 @@ def requirements(*extras: str) -> list[str]:
     setup.read(REPOSITORY / "setup.cfg")
     lists = [setup["options"]["install_requires"], *(setup["options.extras_require"][extra] for extra in extras)]
     return "\n".join(lists).split()
+
+
+def floors() -> dict[str, str]:
+    """Return the oldest allowed version of each package that a project may have."""
+    return dict(re.findall(r"(\w+)>=([\d.]+)", " ".join(requirements("celery", "redis"))))
+
+
+def launcher(folder: Path) -> list[str]:
+    """Return a launcher that replaces this Python with that of the virtual environment in ``folder``."""
+    return ["sh", "-c", 'shift; exec "$0" "$@"', str(folder / "venv/bin/python")]
 
 
 def pip(folder: Path, *arguments: str) -> str:
@@ -35,8 +62,9 @@ def check_project(folder: Path, celery_version: str, broker: str, backend: str) 
     python = str(folder / "venv" / "bin" / "python")
     environ = {"PYTHONPATH": f"{folder}:{REPOSITORY}", "BROKER": broker, "BACKEND": backend}
     files = {"proj.py": load_program("celery_versions/project")}
-    launcher = ["sh", "-c", 'shift; exec "$0" "$@"', python]  # in place of this Python
-    with Worker(folder, app="proj", files=files, environ=environ, launcher=launcher, start_timeout=90) as worker:
+    with Worker(
+        folder, app="proj", files=files, environ=environ, launcher=launcher(folder), start_timeout=90
+    ) as worker:
         client = [python, "-c", load_program("celery_versions/client")]
         done = subprocess.run(client, env=os.environ | environ, capture_output=True, text=True, timeout=90, check=False)
     assert done.stdout.splitlines()[:4] == [celery_version, "6", "12", "2"], done.stderr
@@ -47,7 +75,7 @@ def check_project(folder: Path, celery_version: str, broker: str, backend: str) 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "wanted",
-    [requirements("celery", "redis"), [*requirements("celery", "redis"), *PINS], [*requirements(), "kombu==5.5.*"]],
+    [requirements("celery", "redis"), [*requirements("celery", "redis"), *PINS], requirements()],
     ids=["extras alone", "extras with the pins", "as the guide says"],
 )
 def test_a_project_with_celery_5_4_and_redis_5(wanted: list[str], tmp_path: Path, redis_url: str) -> None:
@@ -59,20 +87,95 @@ def test_a_project_with_celery_5_4_and_redis_5(wanted: list[str], tmp_path: Path
 @pytest.mark.full
 @pytest.mark.timeout(900)
 def test_a_projects_lock_is_left_alone(tmp_path: Path) -> None:
-    pip(tmp_path, "install", "--no-compile", "celery==5.5.2", "kombu==5.5.3", "amqp==5.3.1", "redis==4.6.0")
+    pins = ["celery==5.3.1", "kombu==5.3.1", "amqp==5.1.1", "redis==4.3.6", "h11==0.12.0", "prometheus-client==0.16.0"]
+    pip(tmp_path, "install", "--no-compile", *pins)
     locked = set(pip(tmp_path, "freeze").split())
     pip(tmp_path, "install", "--no-compile", *requirements())
     assert locked <= set(pip(tmp_path, "freeze").split())
 
 
 @pytest.mark.full
+def test_interrupted_task_leaves_no_reply_behind_in_redis_py_4_5(open_scene: OpenScene, redis_url: str) -> None:
+    packages = install("redis-4.5.4", ["--no-compile", "redis==4.5.4"])
+    scene = open_scene(app="interrupted:app", results=True)
+    environ = {"PYTHONPATH": f"{packages}:{PROGRAMS}/installation:{REPOSITORY}", "REDIS": redis_url}
+    with scene.worker(environ=environ):
+        assert scene.call("interrupted.wait").get(timeout=30, propagate=False) != "unreachable"
+        assert scene.run("interrupted.echo") == ["4.5.4", "mine"]
+
+
+def test_the_manual_lists_the_floors() -> None:
+    page = (REPOSITORY / "docs/getting-started/install.md").read_text()
+    rows = re.findall(r"^\| ([\w-]+) \| ([\d.]+) \|", page, re.MULTILINE)
+    listed = {name.lower().removesuffix("-py").replace("-", "_"): version for name, version in rows}
+    assert listed == {**floors(), "django": ".".join(map(str, OLDEST_DJANGO))}
+
+
+@pytest.fixture(scope="module")
+def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder whose virtual environment has the floors."""
+    if sys.version_info >= (3, 12):
+        pytest.skip("old releases support only the oldest Python")
+    folder = tmp_path_factory.mktemp("oldest")
+    pins = [f"{name}=={version}" for name, version in floors().items()]
+    pip(folder, "install", *pins, "sqlalchemy")
+    return folder
+
+
+@pytest.mark.full
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="the oldest gevent and greenlet predate this Python")
-def test_the_oldest_allowed_versions_work(tmp_path: Path, redis_url: str, rabbitmq_url: str) -> None:
-    oldest = [re.sub(r">=([\d.]+).*", r"==\1", each) for each in requirements("celery", "redis")]
-    pip(tmp_path, "install", "--no-compile", *oldest, "sqlalchemy")
-    check_project(tmp_path, "5.3.0", redis_url, redis_url)
-    check_project(tmp_path, "5.3.0", rabbitmq_url, f"db+sqlite:///{tmp_path}/results.sqlite")
-    multi = [tmp_path / "venv/bin/python", "-m", "greenworker", "multi", "start", "one@host"]
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.parametrize("broker", BROKERS)
+def test_own_app_on_the_floors(broker: str, pool: str, oldest: Path, open_scene: OpenScene, redis_url: str) -> None:
+    scene = open_scene(broker, results=broker == "sqlite" or redis_url)
+    config = scene.folder / "client.ini"
+    environ = {"PYTHONPATH": f"{PROGRAMS}/other_systems:{REPOSITORY}", "GREENWORKER_CONFIG": str(config)}
+
+    def run(*arguments: str) -> str:
+        command = [oldest / "venv/bin/python", "-m", *arguments]
+        return subprocess.check_output(command, env=environment(scene.folder, environ), text=True, timeout=120)
+
+    ini = {
+        "broker": {"url": scene.url},
+        "results": {"url": scene.results_url},
+        "worker": {"pool": pool, "deferred_limit": 1},
+        "http": {"listen": "127.0.0.1:0"},
+    }
+    with Worker(scene.folder, app="shop:app", ini=ini, environ=environ, launcher=launcher(oldest)) as worker:
+        assert run("client") == "3 4 4 4 8 2 once 10 7\n"
+        assert scene.parked() == 1
+        url = re.findall(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0]
+        counted = 'greenworker_task_outcomes_total{outcome="succeeded",task="shop.flaky"} 1.0'
+        wait_until(lambda: counted in httpx.get(f"{url}/metrics").text)
+        assert "<html" in httpx.get(url).text
+        assert httpx.get(f"{url}/status").json()["totals"]["failed"] == 0
+        assert "worker@" in run("greenworker", "status", "-t", "5")
+    assert "Traceback" not in worker.output
+    assert "Cannot adapt" not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_sensitive_tests_on_the_floors(oldest: Path, tmp_path: Path) -> None:
+    (packages,) = oldest.glob("venv/lib/*/site-packages")
+    command = [
+        python_with(packages, tmp_path / "venv"),
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        *SENSITIVE_TESTS,
+    ]
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_celery_on_the_floors(oldest: Path, redis_url: str, rabbitmq_url: str) -> None:
+    check_project(oldest, "5.3.0", redis_url, redis_url)
+    check_project(oldest, "5.3.0", rabbitmq_url, f"db+sqlite:///{oldest}/results.sqlite")
+    multi = [oldest / "venv/bin/python", "-m", "greenworker", "multi", "start", "one@host"]
     done = subprocess.run(multi, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=False)
     assert "greenworker worker --detach -n one@host" in done.stderr

@@ -1,14 +1,12 @@
 """Runs the tests of each integration on the oldest supported version of its library, and on its newest release."""
 
-import site
 import subprocess
 import sys
-import venv
 
 import pytest
 
 from greenworker.integrations.catalog import INTEGRATIONS
-from tests.support.celery_compat.celery_versions import install
+from tests.support.celery_compat.celery_versions import install, python_with
 from tests.support.worker import REPOSITORY
 
 CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
@@ -49,14 +47,6 @@ TESTED_ELSEWHERE = {"mysqlclient", "ddtrace", "newrelic", "opentelemetry-instrum
 
 def test_every_library_has_tests():
     assert {row.tested.package for row in INTEGRATIONS.values() if row.tested} == TESTS.keys() | TESTED_ELSEWHERE
-
-
-def python_with(packages, folder):
-    """Return an interpreter that prefers ``packages`` to those installed here. Tests replace a worker's PYTHONPATH."""
-    venv.create(folder, symlinks=True)
-    (own,) = folder.glob("lib/*/site-packages")
-    (own / "packages.pth").write_text(f"{packages}\nimport site; site.addsitedir({site.getsitepackages()[0]!r})\n")
-    return folder / "bin/python"
 
 
 @pytest.mark.full

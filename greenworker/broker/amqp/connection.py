@@ -33,9 +33,11 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from amqp import VERSION as AMQP_VERSION
 from amqp import spec
 from amqp.exceptions import AMQPError, ChannelError, RecoverableConnectionError, UnexpectedFrame
 from amqp.method_framing import frame_writer
+from amqp.transport import SSLTransport
 from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
@@ -136,6 +138,14 @@ class AmqpChannel(pyamqp.Channel):
             raise ChannelLostError(reply_text) from exc
 
 
+class _TimedTlsTransport(SSLTransport):  # type: ignore[misc]
+    """For amqp 5.1, which has no timeout for the TLS handshake."""
+
+    def _setup_transport(self) -> None:
+        self.sock.settimeout(self.connect_timeout)
+        super()._setup_transport()
+
+
 class AmqpConnection(pyamqp.Connection):
     """A py-amqp connection that reads in chunks.
 
@@ -183,6 +193,12 @@ class AmqpConnection(pyamqp.Connection):
     @transport.setter
     def transport(self, transport: Any) -> None:
         self._transport = transport
+
+    def Transport(self, *args: Any, **kwargs: Any) -> Any:  # noqa: N802 - py-amqp's name
+        transport = super().Transport(*args, **kwargs)
+        if AMQP_VERSION[:2] < (5, 2) and isinstance(transport, SSLTransport):
+            transport.__class__ = _TimedTlsTransport
+        return transport
 
     def connect(self, callback: Callable[[], None] | None = None) -> Any:
         result = super().connect(callback)

@@ -37,7 +37,15 @@ from greenworker.broker.connection import (
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout
-from greenworker.broker.redis.master import Connections, Master, SentinelMaster, SlotOwner, has_hash_tag, timeouts
+from greenworker.broker.redis.master import (
+    REDIS_PY,
+    Connections,
+    Master,
+    SentinelMaster,
+    SlotOwner,
+    has_hash_tag,
+    timeouts,
+)
 from greenworker.broker.redis.scripts import Argument, ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
@@ -90,12 +98,14 @@ _CODE_BY_CLASS = {
 CHUNK_BYTES = 65_536
 MAX_LINE_BYTES = 1024 * 1024  # the longest lines are errors, which may quote a command
 MAX_DEPTH = 16  # levels of nested arrays; our scripts return two
+CLOSED = "Redis closed the connection"
 
 _END = b"\r\n"
 _BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
 _CONNECTIONS = Connections()  # all of this process, over TCP
 _MASTERS: dict[str, Master] = {}  # shared by the whole process, so that one failover is noticed once
-_parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
+_Parser: Any = DefaultParser  # only some releases of redis-py annotate it
+_parse_error = _Parser(socket_read_size=1).parse_error  # not a class method in redis-py 4.3
 
 
 def error_code(error: ResponseError) -> str:
@@ -306,6 +316,8 @@ def _connection(address: RedisAddress, options: ConnectionOptions) -> Any:
     """Create a redis-py connection, without connecting it. Its timeout is for the login; each call sets its own."""
     arguments = {"db": address.database, **_login(address.login), **timeouts(options.connect_timeout)}
     if address.path is not None:
+        if REDIS_PY < (4, 6):  # socket_timeout applies instead
+            del arguments["socket_connect_timeout"]
         return UnixDomainSocketConnection(path=address.path, **arguments)  # type: ignore[no-untyped-call, abstract]
     host, port = address.hosts[0]
     kind, tls = (SSLConnection, tls_options(options)) if address.tls else (Connection, {})
@@ -356,6 +368,8 @@ def following(kind: type[Any], master: Master | None) -> type[Any]:
 
 
 def _login(login: Login) -> dict[str, Any]:
+    if login.provider and REDIS_PY < (4, 4):
+        raise LoginRefusedError("credential_provider in a Redis URL needs redis-py 4.4 or later: upgrade redis-py")
     if login.provider:
         return {"credential_provider": _credential_provider(login.provider)}
     return {"username": login.username, "password": login.password}
@@ -387,8 +401,12 @@ def tls_options(options: ConnectionOptions) -> dict[str, Any]:
     }
 
 
+def _is_wrong_login(exc: Exception) -> bool:
+    return isinstance(exc, AuthenticationError) or str(exc).startswith("WRONGPASS")  # redis-py 4.3 has no class for it
+
+
 def _error_class(exc: Exception) -> type[BrokerError]:
-    refused = isinstance(exc, (AuthenticationError, NoPermissionError))
+    refused = _is_wrong_login(exc) or isinstance(exc, NoPermissionError)
     untrusted = any(isinstance(cause, ssl.SSLCertVerificationError) for cause in (exc.__cause__, exc.__context__))
     return LoginRefusedError if refused or untrusted else BrokerError
 
@@ -396,7 +414,7 @@ def _error_class(exc: Exception) -> type[BrokerError]:
 def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     if isinstance(exc, BusyLoadingError):
         return "it is still starting and loading its data from disk"
-    if isinstance(exc, AuthenticationError):
+    if _is_wrong_login(exc):
         return f"login refused: check the user and password in [{section}] url ({exc})"
     if isinstance(exc, ResponseError):
         return describe_error(exc)
@@ -407,7 +425,7 @@ def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     if isinstance(exc, InvalidResponse):
         return "the server there is not Redis: check the port (usually 6379)"
     cause = exc.__cause__ or exc.__context__  # the underlying OS error, which redis-py rewords
-    if "closed by server" in str(exc):
+    if "closed by server" in str(exc) or str(exc) == CLOSED:  # before 5.0, redis-py may send nothing when it connects
         cause = ConnectionResetError("no answer")
     return describe_connect_error(cause if isinstance(cause, OSError) else exc, section)
 
@@ -501,7 +519,7 @@ class ReplyReader:
                 raise TimeoutError("timed out waiting for Redis") from None
             raise
         if not chunk:
-            raise RedisConnectionError("Redis closed the connection")
+            raise RedisConnectionError(CLOSED)
         return chunk
 
 

@@ -33,7 +33,8 @@ logger = logging.getLogger(__name__)
 
 PING_INTERVAL, SENTINEL_TIMEOUT = 5.0, 2.0  # seconds
 FAILOVER_TIMEOUT = 10.0  # seconds after which a failover without a new master counts as aborted
-RESP2 = {} if redis.__version__.startswith("4.") else {"protocol": 2}  # redis-py 4 has no other, and no such argument
+REDIS_PY = tuple(int(part) for part in redis.__version__.split(".")[:2])
+RESP2 = {} if REDIS_PY < (5, 0) else {"protocol": 2}  # redis-py 4 has no other, and no such argument
 _sentinel: Any = redis.sentinel  # only some releases of redis-py annotate it
 
 Node = tuple[str, int]

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import fcntl
 import shutil
+import site
 import subprocess
 import sys
+import venv
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -42,3 +44,11 @@ def install(name: str, arguments: Sequence[str], timeout: float = INSTALL_TIMEOU
             assert done.returncode == 0, done.stderr
             made.write_text(wanted)
     return folder
+
+
+def python_with(packages: Path, folder: Path) -> Path:
+    """Return an interpreter that prefers ``packages`` to those installed here. Tests replace a worker's PYTHONPATH."""
+    venv.create(folder, symlinks=True)
+    (own,) = folder.glob("lib/*/site-packages")
+    (own / "packages.pth").write_text(f"{packages}\nimport site; site.addsitedir({site.getsitepackages()[0]!r})\n")
+    return folder / "bin/python"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
 
+from greenworker.broker.amqp.connection import AmqpConnection
 from tests.conftest import skip_or_fail
 from tests.support.broker.amqp_process import run
 from tests.support.greenproc import each_pool
@@ -68,3 +70,12 @@ def test_messages_over_tls(pool: str, tls_url: str, certificates: Certificates) 
         tls_url,
         certificates.ca,
     )
+
+
+@pytest.mark.timeout(20)
+def test_unanswered_handshake_times_out() -> None:
+    """tests/conformance/test_installation.py also runs this on amqp 5.1, which would wait for ever."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        connection = AmqpConnection(f"127.0.0.1:{silent.getsockname()[1]}", ssl=True, connect_timeout=0.1)
+        with pytest.raises(TimeoutError, match="handshake"):
+            connection.connect()

@@ -50,6 +50,7 @@ def totals() -> Totals:
 def overview(totals: Totals, *workers: Any) -> Overview:
     supervisor: Any = SimpleNamespace(
         workers=workers,
+        groups=[],
         last_report=Report(),
         last_iteration_at=time.monotonic(),
         exits=0,
@@ -63,7 +64,8 @@ def samples(totals: Totals) -> dict[tuple[str, ...], float]:
     found = []
     for accept, read in (("", parser), (OPENMETRICS, openmetrics)):
         text, content_type = render_metrics(overview(totals), accept)
-        assert content_type.startswith(accept or "text/plain")
+        assert content_type == choose_encoder(accept)[1]  # old releases of prometheus_client name another version
+        assert content_type.startswith(accept.partition(";")[0] or "text/plain")
         families = read.text_string_to_metric_families(text.decode())
         found.append({(each.name, *each.labels.values()): each.value for family in families for each in family.samples})
     assert found[0] == found[1]
