@@ -6,6 +6,7 @@ import argparse
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -34,7 +35,8 @@ def test_every_key_can_be_uncommented_and_is_its_default(tmp_path: Path) -> None
     (tmp_path / "greenworker.ini").write_text(re.sub(r"(?m)^#(?! )(?=.)", "", ini_text()))
     settings = load_settings(config_files=[tmp_path / "greenworker.ini"], environ=ENVIRON)
     defaults = load_settings(environ=ENVIRON)
-    assert (settings.worker, settings.task, settings.broker) == (defaults.worker, defaults.task, defaults.broker)
+    assert settings.worker == replace(defaults.worker, queues=("export",)), "those of its section [worker export]"
+    assert (settings.task, settings.broker) == (defaults.task, defaults.broker)
     assert settings.results == defaults.results
     assert set(settings.origins) == {(row.section, row.key) for row in table.ROWS} | {
         (f"{section.name} {section.example}", row.key) for section in table.NAMED_SECTIONS for row in section.rows
