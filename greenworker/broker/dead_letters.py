@@ -74,7 +74,7 @@ class DeadLetters:
         """Return whether the broker dead-letters ``delivery`` itself when it is discarded. If so, log the reason."""
         queue = self._queues.get(delivery.queue)
         # Side queues, where messages wait for a limit, have no dead-letter exchange.
-        if queue is None or not queue.broker_dead_letters or delivery.is_from_side_queue:
+        if queue is None or not queue.broker_dead_letters or delivery.fetched_from:
             return False
         task_id = _safe_task_id(delivery.envelope)
         logger.error(

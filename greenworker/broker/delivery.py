@@ -91,6 +91,8 @@ class Delivery:
 
     ``tag`` is only meaningful to ``channel``. After a reconnect that channel is closed: it ignores the settlement, and
     the broker redelivers the message.
+
+    ``fetched_from`` is the side queue of ``queue`` that the message came from, if any. It is requeued there too.
     """
 
     tag: int | str
@@ -101,6 +103,7 @@ class Delivery:
     redelivered: bool
     channel: Channel
     settled: Settlement | None = field(default=None)  # set by settle()
+    fetched_from: str = ""
 
     @property
     def envelope(self) -> Envelope:
@@ -138,9 +141,9 @@ class Delivery:
         return self.settle(Settlement.REQUEUE)
 
     @property
-    def is_from_side_queue(self) -> bool:
-        """Whether the message was fetched from a queue other than ``queue`` (see Source.fetch)."""
-        return not self.exchange and self.routing_key != self.queue
+    def side_queue(self) -> str:
+        """The side queue in which the message has just waited, or ""."""
+        return self.fetched_from
 
 
 @record

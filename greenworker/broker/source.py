@@ -139,7 +139,7 @@ class Source(Protocol):
 
         Return None if the source is stopped or currently disconnected. The messages are passed to ``on_delivery``
         before this returns. They are deliveries of the queue ``origin``, so their retries and dead letters go to that
-        queue. Their routing key is ``queue``, which is also where they are requeued.
+        queue. They have ``queue`` as their ``fetched_from``.
         """
 
     def discard(self, queue: QueueSpec) -> bool:

@@ -59,11 +59,10 @@ class ReceivedMessage:
     @property
     def delivery_info(self) -> Mapping[str, Any]:
         delivery = self.delivery
-        has_waited = delivery.is_from_side_queue and ".side." in delivery.routing_key
         return {
             "exchange": delivery.exchange,
             # Celery sends a retry there, and nothing would expect it in a side queue.
-            "routing_key": delivery.queue if has_waited else delivery.routing_key,
+            "routing_key": delivery.queue if delivery.fetched_from else delivery.routing_key,
             "priority": self.task_message.priority,
             "redelivered": delivery.redelivered,
         }

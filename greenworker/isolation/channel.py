@@ -38,7 +38,7 @@ class Job(NamedTuple):
     number: int
     envelope: Envelope
     message: TaskMessage | None  # only if a custom strategy may have changed it
-    route: tuple[str, str, str, bool]  # the delivery's queue, exchange, routing key and redelivered flag
+    route: tuple[str, str, str, bool, str]  # the delivery's queue, exchange, routing key, redelivered and fetched_from
     acks_late: bool
     has_limits: bool
     state: Any

@@ -128,7 +128,7 @@ class ChildProcess:
             self._number,
             delivery.envelope,
             request.message if request.task.Strategy else None,
-            (delivery.queue, delivery.exchange, delivery.routing_key, delivery.redelivered),
+            (delivery.queue, delivery.exchange, delivery.routing_key, delivery.redelivered, delivery.fetched_from),
             request.acks_late,
             bool(request.time_limit or request.soft_time_limit),
             self._services.handoff.export(request, self.pid),

@@ -23,7 +23,7 @@ from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Requeued, Retried
 from greenworker.execution.request import Request
 from greenworker.limits.client import LimitClient
-from greenworker.limits.store import RUNNING, TAKEN, WAITING, PermitClaim, SideQueue, TaskLocation
+from greenworker.limits.store import RUNNING, TAKEN, WAITING, PermitClaim, TaskLocation
 
 logger = logging.getLogger(__name__)
 
@@ -136,5 +136,4 @@ def _next_queue(request: Request, outcome: Outcome) -> str:
 
 def _own_queue(request: Request) -> str:
     """Return the queue that the message is requeued to, which is a side queue if it was fetched from one."""
-    queue, source = request.delivery.queue, request.delivery.routing_key
-    return source if source.startswith(SideQueue(queue, "", "").name) else queue
+    return request.delivery.fetched_from or request.delivery.queue

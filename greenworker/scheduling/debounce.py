@@ -22,7 +22,6 @@ from greenworker.execution.outcome import Revoked
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.limits.client import LimitClient
 from greenworker.limits.debounce import RUN, Debounce, DebouncedCall, DebounceDecision, decide_all
-from greenworker.limits.store import SideQueue
 from greenworker.protocol.debounce import DEBOUNCED, is_plain_call
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.scheduling.dispatch import MAX_DEFERRAL, Dispatcher
@@ -66,8 +65,7 @@ class DebouncingDispatcher(Dispatcher):
 
     def _may_wait(self, request: Request, rule: Debounce) -> bool:
         message = request.message
-        delivery = request.delivery
-        has_come_for_permit = delivery.routing_key.startswith(SideQueue(delivery.queue, "", "").name)
+        has_come_for_permit = bool(request.delivery.side_queue)
         if has_come_for_permit or not is_plain_call(message) or self._revocations.covers(message):
             return False
         if message.expires is not None and request.stage is Stage.RECEIVED:
@@ -142,11 +140,11 @@ class DebouncingDispatcher(Dispatcher):
             del self._latest[self._keys.pop(request)]
         super()._end_deferral(request)
 
-    def _move(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None) -> None:
-        if request.name in self._rules and outgoing.routing_key == request.delivery.queue:
+    def _move(self, request: Request, outgoing: Outgoing) -> None:
+        if request.name in self._rules:
             headers = {**outgoing.envelope.headers, DEBOUNCED: True}
             outgoing = replace(outgoing, envelope=replace(outgoing.envelope, headers=headers))
-        super()._move(request, outgoing, published)
+        super()._move(request, outgoing)
 
     def _warn_once(self, request: Request, text: str, detail: object) -> None:
         if (request.name, text) not in self._warned:

@@ -18,7 +18,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from greenworker.base.clock import Clock, Timer
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
@@ -27,13 +27,13 @@ from greenworker.execution.outcome import Revoked
 from greenworker.execution.request import SUBMIT, WAITING, Identity, Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
-from greenworker.execution.settlement import Settler
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.pool.base import Pool, PoolClosedError
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.redelivery import mark_resumed
 from greenworker.scheduling.gates.base import Divert
 from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.side_queues.queues import SideQueues
 from greenworker.scheduling.waits import RATE
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class Dispatcher:
         scheduler: Scheduler,
         executor: TaskExecutor,
         running: RunningTasks,
-        settler: Settler,
+        side_queues: SideQueues,
         ledger: Ledger,
         revocations: Revocations,
         rates: RateLimits,
@@ -69,7 +69,6 @@ class Dispatcher:
         call_soon: Callable[[Callable[[], None]], None],
         deferred_limit: int,
         can_park: bool,
-        queues: Mapping[str, QueueSpec],
         deferred_bytes: int = sys.maxsize,
         park_for_turn: Callable[[Request], bool] | None = None,
     ) -> None:
@@ -80,7 +79,7 @@ class Dispatcher:
         self._scheduler = scheduler
         self._soft_limit_error = executor.soft_limit_error
         self._running = running
-        self._settler = settler
+        self._side_queues = side_queues
         self._ledger = ledger
         self._revocations = revocations
         self._rates = rates
@@ -95,7 +94,6 @@ class Dispatcher:
         self._is_search_scheduled = False
         self._can_park = can_park
         self._park_for_turn = park_for_turn  # see FairParking.park
-        self._queues = queues  # every queue that has ever been consumed
 
     @property
     def deferred(self) -> int:
@@ -156,8 +154,8 @@ class Dispatcher:
 
     def divert(self, request: Request, answer: Divert) -> None:
         """Move the message of a request that the scheduler has given up to a side queue."""
-        outgoing = Outgoing(request.moved(), answer.queue.name, queue=answer.queue)
-        self._move(request, outgoing, answer.published)
+        self._give_up(request)
+        self._side_queues.put(request, answer.side, answer.on_put)
 
     def withdraw(self, matches: Callable[[Request], bool], answer: Callable[[Request], Divert]) -> None:
         """Like ``divert``, for the matching requests that have not started, whether or not they are due."""
@@ -230,10 +228,14 @@ class Dispatcher:
         self._ledger.remove(request)
         self._notify_release(request)
 
-    def _move(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None) -> None:
+    def _move(self, request: Request, outgoing: Outgoing) -> None:
+        """Move a request's message to its own queue."""
+        self._give_up(request)
+        self._side_queues.move(request, outgoing)
+
+    def _give_up(self, request: Request) -> None:
         self._notify_release(request)
         request.move(Move.SETTLE)
-        self._settler.move_request(request, outgoing, published)
 
     def _notify_release(self, request: Request) -> None:
         for hook in self._middleware.returned.on_release:
@@ -300,7 +302,7 @@ class Dispatcher:
 
     def _to_own_queue(self, request: Request, envelope: Envelope, delay: float = 0.0) -> Outgoing:
         name = request.delivery.queue
-        queue = self._queues.get(name)
+        queue = self._side_queues.origins.get(name)
         if queue is not None and not queue.temporary:
             queue = None  # for a permanent queue the name is enough, and saves the publisher a declaration
         return Outgoing(envelope, name, queue=queue, delay=delay)

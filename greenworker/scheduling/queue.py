@@ -70,7 +70,7 @@ class WaitingQueue:
             self._last_number += 1
             request.number = self._last_number
             # A message from a side queue has already waited there, and comes with a permit.
-            if is_first or delivery.is_from_side_queue:
+            if is_first or delivery.side_queue:
                 request.number += FRONT_OFFSET
         lane = self.lane_of(request) if request.message.priority else (delivery.queue, 0)  # usually saves a call
         try:

@@ -227,8 +227,9 @@ class ChildWorker:
         settings = self._app.settings
         message = job.message or decode_task(job.envelope, settings.broker.accept, Limits.of(settings.worker))
         task = self._app.tasks[message.task]
-        queue, exchange, routing_key, redelivered = job.route
+        queue, exchange, routing_key, redelivered, fetched_from = job.route
         delivery = Delivery("", queue, job.envelope, exchange, routing_key, redelivered, DeadChannel())
+        delivery.fetched_from = fetched_from
         request_class = resolve(task.Request, task, "Request") if task.Request else Request
         request: Request = request_class(message, task, delivery, time.monotonic(), job.acks_late)
         request.move(SUBMIT)

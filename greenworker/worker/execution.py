@@ -54,7 +54,7 @@ from greenworker.scheduling.dispatch import Dispatcher
 from greenworker.scheduling.gates.base import Divert, Gate
 from greenworker.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.scheduling.gates.database import DatabaseGate
-from greenworker.scheduling.gates.max_running import LastCheck
+from greenworker.scheduling.gates.limiter import LastCheck
 from greenworker.scheduling.gates.quarantine import PoisonDetector
 from greenworker.scheduling.gates.rate import RateGate
 from greenworker.scheduling.gates.task_controls import TaskControls
@@ -123,10 +123,9 @@ class Execution:
         self.fair = self.limits.make_fair(self._divert, self.prefetch_bytes // 2)
         self.task_controls = TaskControls(
             app,
-            settler=self._settler,
+            side_queues=self.limits.side_queues,
             dispatcher=lambda: self.tasks.dispatcher,
             limits=self.limits,
-            queues=worker.queues,
             call_soon=worker.call_soon,
             changes=state.changed_tasks,
             changed_at=state.changed_at,
@@ -328,7 +327,7 @@ class Execution:
             scheduler=scheduler,
             executor=executor,
             running=self.running,
-            settler=self._settler,
+            side_queues=self.limits.side_queues,
             ledger=worker.ledger,
             revocations=self._revocations,
             rates=self.limits.rates,
@@ -340,7 +339,6 @@ class Execution:
             deferred_bytes=self.prefetch_bytes // 2,  # leave room for the other messages
             can_park=self.app.publisher.can_park,
             park_for_turn=None if self.fair is None else self.fair.park,
-            queues=worker.queues,
         )
 
     def _make_set_aside(self) -> Callable[[Delivery], bool] | None:

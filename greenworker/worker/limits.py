@@ -18,9 +18,12 @@ from greenworker.limits.notation import WHOLE_TASK
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.limits.store import SideQueue
 from greenworker.scheduling.gates.base import Divert
+from greenworker.scheduling.gates.limiter import Limiter
 from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.side_queues import SideQueueKeeper
+from greenworker.scheduling.side_queues.keeper import SideQueueKeeper
+from greenworker.scheduling.side_queues.listing import SideQueueListing
+from greenworker.scheduling.side_queues.queues import SideQueues
 from greenworker.worker.scheduling import queue_order
 
 if TYPE_CHECKING:
@@ -41,7 +44,14 @@ class WorkerLimits:
     def __init__(self, worker: WorkController, settler: Settler, scheduler: Callable[[], Scheduler]) -> None:
         """``scheduler`` returns the scheduler, which is created later."""
         self._worker = worker
-        self._settler = settler
+        self.side_queues = SideQueues(
+            worker.settings,
+            settler=settler,
+            consumer=lambda: worker.consumer,
+            queues=worker.queues,
+            clock=worker.clock,
+            call_soon=worker.call_soon,
+        )
         self._scheduler = scheduler
         self.scheduler_lock = worker.backend.original("_thread", "RLock")()  # FairParking shares it
         self._limits = {task.name: limits_of(task) for task in worker.app.tasks.values()}
@@ -58,6 +68,7 @@ class WorkerLimits:
         store = None if self.calls else limit_store(worker.settings, create=True)
         self._client = self.calls if store is None else LimitClient(store, worker.settings.broker.lease_timeout)
         self._is_started = self.calls is not None  # otherwise the client starts with the first limit
+        self._listing = self._make_listing()
         self.keeper = self._make_keeper()
         self.limiters = self._make_limiters()
         self.rates = self._make_rates()
@@ -75,31 +86,21 @@ class WorkerLimits:
 
     def make_fair(self, divert: Callable[[Request, Divert], None], max_bytes: int) -> FairParking | None:
         """Return what lets keys take turns, or None if no task has such a key."""
-        if not self._fair_rules or self._client is None or self.keeper is None:
+        if not self._fair_rules or self._listing is None:
             return None
         # Imported lazily: most workers have no such tasks
-        from greenworker.scheduling.fair.listing import SideQueueListing
         from greenworker.scheduling.fair.order import FairQueue
         from greenworker.scheduling.fair.parking import FairParking
 
         worker = self._worker
-        listing = SideQueueListing(
-            self._client,
-            ledger=worker.ledger,
-            timer=worker.timer,
-            clock=worker.clock,
-            is_ours=lambda side: side.task in self._fair_names and side.origin in worker.queues,
-            on_marked=self.keeper.note,
-        )
         self._fair = FairParking(
             FairQueue(
                 queue_order(worker), self._fair_rules, self._holds_common_permit, can_park=bool(self._fair_names)
             ),
-            listing,
-            consumer=lambda: worker.consumer,
+            self.side_queues,
+            self._listing,
             scheduler=self._scheduler,
             divert=divert,
-            queues=worker.queues,
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
@@ -152,7 +153,9 @@ class WorkerLimits:
             raise ValueError(f"max_running: expected a number of tasks, or 0 to undo the change, got {count}")
         if (own := self._own_limit(task)) is not None:
             limit = replace(own, count=count or own.count)
-            next(each for each in self.limiters if each.name_of(task) == own.name).limit(task, limit)
+            limiter = next(each for each in self.limiters if each.name_of(task) == own.name)
+            limiter.limit(task, limit)
+            limiter.start()
             return limit
         if self._client is None:
             raise no_limit_store(self._worker.settings)
@@ -190,24 +193,27 @@ class WorkerLimits:
         self._worker.app.use_limits(store)
         return LimitClient(store, settings.broker.lease_timeout)
 
-    def _make_keeper(self) -> SideQueueKeeper | None:
+    def _make_listing(self) -> SideQueueListing | None:
         worker = self._worker
-        store = limit_store(worker.settings)
-        if store is None:
+        if self._client is None:
             return None
-        return SideQueueKeeper(
-            worker.settings,
-            store,
-            queues=worker.queues,
-            limit_names=lambda: self._fair_names.union(*(each.limit_names for each in self.limiters)),
-            fair_names=self._fair_names,
-            call_soon=worker.call_soon,
-            consumer=lambda: worker.consumer,
+        return SideQueueListing(
+            self._client, self.side_queues, ledger=worker.ledger, timer=worker.timer, clock=worker.clock
         )
 
-    def _make_limiters(self) -> list[MaxRunningLimiter]:
+    def _make_keeper(self) -> SideQueueKeeper | None:
+        settings = self._worker.settings
+        store = limit_store(settings)
+        if store is None or self._listing is None:
+            return None
+        return SideQueueKeeper(settings, store, self.side_queues, self._listing, self._limit_names)
+
+    def _limit_names(self) -> set[str]:
+        return self._fair_names.union(*(each.limit_names for each in self.limiters))
+
+    def _make_limiters(self) -> list[Limiter]:
         """Return the timed limiters first, so that no task holds another permit while it waits for those."""
-        found: dict[tuple[bool, int], MaxRunningLimiter] = {}
+        found: dict[tuple[bool, int], Limiter] = {}
         for task, limits in self._limits.items():
             for number, limit in enumerate(limits.keyed):
                 position = (False, number) if limit.is_timed else (True, 0)
@@ -217,21 +223,18 @@ class WorkerLimits:
         spare = [] if self._client is None else [self._make_limiter(timed=False)]
         return [*(found[position] for position in sorted(found)), *spare]
 
-    def _make_limiter(self, *, timed: bool) -> MaxRunningLimiter:
+    def _make_limiter(self, *, timed: bool) -> Limiter:
         worker = self._worker
         assert self._client is not None
-        assert self.keeper is not None
         services: dict[str, Any] = {
             "calls": self._client,
-            "settler": self._settler,
-            "consumer": lambda: worker.consumer,
-            "queues": worker.queues,
+            "side_queues": self.side_queues,
+            "listing": self._listing,
             "timer": worker.timer,
             "clock": worker.clock,
             "call_soon": worker.call_soon,
             "resume": lambda request: self._scheduler().resume(request),
             "family": worker.family,
-            "on_full": self.keeper.note,
             "fair_tasks": {task for task, rule in self._fair_rules.items() if not rule.is_implied},
         }
         if not timed:

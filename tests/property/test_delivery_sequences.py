@@ -37,7 +37,7 @@ from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_executor
 from tests.support.execution.settling import SettlerBench
-from tests.support.scheduling.dispatch_bench import HeldPool, make_scheduler
+from tests.support.scheduling.dispatch_bench import HeldPool, make_scheduler, make_side_queues
 
 QUEUE = "celery"
 LATE, EARLY = "tests.add", "tests.early"
@@ -106,7 +106,9 @@ class Broker:
         self.ready.remove(message)
         tag = next(self._tags)
         self.unacked[tag] = message
-        return Delivery(tag, QUEUE, message.envelope, "", message.routing_key, message.redelivered, connection)
+        delivery = Delivery(tag, QUEUE, message.envelope, "", message.routing_key, message.redelivered, connection)
+        delivery.fetched_from = message.routing_key if ".side." in message.routing_key else ""
+        return delivery
 
     def hear(self, connection: Connection) -> None:
         """Apply the settlements that were written."""
@@ -174,6 +176,7 @@ class Sequence:
         self.sent: list[str] = []
         self.succeeded: Counter[str] = Counter()
         self.outcomes: list[Outcome] = OUTCOMES
+        self.side_queues = make_side_queues(self.bench.settler, self.timer, self.clock, self.calls.append)
         self.places = self._full_places()
         revocations = Revocations()
         executor = make_executor(
@@ -194,14 +197,13 @@ class Sequence:
             revocations=revocations,
             rates=RateLimits(),
             middleware=self.bench.middleware,
-            settler=self.bench.settler,
+            side_queues=self.side_queues,
             ledger=self.bench.ledger,
             timer=self.timer,  # type: ignore[arg-type]
             clock=self.clock,
             call_soon=self.calls.append,
             deferred_limit=1,
             can_park=True,
-            queues={},
         )
         services = TaskServices(
             ledger=self.bench.ledger,
@@ -220,10 +222,9 @@ class Sequence:
     def _full_places(self) -> MaxRunningLimiter:
         """Give one tenant no free permit, so that its tasks go straight to a side queue."""
         places = MaxRunningLimiter(
-            calls=self,  # type: ignore[arg-type]  # it asks for two things
-            settler=self.bench.settler,
-            consumer=NOBODY,
-            queues={},
+            calls=self,  # type: ignore[arg-type]
+            side_queues=self.side_queues,
+            listing=NOBODY,
             timer=FakeTimer(self.clock),  # type: ignore[arg-type]  # nobody looks for places
             clock=self.clock,
             call_soon=self.calls.append,
@@ -234,8 +235,6 @@ class Sequence:
         places.limit(LATE, KeyedLimit(LATE, limit.key, count=limit.count))
         places._mark_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
         return places
-
-    lease_timeout = 60.0
 
     def call(self, call: Callable[[], None]) -> None:
         """Fake LimitClient's ``call``."""

@@ -318,10 +318,10 @@ class SideChannel(_BaseChannel):
             if message is None:
                 return number
             self.settlements.delivered(message.delivery_info["delivery_tag"], len(message.body))
-            on_delivery(self._delivery(message, origin))
+            on_delivery(self._delivery(message, queue, origin))
         return count
 
-    def _delivery(self, message: Any, origin: str) -> Delivery:
+    def _delivery(self, message: Any, queue: str, origin: str) -> Delivery:
         info = message.delivery_info
         properties = dict(message.properties)
         envelope = Envelope(
@@ -339,6 +339,7 @@ class SideChannel(_BaseChannel):
             info["routing_key"],
             bool(info["redelivered"]),
             self,
+            fetched_from=queue,
         )
 
 

@@ -118,7 +118,7 @@ class KombuSource(Source):
                 message = None if self._stopped else self._channel.basic_get(queue.name)
                 if message is None:
                     return number
-                self._on_message(origin, message)
+                self._on_message(origin, message, queue.name)
             return count
 
     def discard(self, queue: QueueSpec) -> bool:
@@ -224,7 +224,7 @@ class KombuSource(Source):
             raise BrokerError(f"queue {queue.name}: {type(exc).__name__}: {exc}") from exc
         self._consumers[queue.name] = consumer
 
-    def _on_message(self, queue: str, message: Any) -> None:
+    def _on_message(self, queue: str, message: Any, fetched_from: str = "") -> None:
         self._unsettled[message.delivery_tag] = message
         if self._stopped:
             self._outbox.append((message.delivery_tag, Settlement.REQUEUE))
@@ -244,6 +244,7 @@ class KombuSource(Source):
             routing_key=info.get("routing_key") or queue,
             redelivered=bool(info.get("redelivered")),
             channel=self,
+            fetched_from=fetched_from,
         )
         self._on_delivery(delivery)
 

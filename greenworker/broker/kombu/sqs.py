@@ -137,7 +137,7 @@ class SqsSource(KombuSource):
         while self._arrived:
             queue, message = self._arrived.popleft()
             if self._pollers[queue].thread.running:
-                super()._on_message(queue, message)
+                super()._on_message(queue, message, fetched_from)
             else:
                 self._unsettled[message.delivery_tag] = message
                 self._outbox.append((message.delivery_tag, Settlement.REQUEUE))
@@ -235,7 +235,7 @@ class SqsSource(KombuSource):
             logger.error("Cannot consume queue %s, will keep retrying: %s", queue, error, exc_info=is_unexpected)
         poller.error = code
 
-    def _on_message(self, queue: str, message: Any) -> None:
+    def _on_message(self, queue: str, message: Any, fetched_from: str = "") -> None:
         self._hold(queue, message)
         self._arrived.append((queue, message))
         self.wake()

@@ -211,7 +211,7 @@ class SqliteSource(Source):
             self._maintenance.renew_if_due(tx)
             claimed = self._store.claim(tx, queue.name, self._maintenance.session.id, count)
         for row in claimed:
-            self._deliver(dataclasses.replace(row, queue=origin))
+            self._deliver(dataclasses.replace(row, queue=origin), queue.name)
         self._move_foreign()
         return len(claimed)
 
@@ -403,7 +403,7 @@ class SqliteSource(Source):
             return []
         return self._store.claim(tx, queue, self._maintenance.session.id, count, capacity)
 
-    def _deliver(self, row: ClaimedMessage) -> None:
+    def _deliver(self, row: ClaimedMessage, fetched_from: str = "") -> None:
         tag = row.tag
         try:
             head = decode_message(row.head)
@@ -436,6 +436,7 @@ class SqliteSource(Source):
                 routing_key=routing_key,
                 redelivered=row.attempt > 1,
                 channel=self,
+                fetched_from=fetched_from,
             )
         )
 

@@ -262,6 +262,6 @@ class FairQueue(WaitingQueue):
 
 def _position(request: Request, flow: Flow) -> tuple[bool, int]:
     """A request from the side queue of a limit is older than the others of its flow, and has a permit."""
-    delivery = request.delivery
-    is_from_limit = delivery.is_from_side_queue and delivery.routing_key != flow.side.name
+    side_queue = request.delivery.side_queue
+    is_from_limit = bool(side_queue) and side_queue != flow.side.name
     return not is_from_limit, request.number

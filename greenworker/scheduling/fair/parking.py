@@ -4,7 +4,7 @@ Rules:
 
 * Nothing is parked until a task name has had a backlog for BACKLOG_AFTER, and then only keys with several tasks.
 * While a key has parked messages, its new ones follow them. The worker buffers about a second's worth of the oldest.
-* As always, the copy is confirmed before the original is acked. While the limit store is down, tasks are not parked.
+* A side queue is listed before messages are moved there. So while the limit store is down, tasks are not parked.
 """
 
 from __future__ import annotations
@@ -13,22 +13,21 @@ import functools
 import heapq
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 from greenworker.base.clock import Clock, Timer
-from greenworker.broker.delivery import QueueSpec
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 from greenworker.limits.fair import digest_and_priority
 from greenworker.limits.store import SideQueue
-from greenworker.scheduling.fair.listing import SideQueueListing
 from greenworker.scheduling.fair.order import LARGE_FLOW, FairQueue, Flow
 from greenworker.scheduling.gates.base import Answer, Divert, Gate
-from greenworker.scheduling.gates.max_running import BACKGROUND_BUDGET, SideConsumer
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.scheduler import Backlog, Scheduler
+from greenworker.scheduling.side_queues.listing import SideQueueListing
+from greenworker.scheduling.side_queues.queues import BACKGROUND_BUDGET, SideQueues
 from greenworker.scheduling.stats import TaskStats
 
 REVIEW_INTERVAL = 0.2  # seconds
@@ -61,12 +60,11 @@ class FairParking(Gate, Middleware):
     def __init__(
         self,
         queue: FairQueue,
+        side_queues: SideQueues,
         listing: SideQueueListing,
         *,
-        consumer: Callable[[], SideConsumer],
         scheduler: Callable[[], Scheduler],
         divert: Callable[[Request, Divert], None],
-        queues: Mapping[str, QueueSpec],
         timer: Timer,
         clock: Clock,
         call_soon: Callable[[Callable[[], None]], None],
@@ -78,10 +76,9 @@ class FairParking(Gate, Middleware):
         self.names = queue.rules
         self.parked: set[Flow] = set()  # those with messages in their side queues, or on the way there
         self._listing = listing
-        self._consumer = consumer
+        self._side_queues = side_queues
         self._scheduler = scheduler
         self._divert = divert
-        self._queues = queues
         self._timer = timer
         self._now = clock.monotonic
         self._call_soon = call_soon
@@ -89,6 +86,8 @@ class FairParking(Gate, Middleware):
         self._max_bytes = max_bytes
         self._tasks = {rule.name: task for task, rule in queue.rules.items()}
         self._is_explicit = not all(rule.is_implied for rule in queue.rules.values())
+        self._listed: set[SideQueue] = set()  # the side queues of these tasks, with those about to be listed
+        self._found: set[SideQueue] = set()  # those that may have messages; added to by the thread of LimitClient
         self._sizes: dict[str, int] = {}  # by task name, the bytes of its last buffered message
         self._backlogged: set[str] = set()  # task names, as of the last review
         self._waiting_since: dict[str, float] = {}  # by task name; monotonic, like the next
@@ -103,8 +102,13 @@ class FairParking(Gate, Middleware):
     def start(self) -> None:
         """LimitClient must have been started."""
         if self.queue.can_park:
-            self._listing.start()
+            self._listing.watch(self._on_sweep)
             self._review_later()
+
+    def _on_sweep(self, sides: Sequence[SideQueue], is_full: bool) -> None:
+        ours = {side for side in sides if side.task in self._tasks}
+        self._found.update(ours)
+        self._listed = ours if is_full else self._listed | ours
 
     # --- requests come and go ---------------------------------------------------------------------------------------
 
@@ -114,7 +118,7 @@ class FairParking(Gate, Middleware):
             return False
         with self._lock:
             flow = self.queue.flow_of(request)
-            if request.delivery.is_from_side_queue and ".side." in request.delivery.routing_key:
+            if request.delivery.side_queue:
                 self._buffer(request, self._fetching or flow)
                 return False
         if flow.task in self._backlogged and len(flow.waiting) - flow.buffered >= LARGE_FLOW:
@@ -189,8 +193,8 @@ class FairParking(Gate, Middleware):
         now = self._now()
         with self._lock:
             self._search_size *= DECAY
-            while self._listing.found:
-                self._note_messages(self._listing.found.pop())
+            while self._found:
+                self._note_messages(self._found.pop())
             parked = list(self.parked)
             for flow in parked:
                 flow.recent *= DECAY
@@ -227,8 +231,11 @@ class FairParking(Gate, Middleware):
     def _park_excess(self, flow: Flow) -> None:
         """Begin to park a flow's messages, if it has enough of them."""
         count = len(flow.waiting) - flow.buffered
-        is_large = any(count >= least and self._listing.has_room_for(flow.side, most) for least, most in THRESHOLDS)
-        if not (is_large and self._listing.keep_listed(flow.side)):
+        others = 0 if flow.side in self._listed else len(self._listed)
+        if not any(count >= least and others < most for least, most in THRESHOLDS):
+            return
+        self._listed.add(flow.side)
+        if not self._listing.keep_listed(flow.side):
             return
         with self._lock:
             requests = [each for each in flow.waiting if each not in self.queue.buffered]
@@ -247,7 +254,7 @@ class FairParking(Gate, Middleware):
             flow.moved_at = self._now()
             self._search_size += 1
             self._search_until = flow.moved_at + SEARCH_TIME
-        self._divert(request, Divert(self._spec(flow.side), functools.partial(self._on_moved, flow.side)))
+        self._divert(request, Divert(flow.side, functools.partial(self._on_moved, flow.side)))
         self._moves += 1
         if self._moves % START_EVERY == 0:
             self._scheduler().start_now(START_EVERY)
@@ -271,9 +278,6 @@ class FairParking(Gate, Middleware):
         if not (flow.has_parked or flow.moving):
             self.parked.discard(flow)
             self.queue.drop_if_unused(flow)
-
-    def _spec(self, side: SideQueue) -> QueueSpec:
-        return (self._queues.get(side.origin) or QueueSpec(side.origin)).auxiliary_queue(side.name)
 
     # --- fetching ---------------------------------------------------------------------------------------------------
 
@@ -314,7 +318,7 @@ class FairParking(Gate, Middleware):
         was_moving = flow.moving
         self._fetching = flow
         try:
-            found = self._consumer().fetch(self._spec(flow.side), count, flow.side.origin)
+            found = self._side_queues.fetch(flow.side, count)
         finally:
             self._fetching = None
         if found is None:

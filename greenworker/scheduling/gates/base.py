@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable, Container
 
 from greenworker.base.records import record
-from greenworker.broker.delivery import QueueSpec
 from greenworker.execution.request import Request
+from greenworker.limits.store import SideQueue
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import TaskStats
 from greenworker.scheduling.waits import Wait
@@ -27,10 +27,10 @@ class Suspend:
 
 @record
 class Divert:
-    """The message moves to a side queue. ``published`` is called once the broker has it there."""
+    """The message moves to a side queue. For ``on_put``, see SideQueues.put."""
 
-    queue: QueueSpec
-    published: Callable[[], None] | None = None
+    side: SideQueue
+    on_put: Callable[[], None] | None = None
 
 
 Answer = Wait | Suspend | Divert | None  # None lets it pass. With a Wait, the later tasks of its name wait too

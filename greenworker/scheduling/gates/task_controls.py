@@ -15,19 +15,16 @@ import fnmatch
 import functools
 import logging
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable
 from typing import Protocol
 
 from greenworker.app.app import App
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import backoff
 from greenworker.base.threads import LoopThread
-from greenworker.broker.delivery import Delivery, QueueSpec
-from greenworker.broker.purger import Purger, QueueUnavailableError
+from greenworker.broker.delivery import Delivery
 from greenworker.errors import GreenworkerError, UsageError
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import Settler
 from greenworker.execution.state_table import StateTable
 from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.store import SideQueue, paused_queue
@@ -35,6 +32,7 @@ from greenworker.protocol.control_state import PAUSE, RUNNING, now
 from greenworker.scheduling.dispatch import Dispatcher
 from greenworker.scheduling.gates.base import Answer, Divert, Gate
 from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.side_queues.queues import SideQueues
 from greenworker.scheduling.stats import TaskStats
 
 logger = logging.getLogger(__name__)
@@ -62,10 +60,9 @@ class TaskControls(Gate):
         self,
         app: App,
         *,
-        settler: Settler,
+        side_queues: SideQueues,
         dispatcher: Callable[[], Dispatcher],
         limits: RunningLimits,
-        queues: Mapping[str, QueueSpec],
         call_soon: Callable[[Callable[[], None]], None],
         changes: StateTable,
         changed_at: StateTable,
@@ -75,14 +72,13 @@ class TaskControls(Gate):
         self.names = self.paused
         self.worker_limits = limits.per_worker
         self._app = app
-        self._settler = settler
+        self._side_queues = side_queues
         self._dispatcher = dispatcher
         self._limits = limits
-        self._queues = queues
         self._call_soon = call_soon
         self._changes = changes
         self._changed_at = changed_at
-        self._side_queue = functools.lru_cache(1_000)(self._declare_side_queue)
+        self._side_queue = functools.lru_cache(1_000)(paused_queue)
         self._thread = LoopThread("paused tasks", self._run)
         self._return_until = 0.0  # monotonic
         self._delays = backoff(RETURN_DELAY, RETURN_DELAY_MAX)
@@ -154,9 +150,10 @@ class TaskControls(Gate):
 
     def set_aside(self, pattern: str, delivery: Delivery) -> bool:
         """Move a paused task's message before it becomes a request, and return whether it did. Runs in the loop."""
-        if delivery.redelivered or delivery.is_from_side_queue:  # it may be running here, or have a permit reserved
+        if delivery.redelivered or delivery.side_queue:  # it may be running here, or have a permit reserved
             return False
-        self._settler.move(delivery, self._side_queue(delivery.queue, pattern), self._dispatcher().refresh_prefetch)
+        side = self._side_queue(delivery.queue, pattern)
+        self._side_queues.put_unread(delivery, side, self._dispatcher().refresh_prefetch)
         return True
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
@@ -169,9 +166,6 @@ class TaskControls(Gate):
             lambda request: request.name in paused and request.stopping is None,
             lambda request: Divert(self._side_queue(request.delivery.queue, paused[request.name])),
         )
-
-    def _declare_side_queue(self, origin: str, pattern: str) -> QueueSpec:
-        return (self._queues.get(origin) or QueueSpec(origin)).auxiliary_queue(paused_queue(origin, pattern).name)
 
     # --- in the thread ------------------------------------------------------------------------------------------
 
@@ -199,7 +193,7 @@ class TaskControls(Gate):
             return
         settings = self._app.settings
         try:
-            origins = dict(self._queues)
+            origins = dict(self._side_queues.origins)
             for name in set(self._app.known_queues()).difference(origins):
                 origins[name] = self._app.queue_spec(name)
             sides = [paused_queue(name, pattern) for name in origins for pattern in patterns]
@@ -209,31 +203,19 @@ class TaskControls(Gate):
             logger.warning("Cannot keep the queues of paused tasks in use; retrying: %s", exc)
 
     def _empty_side_queues(self, sides: list[SideQueue]) -> bool:
-        """Return whether any of them had messages, or may have. Raise BrokerError or StateFolderError."""
-        settings = self._app.settings
+        """Return whether any of them had messages. Raise BrokerError or StateFolderError."""
         found = False
-        with closing(driver_for(settings).purger(publisher_options(settings))) as purger:
-            for side in sides:
-                try:
-                    if any(purger.count([side.name])):
-                        found = True
-                        self._return_messages(purger, side)
-                except QueueUnavailableError as exc:
-                    found = True
-                    logger.warning("Tasks %s cannot return to queue %s yet: %s", side.task, side.origin, exc)
+        for side, moved in self._side_queues.drain(sides, self._may_return):
+            found = True
+            if moved:
+                logger.info("Tasks %s: %d waiting message(s) moved back to queue %s", side.task, moved, side.origin)
         return found
 
-    def _return_messages(self, purger: Purger, side: SideQueue) -> None:
-        total = 0
-        for moved in purger.move(side.name, self._queues[side.origin]):
-            total += moved
-            if self._thread.stopping or side not in self._unused_side_queues():
-                break
-        if total:
-            logger.info("Tasks %s: %d waiting message(s) moved back to queue %s", side.task, total, side.origin)
+    def _may_return(self, side: SideQueue) -> bool:
+        return not self._thread.stopping and side in self._unused_side_queues()
 
     def _unused_side_queues(self) -> list[SideQueue]:
-        queues, lifted = list(self._queues), self._subjects(RUNNING, active=False)
+        queues, lifted = list(self._side_queues.origins), self._subjects(RUNNING, active=False)
         sides = [paused_queue(queue, each) for each in self._subjects(PAUSE, active=False) for queue in queues]
         removed = (self._limits.removed_side_queue(task, queue) for task in lifted for queue in queues)
         return [*sides, *filter(None, removed)]

@@ -1,8 +1,8 @@
 """Rates per key and circuit breakers: limits whose messages wait in side queues for a point in time.
 
-They extend ``max_running``, whose rules hold here too, except that a permit is never handed over: the next message also
-needs a start of the rate and the breaker's consent. So whenever a side queue may move on, it is *wanted*, and one job
-asks the store about all wanted side queues and all new requests together.
+The rules of ``limiter`` hold here. Unlike with ``max_running``, a permit is never handed from one task to the next,
+which also needs a start of the rate and the breaker's consent. So whenever a side queue may move on, it is *wanted*,
+and one job asks the store about all wanted side queues and all new requests together.
 
 Rules:
 
@@ -31,7 +31,7 @@ from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.store import HORIZON, NO_MARK, PermitClaim, SideQueue, StartsClaim
 from greenworker.middleware.breakers import Breakers, RunReport, report_of
 from greenworker.scheduling.gates.base import Answer, Suspend
-from greenworker.scheduling.gates.max_running import CHECK_DELAY, MaxRunningLimiter, Permit
+from greenworker.scheduling.gates.limiter import CHECK_DELAY, Limiter, Permit
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import TaskStats
 from greenworker.scheduling.waits import RATE
@@ -71,7 +71,7 @@ class Question:
         return is_same_recovery and 0 < held.claim.group_permits <= self.allowed
 
 
-class TimedLimiter(MaxRunningLimiter):
+class TimedLimiter(Limiter):
     """Manages the permits of timed limits. It changes its collections by single operations, and needs no lock."""
 
     def __init__(self, *, breakers: Breakers, **services: Any) -> None:
@@ -170,22 +170,22 @@ class TimedLimiter(MaxRunningLimiter):
         if permit.mark == NO_MARK:
             super()._release(permit)
         else:
-            self._refused(permit, permit.mark)
+            self._on_release_refused(permit, permit.mark)
 
     def _give_up(self, permit: Permit) -> None:
         self._return_start(permit)
         super()._give_up(permit)
         self._work_soon()
 
-    def _refused(self, permit: Permit, mark: str) -> None:
+    def _on_release_refused(self, permit: Permit, mark: str) -> None:
         """Release the permit although messages may wait, and then ask for a new one."""
         self._client.stop_renewing(permit.claim)
         self._client.release(replace(permit.claim, side="")).add_done_callback(lambda _: self._want(permit.side))
 
-    def _release(self, permit: Permit, *, forget: bool = False) -> None:
+    def _release(self, permit: Permit) -> None:
         """Release a permit that was not used, and return its start."""
         self._return_start(permit)
-        super()._release(permit, forget=forget)
+        super()._release(permit)
         self._work_soon()
 
     def _return_start(self, permit: Permit) -> None:
@@ -213,20 +213,16 @@ class TimedLimiter(MaxRunningLimiter):
         if is_first:
             self._timer.call_later(CHECK_DELAY, self._work_soon)
 
-    def sweep(self) -> None:
+    def _offer(self, sides: Sequence[SideQueue]) -> None:
         while self._recovering:
             self._want(self._recovering.pop())
-        super().sweep()
-
-    def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
         for side in sides:
-            self._want(side, idle=side.idle)
-        return True
+            self._want(side)
 
-    def _want(self, side: SideQueue, idle: float = 0.0) -> None:
+    def _want(self, side: SideQueue) -> None:
         """Have the next job ask about ``side``, unless its time has not come."""
         if side.name not in self._timers:
-            self._wanted[side.name] = replace(side, idle=idle)
+            self._wanted[side.name] = side
         if self._wanted:
             self._work_soon()
 
@@ -234,7 +230,7 @@ class TimedLimiter(MaxRunningLimiter):
         self._cancel_timer(side.name)
         delay = min(max(MIN_WAIT * random.uniform(0.5, 1.0), delay), MAX_WAIT)  # jitter, so that workers take turns
         self._timers[side.name] = self._timer.call_later(delay, functools.partial(self._wake, side)), side
-        self._mark_full(side).seen_at += delay
+        self._mark_full(side, delay)
 
     def _cancel_timer(self, name: str) -> None:
         if (found := self._timers.pop(name, None)) is not None:
@@ -266,8 +262,8 @@ class TimedLimiter(MaxRunningLimiter):
             self._ask_breakers(questions)
             self._ask_rates(questions)
             self._ask_permits(questions)
-            if denied := {each.side for each in arrivals if not each.permits}:
-                self._client.store.mark_side_queue(*denied)  # before their first messages, which a crash must not hide
+            denied = {each.side for each in arrivals if not each.permits}
+            self._listing.mark(*denied)  # before their first messages, which a crash must not hide
         except Exception as exc:  # any error must reach the waiting requests; the sweep finds the side queues again
             for each in arrivals:
                 assert each.answer is not None
@@ -282,9 +278,8 @@ class TimedLimiter(MaxRunningLimiter):
 
     def _mark_new(self) -> None:
         sides = [self._unmarked.pop(name) for name in list(itertools.islice(self._unmarked, MAX_FETCHED))]
-        if sides:
-            self._client.store.mark_side_queue(*sides)
-        self._wanted |= {side.name: replace(side, idle=0.0) for side in sides if side.name not in self._timers}
+        self._listing.mark(*sides)
+        self._wanted |= {side.name: side for side in sides if side.name not in self._timers}
 
     def _take_wanted(self) -> list[Question]:
         room, questions = MAX_FETCHED - len(self._fetched), []
@@ -297,7 +292,7 @@ class TimedLimiter(MaxRunningLimiter):
             limit = self._by_name[side.task]
             wanted = min(room, limit.batch - fetched[name])
             is_waiting = name in self._timers or name in stalled
-            if wanted > 0 and not is_waiting and self._consumer().consumes(side.origin):
+            if wanted > 0 and not is_waiting and self._side_queues.is_consumed(side.origin):
                 questions.append(Question(side, limit, wanted))
                 room -= wanted
         return questions

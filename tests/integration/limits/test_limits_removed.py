@@ -8,13 +8,17 @@ from types import SimpleNamespace
 import pytest
 
 from greenworker.app.services import driver_for, limit_store
+from greenworker.base.clock import SystemClock
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
+from greenworker.limits.client import LimitClient
 from greenworker.limits.store import ANY_AGE, SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
-from greenworker.scheduling import side_queues
+from greenworker.scheduling.side_queues import keeper as keeping
+from greenworker.scheduling.side_queues.listing import SideQueueListing
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, waiting_on
+from tests.support.scheduling.dispatch_bench import make_side_queues
 from tests.support.scheduling.limits import open_limit_scene
 from tests.support.tiers import quick_only
 
@@ -25,7 +29,7 @@ COUNT = 101
 def test_side_queues_of_removed_limits_are_drained_into_original_queue(
     broker: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Except if the task still has its limit, or the worker does not have its queue."""
+    """Except if the task still has its limit, or the worker does not have its queue. Idle ones are then deleted."""
     lifted, limited = SideQueue("celery", "limits.free", "one"), SideQueue("celery", "limits.here", "other")
     deleted, elsewhere = SideQueue("celery", "limits.gone", "third"), SideQueue("theirs", "limits.theirs", "one")
     with open_limit_scene(broker, tmp_path, request, workers=1) as scene:
@@ -35,22 +39,21 @@ def test_side_queues_of_removed_limits_are_drained_into_original_queue(
             messages = [encode_task(TaskMessage(f"id-{number}", side.task)) for number in range(COUNT)]
             scene.app.publisher.publish([Outgoing(each, side.name, queue=QueueSpec(side.name)) for each in messages])
             scene.app.limits.mark_side_queue(side)
+        idle = SideQueue("celery", limited.task, "idle")
+        scene.app.limits.mark_side_queue(idle)
         store = limit_store(scene.client.settings)
         assert store is not None
-        consumer = SimpleNamespace(consumes=lambda name: True, discard=lambda queue: queue.name == lifted.name)
-        keeper = side_queues.SideQueueKeeper(
-            scene.client.settings,
-            store,
-            queues={"celery": QueueSpec("celery")},
-            limit_names=lambda: [limited.task],
-            call_soon=lambda call: call(),
-            consumer=lambda: consumer,
-        )
+        undeletable = deleted.name
+        consumer = SimpleNamespace(consumes=lambda name: True, discard=lambda queue: queue.name != undeletable)
+        settings, clock = scene.client.settings, SystemClock()
+        side_queues = make_side_queues(None, None, clock, lambda call: call(), consumer=consumer, settings=settings)
+        listing = SideQueueListing(LimitClient(store, 1.0), side_queues, ledger=None, timer=None, clock=clock)
+        monkeypatch.setattr(keeping, "forget_after", lambda lease_timeout: 0.0)
+        monkeypatch.setattr(keeping, "DRAIN_INTERVAL", 0.0)
+        keeper = keeping.SideQueueKeeper(settings, store, side_queues, listing, lambda: [limited.task])
         keeper.scan()
         assert waiting_on(url, lifted.name) == COUNT, "another worker may yet announce it"
-        monkeypatch.setattr(side_queues, "ABANDONED_AFTER", 0.0)
-        monkeypatch.setattr(side_queues, "DRAIN_INTERVAL", 0.0)
-        monkeypatch.setattr(side_queues, "forget_after", lambda lease_timeout: 0.0)
+        monkeypatch.setattr(keeping, "ABANDONED_AFTER", 0.0)
         wait_until(lambda: keeper.scan() or lifted not in store.side_queues(ANY_AGE))
         assert set(store.side_queues(ANY_AGE)) == {limited, elsewhere, deleted}, "the last one could not be deleted"
         store.close()

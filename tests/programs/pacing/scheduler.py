@@ -30,7 +30,7 @@ class Task:
     def __init__(self, name, label, body, now, priority, queue):
         self.name, self.label, self.body, self.started_at = name, label, body, now
         self.message = SimpleNamespace(task=name, priority=priority)
-        self.delivery = SimpleNamespace(queue=queue, is_from_side_queue=False)
+        self.delivery = SimpleNamespace(queue=queue, side_queue="")
 
 
 class Bench:

@@ -21,6 +21,7 @@ from greenworker.execution.request import Move, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
 from greenworker.limits.rate_limits import RateLimits
+from greenworker.limits.store import SideQueue
 from greenworker.pool.base import CAPABILITIES, RunState
 from greenworker.pool.slots import JobRun
 from greenworker.scheduling.dispatch import Dispatcher
@@ -30,7 +31,9 @@ from greenworker.scheduling.gates.rate import RateGate
 from greenworker.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer
 from greenworker.scheduling.queue import QueueOrder
 from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.side_queues.queues import SideQueues
 from greenworker.scheduling.stats import Statistics, TaskStats
+from greenworker.settings import Settings
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import RecordingSource, in_force, make_app, make_executor, make_request
 
@@ -91,6 +94,21 @@ def make_scheduler(
     )
 
 
+def make_side_queues(
+    settler: Any, timer: Any, clock: Any, call_soon: Any, *, consumer: Any = None, queues=None, settings=None
+):
+    """Return the side queues of a worker that consumes ``celery``."""
+    queues = {"celery": QueueSpec("celery")} if queues is None else queues
+    return SideQueues(
+        settings or Settings(),
+        settler=settler,
+        consumer=lambda: consumer,
+        queues=queues,
+        clock=clock,
+        call_soon=call_soon,
+    )
+
+
 class Limits(Gate, Middleware):
     """A fake cluster-wide limit, which diverts every request while ``full`` is set.
 
@@ -103,7 +121,7 @@ class Limits(Gate, Middleware):
         self.full = False
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
-        return Divert(QueueSpec("side")) if self.full else None
+        return Divert(SideQueue("celery", "tests.add", "key")) if self.full else None
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         assert request.delivery.settled is None, "a client that sees the result may send a duplicate"
@@ -176,7 +194,7 @@ class DispatcherBench:
             pool=self.pool,  # type: ignore[arg-type]
             executor=self.executor,
             running=self.running,
-            settler=self,  # type: ignore[arg-type]
+            side_queues=make_side_queues(self, self.timer, self.clock, self.calls.append, queues=self.queues),
             ledger=self.ledger,
             revocations=revocations,
             rates=self.rates,
@@ -187,7 +205,6 @@ class DispatcherBench:
             deferred_limit=deferred_limit,
             deferred_bytes=deferred_bytes,
             can_park=can_park,
-            queues=self.queues,
         )
 
     def _postpone(self, request: Request) -> None:

@@ -57,7 +57,8 @@ from greenworker.scheduling.gates.base import Gate
 from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.scheduling.gates.database import DatabaseGate
-from greenworker.scheduling.gates.max_running import LastCheck, MaxRunningLimiter
+from greenworker.scheduling.gates.limiter import LastCheck, Limiter
+from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from greenworker.scheduling.gates.quarantine import PoisonDetector
 from greenworker.scheduling.gates.rate import RateGate
 from greenworker.scheduling.gates.task_controls import TaskControls
@@ -65,9 +66,11 @@ from greenworker.scheduling.gates.timed_limits import TimedLimiter
 from greenworker.scheduling.pacer import LoopPacer
 from greenworker.scheduling.queue import QueueOrder
 from greenworker.scheduling.scheduler import Scheduler
+from greenworker.scheduling.side_queues.listing import SideQueueListing
 from greenworker.scheduling.stats import Statistics
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_app, make_executor
+from tests.support.scheduling.dispatch_bench import make_side_queues
 
 HELD, OTHER = "tests.add", "tests.other"
 QUEUES = ("celery", "urgent")
@@ -184,6 +187,7 @@ class Source:
     def deliver(self, queue: str, origin: str) -> None:
         stored = heapq.heappop(self.world.queues[queue])
         delivery = Delivery(0, origin, ENVELOPE, "", queue, stored.redelivered, self)
+        delivery.fetched_from = "" if queue == origin else queue
         self.held[delivery] = stored
         self.counts[origin] += 1
         self.world.deliveries += 1
@@ -272,6 +276,8 @@ class Worker:
         self.rates = RateLimits()
         self.rates.limit(HELD, rate if "rate" in reasons else None)
         self.statistics = self._make_statistics()
+        self.queues = {name: QueueSpec(name) for name in QUEUES}
+        self.side_queues = make_side_queues(self, timer, clock, self.calls.append, consumer=self, queues=self.queues)
         gates = list(self._make_gates(permits))
         self.middleware.use([each for each in gates if isinstance(each, Middleware)])
         shared = {"timer": timer, "clock": clock, "middleware": self.middleware, "revocations": self.revocations}
@@ -297,13 +303,12 @@ class Worker:
             scheduler=self.scheduler,
             executor=executor,
             running=None,
-            settler=self,
+            side_queues=self.side_queues,
             ledger=self.ledger,
             rates=self.rates,
             call_soon=self.calls.append,
             deferred_limit=1_000,
             can_park=True,
-            queues={},
             **shared,
         )
         self.prefetch = Prefetch(self.pool, 2, 1_000)
@@ -337,7 +342,7 @@ class Worker:
             services=services,
             pool=self.pool,
             app=SimpleNamespace(publisher=SimpleNamespace(can_park=True)),
-            queues={name: QueueSpec(name) for name in QUEUES},
+            queues=self.queues,
             prefetch_bytes=10**9,
         )
 
@@ -346,10 +351,9 @@ class Worker:
         world = self.world
         controls = TaskControls(
             self.app,
-            settler=self,
+            side_queues=self.side_queues,
             dispatcher=lambda: self.dispatcher,
             limits=SimpleNamespace(per_worker=[]),
-            queues={},
             call_soon=self.calls.append,
             changes=StateTable("changes"),
             changed_at=StateTable("changed_at"),
@@ -376,16 +380,17 @@ class Worker:
         yield RateGate(self.rates)
         yield from map(LastCheck, limiters)
 
-    def _make_limiter(self, permits: int) -> MaxRunningLimiter:
+    def _make_limiter(self, permits: int) -> Limiter:
         world = self.world
         store = SqliteLimits(world.folder / "limits.db", LimitStoreOptions(create=True))
         store.start()
         world.cleanup.callback(store.close)
+        client = InlineClient(store, self.calls.append)
+        listing = SideQueueListing(client, self.side_queues, ledger=self.ledger, timer=world.timer, clock=world.clock)
         services = {
-            "calls": InlineClient(store, self.calls.append),
-            "settler": self,
-            "consumer": lambda: self,
-            "queues": {},
+            "calls": client,
+            "side_queues": self.side_queues,
+            "listing": listing,
             "timer": world.timer,
             "clock": world.clock,
             "call_soon": self.calls.append,

@@ -14,25 +14,24 @@ import pytest
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import LimitStoreError
+from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Request
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import parse_max_running
-from greenworker.limits.store import ANY_AGE, SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
+from greenworker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, PermitClaim, SideQueue
 from greenworker.protocol.message import Envelope
-from greenworker.scheduling.gates.max_running import (
-    BACKGROUND_BUDGET,
-    STORE_RETRY_DELAY,
-    FullKey,
-    FullKeys,
-    MaxRunningLimiter,
-)
+from greenworker.scheduling.gates.limiter import STORE_RETRY_DELAY, FullKey, FullKeys
+from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from greenworker.scheduling.pacer import Batch
+from greenworker.scheduling.side_queues.listing import FULL_SWEEP_INTERVAL, SideQueueListing
+from greenworker.scheduling.side_queues.queues import BACKGROUND_BUDGET
 from greenworker.scheduling.waits import LIMIT_STORE
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock
 from tests.support.execution.fakes import RecordingSource, make_request, raising
+from tests.support.scheduling.dispatch_bench import make_side_queues
 
 SIDE = SideQueue("celery", "shop.add", "key")
 
@@ -50,9 +49,7 @@ class Consumer:
 
     def __init__(self, found: int | None) -> None:
         self.found = found
-        self.can_delete = True
         self.fetched: list[str] = []
-        self.discarded: list[str] = []
         self.on_fetch: Callable[[], object] = lambda: None
 
     def consumes(self, queue: str) -> bool:
@@ -62,10 +59,6 @@ class Consumer:
         self.fetched.append(queue.name)
         self.on_fetch()
         return self.found
-
-    def discard(self, queue: QueueSpec) -> bool:
-        self.discarded.append(queue.name)
-        return self.can_delete
 
 
 def limit_of(task: str, given: str | int, function: Callable[..., Any]) -> KeyedLimit:
@@ -77,20 +70,20 @@ def make_places(
     calls: LimitClient,
     consumer: Consumer,
     *,
-    timer: Any = None,
+    ledger: Ledger | None = None,
     resume: Any = None,
     clock: FakeClock | None = None,
     call_soon: Callable[[Callable[[], None]], None] = lambda call: call(),
 ) -> MaxRunningLimiter:
     """Return a limiter for a consumer of all queues. It moves no messages."""
     clock = clock or FakeClock()
-    nobody: Any = None
+    timer = HeapTimer(clock)
+    side_queues = make_side_queues(None, timer, clock, call_soon, consumer=consumer)
     return MaxRunningLimiter(
         calls=calls,
-        settler=nobody,
-        consumer=lambda: consumer,
-        queues={},
-        timer=timer or HeapTimer(clock),
+        side_queues=side_queues,
+        listing=SideQueueListing(calls, side_queues, ledger=ledger or Ledger(), timer=timer, clock=clock),
+        timer=timer,
         clock=clock,
         call_soon=call_soon,
         resume=resume,
@@ -98,57 +91,27 @@ def make_places(
     )
 
 
-def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
-    """Sweep the side queues of SIDE's task."""
-    places = make_places(calls, consumer)
+def start_sweeping(calls: LimitClient, places: MaxRunningLimiter) -> None:
+    """Limit SIDE's task, and wait for the first sweep."""
     places.limit(SIDE.task, limit_of("shop.add", 1, lambda: None))
-    places._forget_after = 0.0
-    for _ in range(times):
-        places.sweep()
-    for _ in range(2):  # the permit is released, and then its side queue is unlisted
-        given = threading.Event()
-        calls.call(given.set)
-        assert given.wait(10.0)
-
-
-def test_a_side_queue_stays_listed_if_it_cannot_be_deleted(calls: LimitClient) -> None:
-    consumer = Consumer(0)
-    consumer.can_delete = False
-    calls.store.mark_side_queue(SIDE)
-    sweep(calls, consumer)
-    assert consumer.discarded == [SIDE.name]
-    assert calls.store.side_queues(ANY_AGE) == [SIDE]
-
-
-@pytest.mark.parametrize(("found", "listed", "discarded"), [(0, [], [SIDE.name]), (None, [SIDE], [])])
-def test_a_side_queue_is_forgotten_only_if_it_is_known_to_be_empty(
-    calls: LimitClient, found: int | None, listed: list[SideQueue], discarded: list[str]
-) -> None:
-    """``found`` is None when the broker could not be reached."""
-    consumer = Consumer(found)
-    calls.store.mark_side_queue(SIDE)
-    sweep(calls, consumer)
-    assert calls.store.side_queues(ANY_AGE) == listed
-    assert consumer.discarded == discarded
+    places.start()
+    swept = threading.Event()
+    calls.call(swept.set)
+    assert swept.wait(10.0)
 
 
 @pytest.mark.parametrize("acked", [False, True])
 def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: LimitClient, acked: bool) -> None:
     """RabbitMQ reports the queue as empty, but if it were deleted the message could not be requeued."""
-    places = make_places(calls, Consumer(0))
-    places.limit(SIDE.task, limit_of("shop.add", 1, lambda: None))
     calls.store.mark_side_queue(SIDE)
+    [answer] = calls.store.acquire([PermitClaim("marks", "reader", 1.0, permits=0, side=SIDE.entry)])
     request = make_request()
-    request.delivery.routing_key = SIDE.name
-    claim = places._claim(SIDE)
-    [answer] = calls.store.acquire([claim])
-    place = places._granted(SIDE, claim, answer)
-    assert place is not None
-    places._permits[request] = place
-    places.on_release(request)
+    request.delivery.fetched_from = SIDE.name
+    ledger = Ledger()
+    ledger.add(request)
     if acked:
         request.delivery.ack()
-    places.sweep()
+    start_sweeping(calls, make_places(calls, Consumer(0), ledger=ledger))
     assert calls.store.forget(SIDE, answer.mark) is acked
 
 
@@ -158,8 +121,20 @@ def test_sweep_pages_past_unrelated_side_queues(calls: LimitClient) -> None:
         calls.store.mark_side_queue(SideQueue("celery", "shop.old", str(number)))
     calls.store.mark_side_queue(SIDE)
     consumer = Consumer(0)
-    sweep(calls, consumer, times=2)
+    start_sweeping(calls, make_places(calls, consumer))
     assert consumer.fetched == [SIDE.name]
+
+
+def test_full_sweeps_take_turns_with_the_pages(calls: LimitClient) -> None:
+    sides = [SideQueue("celery", SIDE.task, str(number)) for number in range(SIDE_QUEUE_PAGE_SIZE + 1)]
+    calls.store.mark_side_queue(*sides)
+    clock, consumer = FakeClock(), Consumer(0)
+    places = make_places(calls, consumer, clock=clock)
+    start_sweeping(calls, places)
+    assert len(consumer.fetched) == SIDE_QUEUE_PAGE_SIZE
+    clock.advance(FULL_SWEEP_INTERVAL)
+    places._listing.sweep()
+    assert sorted(consumer.fetched) == sorted(side.name for side in sides)
 
 
 def test_sweep_yields_to_loop_within_time_budget(calls: LimitClient) -> None:
@@ -168,9 +143,8 @@ def test_sweep_yields_to_loop_within_time_budget(calls: LimitClient) -> None:
     for number in range(50):
         calls.store.mark_side_queue(SideQueue("celery", SIDE.task, str(number)))
     places = make_places(calls, consumer, clock=clock, call_soon=turns.append)
-    places.limit(SIDE.task, limit_of("shop.add", 1, lambda: None))
     consumer.on_fetch = lambda: clock.advance(BACKGROUND_BUDGET / 5)
-    places.sweep()
+    start_sweeping(calls, places)
     counts = []
     while turns:
         before = len(consumer.fetched)
@@ -220,16 +194,16 @@ KEY = parse_max_running("here", "2 per header tenant", lambda report: report).ke
 TENANT = SideQueue("celery", TASK, KEY.of(TASK, ("sales",), {}, {"tenant": "acme"}))
 
 
-def delivery(headers: Mapping[str, Any], *, queue: str = "celery", routing_key: str = "celery") -> Delivery:
+def delivery(headers: Mapping[str, Any], *, queue: str = "celery", fetched_from: str = "") -> Delivery:
     envelope = Envelope(b"not looked into", None, None, {"task": TASK, "tenant": "acme", **headers}, {})
-    return Delivery(1, queue, envelope, "", routing_key, False, RecordingSource())
+    return Delivery(1, queue, envelope, "", queue, False, RecordingSource(), fetched_from=fetched_from)
 
 
 @pytest.fixture
 def keys() -> FullKeys:
     keys = FullKeys()
     keys.limit(TASK, KeyedLimit(TASK, KEY))
-    keys.add(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
+    keys.add(FullKey(TENANT, 10.0))
     return keys
 
 
@@ -260,7 +234,7 @@ def test_full_keys_are_tracked_per_queue(keys: FullKeys) -> None:
 
 
 def test_message_from_side_queue_is_not_moved_back(keys: FullKeys) -> None:
-    assert keys.find(delivery({}, routing_key=TENANT.name)) is None
+    assert keys.find(delivery({}, fetched_from=TENANT.name)) is None
 
 
 def test_key_is_full_until_discarded_or_expired(keys: FullKeys) -> None:
@@ -268,7 +242,7 @@ def test_key_is_full_until_discarded_or_expired(keys: FullKeys) -> None:
     assert keys.get(TENANT) is not None
     keys.forget(10.1)
     assert not keys
-    keys.add(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
+    keys.add(FullKey(TENANT, 10.0))
     keys.discard(TENANT)
     keys.discard(TENANT)
     assert keys.find(delivery({})) is None

@@ -14,7 +14,7 @@ import pytest
 
 from greenworker.execution.outcome import Revoked
 from greenworker.scheduling import look_ahead
-from greenworker.scheduling.gates.max_running import HOLD_TIMEOUT
+from greenworker.scheduling.gates.limiter import HOLD_TIMEOUT
 from tests.support.scheduling.simulated_worker import FLOWING, HELD, OTHER, STEP, STOPPING, World
 from tests.support.tiers import quick_only
 

@@ -158,6 +158,7 @@ class Prefetcher:
                     routing_key=taken.fetched_from or received.routing_key,
                     redelivered=received.redelivered,
                     channel=source,
+                    fetched_from=taken.fetched_from,
                 )
             )
         return arrived

@@ -1,4 +1,4 @@
-"""Looks after the side queues of limits, so that no message stays behind in one.
+"""Looks after the listed side queues, so that no message stays behind in one, and idle ones are deleted.
 
 Rules:
 
@@ -13,85 +13,76 @@ from __future__ import annotations
 
 import functools
 import logging
+import random
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import closing
 from uuid import uuid4
 
-from greenworker.app.services import driver_for, publisher_options
+from greenworker.app.services import driver_for
 from greenworker.base.threads import LoopThread
-from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.purger import QueueUnavailableError
 from greenworker.errors import GreenworkerError, StateFolderError
-from greenworker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue, all_side_queues, forget_after
-from greenworker.scheduling.gates.max_running import SideConsumer
+from greenworker.limits.store import LimitStore, PermitClaim, SideQueue, all_side_queues, forget_after
+from greenworker.scheduling.side_queues.listing import SideQueueListing
+from greenworker.scheduling.side_queues.queues import SideQueues
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
 SCAN_INTERVAL = 2.0  # seconds, in a worker that has limits or knows of side queues
-FULL_SCAN_INTERVAL = 60.0  # seconds. The scans in between cover only recently used side queues
-FIRST_SCAN_DELAY = 15.0  # seconds, in a worker without limits, which then makes only full scans
+IDLE_SCAN_INTERVAL = 60.0  # seconds, in any other worker
+FIRST_SCAN_DELAY = 15.0  # likewise
 ANNOUNCEMENT_TTL = 5.0  # seconds
 ABANDONED_AFTER = 3.0  # seconds without an announcement, in which every other worker has made a scan
 DRAIN_INTERVAL = 5.0  # seconds, for all workers together
 SYNC_INTERVAL = 10.0  # likewise
 BATCH_DELAY = 0.25  # seconds in which new side queues are collected for the index
-MAX_DELETED = 50  # side queues per scan: RabbitMQ may take 30 ms of the loop's time for each
+MAX_COUNTED = 1_000  # idle side queues per scan
 STOP_TIMEOUT = 2.0
 
 Owner = tuple[str, str]  # the ``origin`` and ``task`` of side queues
 
 
 class SideQueueKeeper:
-    """Works in a thread of its own. ``note`` is safe to call from anywhere."""
+    """Works in a thread of its own, with its own connection to the store."""
 
     def __init__(
         self,
         settings: Settings,
         store: LimitStore,
-        *,
-        queues: Mapping[str, QueueSpec],
+        side_queues: SideQueues,
+        listing: SideQueueListing,
         limit_names: Callable[[], Collection[str]],
-        call_soon: Callable[[Callable[[], None]], None],
-        consumer: Callable[[], SideConsumer],
-        fair_names: Collection[str] = (),
     ) -> None:
-        """``limit_names`` returns the limits that this worker has now. The consumer is created later.
-
-        ``fair_names`` are those of them whose idle side queues no limiter deletes.
-        """
-        self._settings = settings
+        """``limit_names`` returns the limits that this worker has now."""
         self._store = store
-        self._queues = queues
+        self._side_queues = side_queues
+        self._listing = listing
         self._limit_names = limit_names
-        self._fair_names = fair_names
-        self._call_soon = call_soon
-        self._consumer = consumer
+        self._min_idle = forget_after(settings.broker.lease_timeout)  # seconds, for a side queue to be deleted
         self._index = driver_for(settings).side_queue_index()
         self._thread = LoopThread("side queues", self._run)
-        self._unindexed: set[SideQueue] = set()  # added to by ``note``
-        self._indexed: set[SideQueue] = set()  # by this worker, since its last full scan
+        self._unindexed: set[SideQueue] = set()  # added to by other threads
+        self._indexed: set[SideQueue] = set()  # by this worker, and still listed
         self._deleted: deque[tuple[SideQueue, str]] = deque()  # with their marks; appended to by the loop
         self._served_at: dict[Owner, float] = {}  # monotonic, like the times below
         self._started_at = time.monotonic()
         self._scanned_at = 0.0
-        self._full_scan_at = 0.0
+        self._idle_scan_at = 0.0
         self._failing: set[str] = set()  # the jobs whose last attempt has failed
+        listing.on_marked.append(self._note)
 
     def start(self) -> None:
         """Start the thread."""
-        if not self._limit_names():
-            self._full_scan_at = time.monotonic() + FIRST_SCAN_DELAY
+        self._idle_scan_at = time.monotonic() + FIRST_SCAN_DELAY
         self._thread.start()
 
     def stop(self) -> None:
         """Complete the index, and stop the thread."""
         self._thread.stop(STOP_TIMEOUT)
 
-    def note(self, side: SideQueue) -> None:
-        """Record that messages are being moved to ``side``."""
+    def _note(self, side: SideQueue) -> None:
         if self._index is not None and side not in self._indexed:
             self._unindexed.add(side)
             self._thread.notify()
@@ -102,7 +93,7 @@ class SideQueueKeeper:
                 self._attempt("record new side queues on the broker", self._extend_index)
                 if self._is_scan_due():
                     self._attempt("compare the side queues with the broker's index", self._sync_index)
-                    self._attempt("check the side queues of removed limits", self.scan)
+                    self._attempt("check for abandoned and idle side queues", self.scan)
                     if not self._is_needed():
                         self._store.close()
                 self._thread.wait(SCAN_INTERVAL)
@@ -122,7 +113,7 @@ class SideQueueKeeper:
         return bool(self._served_at or self._limit_names())
 
     def _is_scan_due(self) -> bool:
-        due_at = self._scanned_at + SCAN_INTERVAL if self._is_needed() else self._full_scan_at
+        due_at = self._scanned_at + SCAN_INTERVAL if self._is_needed() else self._idle_scan_at
         return time.monotonic() >= due_at
 
     def _is_our_turn(self, job: str, interval: float) -> bool:
@@ -147,18 +138,33 @@ class SideQueueKeeper:
             self._store.mark_side_queue(*lost)
             logger.warning("The limit store had lost %d side queue(s), which are now listed again", len(lost))
 
-    # --- abandoned side queues ----------------------------------------------------------------------------------
+    # --- abandoned and idle side queues -------------------------------------------------------------------------
 
     def scan(self) -> None:
-        """Announce the side queues that this worker serves, and drain the abandoned ones. Raise GreenworkerError."""
-        self._find_owners()
+        """Announce what this worker serves, drain what is abandoned, delete what is idle. Raise GreenworkerError."""
+        self._scanned_at = time.monotonic()
+        self._idle_scan_at = self._scanned_at + IDLE_SCAN_INTERVAL
         while self._deleted:
             self._store.forget(*self._deleted.popleft())
+        sides = [side for side in self._listing.sides(self._store) if side.origin in self._side_queues.origins]
+        self._indexed.intersection_update(sides)
+        abandoned = self._announce({_owner(side) for side in sides})
+        ours = self._limit_names()
+        idle = {_owner(side) for side in sides if self._is_idle(side)}
+        idle = {owner for owner in idle if owner[1] in ours or owner in abandoned}
+        if idle and self._is_our_turn(f"delete idle {min(idle)}", DRAIN_INTERVAL):
+            self._delete_empty(idle)
+        if abandoned:
+            self._drain([side for side in sides if _owner(side) in abandoned])
+
+    def _announce(self, owners: Collection[Owner]) -> set[Owner]:
+        """Announce those that this worker serves. Return the abandoned ones that it is this worker's turn to drain."""
+        self._served_at = {owner: self._served_at.get(owner, self._scanned_at) for owner in owners}
         ours = self._limit_names()
         claims = []
         for origin, task in self._served_at:
             name = f"serving {origin} {task}"
-            if task in ours and self._consumer().consumes(origin):
+            if task in ours and self._side_queues.is_consumed(origin):
                 claims.append(PermitClaim(name, "workers", ANNOUNCEMENT_TTL))
             else:
                 claims.append(PermitClaim(name, "reader", ANNOUNCEMENT_TTL, permits=0))
@@ -171,60 +177,44 @@ class SideQueueKeeper:
                 self._served_at[owner] = now
             elif is_overdue and self._is_our_turn(f"drain {owner}", DRAIN_INTERVAL):
                 abandoned.add(owner)
-        if abandoned and not driver_for(self._settings).health().blocked:  # or each attempt would leave copies
-            self._drain(abandoned)
-        fair = sorted(owner for owner in self._served_at if owner[1] in self._fair_names)
-        if fair and self._is_our_turn(f"delete idle {fair[0]}", DRAIN_INTERVAL):
-            self._drain(fair, only_deletes=True)
+        return abandoned
 
-    def _find_owners(self) -> None:
-        """Update the keys of ``_served_at``."""
-        now = time.monotonic()
-        within = now - self._scanned_at + SCAN_INTERVAL
-        self._scanned_at = now
-        owners = set(self._served_at)
-        if now >= self._full_scan_at:
-            self._full_scan_at = now + FULL_SCAN_INTERVAL
-            self._indexed.clear()
-            owners.clear()
-            within = ANY_AGE
-        sides = all_side_queues(self._store, within)
-        owners.update((side.origin, side.task) for side in sides if side.origin in self._queues)
-        self._served_at = {owner: self._served_at.get(owner, now) for owner in owners}
+    def _drain(self, sides: Collection[SideQueue]) -> None:
+        moved: Counter[Owner] = Counter()
+        try:
+            for side, count in self._side_queues.drain(sides, lambda side: not self._thread.stopping):
+                moved[_owner(side)] += count
+                if self._thread.stopping:
+                    break
+        finally:
+            for (origin, task), count in (+moved).items():
+                logger.warning(
+                    "The limit of %s has changed: %d waiting message(s) moved back to %s", task, count, origin
+                )
 
-    def _drain(self, owners: Collection[Owner], *, only_deletes: bool = False) -> None:
-        sides = [side for side in all_side_queues(self._store) if (side.origin, side.task) in owners]
-        min_idle = forget_after(self._settings.broker.lease_timeout)
-        if only_deletes:
-            sides = [side for side in sides if side.idle >= min_idle]
+    def _is_idle(self, side: SideQueue) -> bool:
+        uptime = time.monotonic() - self._started_at
+        return min(self._listing.age(side), uptime) >= self._min_idle
+
+    def _delete_empty(self, owners: Collection[Owner]) -> None:
+        """It reads the list afresh, just before the marks. A side queue that is marked after that stays listed."""
+        listed = all_side_queues(self._store)
+        sides = [side for side in listed if _owner(side) in owners and side.idle >= self._min_idle]
+        if not sides:
+            return
+        sides = random.sample(sides, min(len(sides), MAX_COUNTED))
         # The only way to read a side queue's mark is to claim a permit.
         claims = [PermitClaim("marks", "reader", 1.0, permits=0, side=side.entry) for side in sides]
-        answers = self._store.acquire(claims) if claims else []
-        uptime = time.monotonic() - self._started_at
-        moved: Counter[Owner] = Counter()
-        unused = []
-        failure = None
-        with closing(driver_for(self._settings).purger(publisher_options(self._settings))) as purger:
-            for side, answer in zip(sides, answers, strict=True):
-                try:
-                    if any(purger.count([side.name])):
-                        if only_deletes:
-                            continue
-                        for count in purger.move(side.name, self._queues[side.origin]):
-                            moved[side.origin, side.task] += count
-                            if self._thread.stopping:
-                                return
-                    elif min(side.idle, uptime) >= min_idle:
-                        unused.append((side, answer.mark))
-                except QueueUnavailableError as exc:  # the others may be on a node that is up
-                    failure = exc
-        for (origin, task), count in moved.items():
-            logger.warning("The limit of %s has changed: %d waiting message(s) moved back to %s", task, count, origin)
-        for side, mark in unused[:MAX_DELETED]:
-            self._call_soon(functools.partial(self._delete, side, mark))
-        if failure is not None:
-            raise failure
+        answers = self._store.acquire(claims)
+        marks = {side: answer.mark for side, answer in zip(sides, answers, strict=True)}
+        for side in self._side_queues.find_empty(sides):
+            self._side_queues.call_in_background(functools.partial(self._delete, side, marks[side]))
 
     def _delete(self, side: SideQueue, mark: str) -> None:
-        if self._consumer().discard(self._queues[side.origin].auxiliary_queue(side.name)):
+        """Runs in the consumer loop, perhaps much later."""
+        if self._is_idle(side) and self._side_queues.delete(side):
             self._deleted.append((side, mark))
+
+
+def _owner(side: SideQueue) -> Owner:
+    return side.origin, side.task
