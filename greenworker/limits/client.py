@@ -8,6 +8,7 @@ their permits become free when they expire.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ STOP_TIMEOUT = 5.0
 REPLY_TIMEOUT = 20.0  # seconds; longer than two calls can take, since one may already be in progress
 RENEWALS = 12  # per lease_timeout
 BATCH = 200  # claims per call
+RECOVERY_DELAY = 6.0  # seconds without an error until the store is probed; all callers have retried by then
+PROBE = PermitClaim("probe", "reader", 1.0, permits=0)  # it stores nothing, but a read-only store refuses it
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -47,7 +50,7 @@ class LimitClient:
         self._held: set[PermitClaim] = set()
         # A batch ends at its first job, so that claims never wait behind many jobs.
         self._thread = QueueThread("limits", self._process, max_batch=BATCH, weigh=callable, maintenance=self._maintain)
-        self._unavailable = False  # the last call failed
+        self._failed_at: float | None = None  # monotonic; None while the store is available
 
     def start(self) -> None:
         """Start the thread. Raises StateFolderError or LimitStoreError if the store's file is unusable."""
@@ -101,6 +104,8 @@ class LimitClient:
     def _maintain(self) -> float:
         if self._held:
             self._run(self._renew)
+        if self._failed_at is not None and time.monotonic() >= self._failed_at + RECOVERY_DELAY:
+            self._run(self._probe)
         return self._renew_interval
 
     def _process(self, batch: Sequence[_PermitRequest | Callable[[], object]]) -> Sequence[Any]:
@@ -130,27 +135,28 @@ class LimitClient:
         try:
             results = call()
         except Exception as exc:  # any error must reach the waiting callers
-            self._log_availability(exc)
+            self._on_error(exc)
             for request in requests:
                 request.future.set_exception(exc)
             return
-        self._log_availability(None)
         for request, result in zip(requests, results, strict=True):
             request.future.set_result(result)
 
     def _run(self, job: Callable[[], object]) -> None:
         try:
             job()
-            self._log_availability(None)
         except (LimitStoreError, StateFolderError) as exc:
-            self._log_availability(exc)
+            self._on_error(exc)
         except Exception:  # a bug in one job must not kill the shared thread
             logger.exception("A call to the limit store failed")
 
-    def _log_availability(self, exc: Exception | None) -> None:
-        """Log when the store fails and when it recovers. ``exc`` is the last call's error, if any."""
-        if exc is not None and not self._unavailable:
+    def _on_error(self, exc: Exception) -> None:
+        if self._failed_at is None:
             logger.warning("The limit store is unavailable, so tasks with shared limits must wait: %s", exc)
-        elif exc is None and self._unavailable:
-            logger.warning("The limit store is available again")
-        self._unavailable = exc is not None
+        self._failed_at = time.monotonic()
+
+    def _probe(self) -> None:
+        """A job that succeeds proves nothing, since it may only have read the store, or not have called it at all."""
+        self.store.acquire([PROBE])
+        self._failed_at = None
+        logger.warning("The limit store is available again")

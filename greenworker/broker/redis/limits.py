@@ -1,5 +1,7 @@
 """The limit store in Redis. Each operation is one script, which uses Redis' own clock.
 
+Consuming depends on these scripts, so each begins with a write that allocates nothing: see the rules in ``scripts``.
+
 Keys, after the prefix ``greenworker:``:
 
 * ``places:NAME``, a sorted set of permits: holder -> expiry of its lease (milliseconds)
@@ -65,6 +67,7 @@ local now_us = time[1] * 1000000 + time[2]
 _MARK = """
 local function mark(key, side)
   local old = redis.call('ZSCORE', key, side)
+  redis.call('ZREM', key, '')
   redis.call('ZADD', key, math.max(now_us, old and old + 1 or 0), side)
   return redis.call('ZSCORE', key, side)
 end
@@ -124,6 +127,7 @@ RENEW = Script(
     + _MARK
     + _LOCATE
     + """
+redis.call('ZREM', KEYS[1], '')
 if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then
   if ARGV[4] ~= '' then mark(KEYS[2], ARGV[4]) end
   redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)
@@ -150,6 +154,7 @@ if redis.call('HGET', KEYS[3], 'holder') == ARGV[1] then redis.call('DEL', KEYS[
 RECORD = Script(
     _CLOCK
     + """
+redis.call('ZREM', KEYS[1], '')
 for index = 3, #ARGV do
   redis.call('ZADD', KEYS[1], math.max(now_us, redis.call('ZSCORE', KEYS[1], ARGV[index]) or 0), ARGV[index])
 end
@@ -190,6 +195,7 @@ if free < now_us or free > now_us + horizon + interval + credit then free = now_
 local count = math.min(tonumber(ARGV[3]), math.max(0, math.floor((now_us + horizon + credit - free) / interval) + 1))
 if count ~= 0 then
   local after = math.max(now_us, free + count * interval)
+  redis.call('DEL', KEYS[1])
   redis.call('SET', KEYS[1], string.format('%.3f', after), 'PX', math.ceil((after - now_us) / 1000) + 1000)
 end
 return {math.floor(free - credit - now_us), count}
@@ -205,7 +211,8 @@ SWAP_BREAKER = Script(
     + """
 local found = redis.call('GET', KEYS[1]) or ''
 if found ~= ARGV[2] then return found end
-if ARGV[3] == '' then redis.call('DEL', KEYS[1]) else redis.call('SET', KEYS[1], ARGV[3], 'PX', ARGV[4]) end
+redis.call('DEL', KEYS[1])
+if ARGV[3] ~= '' then redis.call('SET', KEYS[1], ARGV[3], 'PX', ARGV[4]) end
 redis.call('ZADD', KEYS[2], ARGV[5] == '1' and now + ARGV[4] or 0, ARGV[1])
 redis.call('ZREMRANGEBYSCORE', KEYS[2], '-inf', now)
 redis.call('PEXPIRE', KEYS[2], math.max(redis.call('PTTL', KEYS[2]), ARGV[4]))
@@ -217,6 +224,7 @@ return ARGV[3]
 SWAP_BURST = Script("""
 local found = redis.call('GET', KEYS[1]) or ''
 if found ~= ARGV[1] then return found end
+redis.call('DEL', KEYS[1])
 redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
 return ARGV[2]
 """)
@@ -225,7 +233,13 @@ return ARGV[2]
 OPEN_BREAKERS = Script(_CLOCK + "return redis.call('ZREVRANGEBYSCORE', KEYS[1], '+inf', now, 'LIMIT', 0, ARGV[1])")
 
 # KEYS: broker. ARGV: our broker's name. Returns the name of the first broker.
-FIRST = Script("redis.call('SETNX', KEYS[1], ARGV[1]) return redis.call('GET', KEYS[1])")
+FIRST = Script("""
+local first = redis.call('GET', KEYS[1])
+if first then return first end
+redis.call('DEL', KEYS[1])
+redis.call('SET', KEYS[1], ARGV[1])
+return ARGV[1]
+""")
 
 # KEYS: our side queues, the first broker's, adopted. ARGV: for how long to keep adopting (us).
 # Copies the entries of the first broker's list that have changed since the last call to ours.
@@ -233,6 +247,7 @@ ADOPT = Script(
     _CLOCK
     + _MARK
     + """
+redis.call('HDEL', KEYS[3], '')
 redis.call('HSETNX', KEYS[3], 'began', now_us)
 if now_us - redis.call('HGET', KEYS[3], 'began') > tonumber(ARGV[1]) then return end
 local last = redis.call('HGET', KEYS[3], 'last') or '-inf'

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,11 +14,13 @@ import pytest
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.errors import LimitStoreError, StateFolderError
+from greenworker.limits import client as limit_client
 from greenworker.limits.store import (
     HORIZON,
     NO_MARK,
     RUNNING,
     WAITING,
+    BurstSwap,
     ClaimResult,
     LimitStore,
     LimitStoreOptions,
@@ -26,15 +30,28 @@ from greenworker.limits.store import (
     TaskLocation,
 )
 from tests.support.polling import wait_until
+from tests.support.servers.redis_server import RedisServer, client
 
 LONG, SHORT = 60.0, 0.1  # seconds
 SIDE = SideQueue("celery", "shop.add", "key")
 OPTIONS = LimitStoreOptions(create=True)
 
 
-@pytest.fixture(params=["redis", "sqlite"])
+@pytest.fixture(scope="module")
+def full_redis(tmp_path_factory: pytest.TempPathFactory, redis_module_url: str) -> Iterator[RedisServer]:
+    with RedisServer(tmp_path_factory.mktemp("full")) as server:
+        with client(server.url()) as redis:
+            redis.config_set("maxmemory", 1)
+        yield server
+
+
+@pytest.fixture(params=["redis", "full_redis", "sqlite"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LimitStore]:
-    url = request.getfixturevalue("redis_url") if request.param == "redis" else f"sqlite:///{tmp_path}/broker.db"
+    url = f"sqlite:///{tmp_path}/broker.db"
+    if request.param == "redis":
+        url = request.getfixturevalue("redis_url")
+    elif request.param == "full_redis":
+        url = request.getfixturevalue("full_redis").new_database()
     store = make_driver([url], ConnectionOptions()).limit_store(OPTIONS)
     assert store is not None
     yield store
@@ -253,3 +270,35 @@ def test_breaker_state_is_updated_by_compare_and_swap(store: LimitStore) -> None
     wait_until(lambda: store.open_breakers() == {"a": "open"} and store.read_breakers(["b"]) == [""])
     assert store.swap_breaker("a", "open", "", 0.0, is_open=False) == ""
     assert (store.read_breakers(["a"]), store.open_breakers()) == ([""], {})
+
+
+def test_burst_is_updated_by_compare_and_swap(store: LimitStore) -> None:
+    assert store.swap_bursts([BurstSwap("key", "", "one", LONG), BurstSwap("key", "", "two", LONG)]) == ["one", "one"]
+
+
+def test_full_redis_serves_several_brokers(full_redis: RedisServer) -> None:
+    url = full_redis.new_database()
+    for broker in ("first", "second"):
+        store = make_driver([url], ConnectionOptions()).limit_store(LimitStoreOptions(broker=partial(str, broker)))
+        with closing(store):
+            store.mark_side_queue(SIDE)
+            assert store.side_queues(LONG) == [SIDE]
+
+
+def test_store_is_available_again_only_once_it_accepts_writes(
+    tmp_path: Path, redis_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limit_client, "RECOVERY_DELAY", 0.0)
+    with RedisServer(tmp_path) as server, client(server.url()) as redis, ExitStack() as stack:
+        store = make_driver([server.url()], ConnectionOptions()).limit_store(OPTIONS)
+        calls = limit_client.LimitClient(store, lease_timeout=0.1)
+        calls.start()
+        stack.callback(calls.stop)
+        redis.config_set("min-replicas-to-write", 1)
+        for _ in range(20):
+            calls.call(partial(store.side_queues, LONG))
+            assert calls.acquire(PermitClaim("name", "a", LONG)).exception(10.0) is not None
+        assert "available again" not in caplog.text
+        redis.config_set("min-replicas-to-write", 0)
+        wait_until(lambda: "available again" in caplog.text)
+    assert (caplog.text.count("is unavailable"), caplog.text.count("available again")) == (1, 1)
