@@ -21,21 +21,22 @@ FRONT_OFFSET = -(2**62)
 
 @record
 class QueueOrder:
-    """How the broker chooses the next message. Queues take turns, unless ``strict`` lists them in order."""
+    """How the broker chooses the next message. Queues take turns by weight, unless ``strict`` gives their order."""
 
     strict: Collection[str] = ()
     lowest_first: bool = False  # 0 is the highest priority, as on Redis
     across_queues: bool = False  # a higher priority in any queue comes first
     level: Callable[[str, int], int] | None = None  # see Source.priority_level
+    weight: Callable[[str], int] = lambda queue: 1
 
-    def rank(self, lane: Lane, last_turns: Mapping[str, int]) -> tuple[int, ...]:
-        """Return a key that sorts the next lane first. ``last_turns`` says when each queue was last served."""
+    def rank(self, lane: Lane, next_turns: Mapping[str, float]) -> tuple[float, ...]:
+        """Return a key that sorts the next lane first. For ``next_turns``, see WaitingQueue."""
         queue, priority = lane
         overall_priority = priority if self.across_queues else 0
         position = len(self.strict)
         if queue in self.strict:
             position = list(self.strict).index(queue)
-        return overall_priority, position, last_turns.get(queue, 0), priority
+        return overall_priority, position, next_turns.get(queue, 0), priority
 
 
 class Line(deque[Request]):
@@ -55,7 +56,9 @@ class WaitingQueue:
         self._order = order
         self._priority_sign = 1 if order.lowest_first else -1
         self._lanes: dict[Lane, dict[TaskStats, Line]] = {}
-        self._last_turns: dict[str, int] = {}  # by queue
+        # Stride scheduling: each start puts its queue's next turn off by 1 / weight, in a time that counts only turns.
+        self._next_turns: dict[str, float] = {}  # by queue
+        self._turn = 0.0
         self._last_number = 0
 
     def lines(self) -> list[Line]:
@@ -118,7 +121,6 @@ class WaitingQueue:
         heaps: dict[Lane, list[tuple[int, Line]]] = {}
         for lane, lines in self._lanes.items():
             heaps[lane] = sorted([(line[0].number, line) for line in lines.values()])
-        turn = max(self._last_turns.values(), default=0)
         while heaps:
             if len(heaps) > 1:
                 lane = min(heaps, key=self._rank)
@@ -130,8 +132,7 @@ class WaitingQueue:
             request = line[0]
             yield request
             if request.line is None:  # the caller has removed it, so its queue has had a turn
-                turn += 1
-                self._last_turns[lane[0]] = turn
+                self._count_turn(lane[0])
             while is_only_line and line and request.line is None:  # the usual case, without the cost of choosing
                 request = line[0]
                 yield request
@@ -141,6 +142,10 @@ class WaitingQueue:
                 heapq.heappop(heap)
             else:
                 del heaps[lane]
+
+    def _count_turn(self, queue: str) -> None:
+        self._turn = max(self._turn, self._next_turns.get(queue, 0.0))  # a queue saves no turns while it is idle
+        self._next_turns[queue] = self._turn + 1 / self._order.weight(queue)
 
     def staying(self, line: Line) -> int:
         """Return how many of a line's requests have no other place to wait."""
@@ -152,5 +157,5 @@ class WaitingQueue:
             if line.stats is stats and line.lane[0] == queue:
                 yield from (request for request in reversed(line) if request.number > 0)
 
-    def _rank(self, lane: Lane) -> tuple[int, ...]:
-        return self._order.rank(lane, self._last_turns)
+    def _rank(self, lane: Lane) -> tuple[float, ...]:
+        return self._order.rank(lane, self._next_turns)

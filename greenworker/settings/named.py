@@ -133,7 +133,7 @@ class QueueSettings:
     max_priority: int | None = optional(
         Integer(1, 255), "Highest message priority that the queue supports.", default_note="no priorities"
     )
-    weight: int = setting(1, Integer(1, 1_000), "The queue's share of the slots if [worker] queue_order is weighted.")
+    weight: int = setting(1, Integer(1, 1_000), "The queue's share of the starts if [worker] queue_order is weighted.")
     arguments: Mapping[str, Any] = setting(
         MappingProxyType({}), Arguments(), "Additional arguments for the queue declaration.", default_note="none"
     )

@@ -199,7 +199,7 @@ class WorkerSettings:
     queue_order: str = setting(
         "shared",
         Choice(("shared", "weighted", "strict")),
-        "How queues share the slots: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in "
+        "How queues share the starts: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in "
         "the order listed (strict). On Redis with shared, a message of higher priority comes first, whichever queue "
         "it is in. For a Celery project on Redis, that is so with all three values.",
     )

@@ -70,6 +70,7 @@ def queue_order(worker: WorkController) -> QueueOrder:
         lowest_first=has_priority_lists,
         across_queues=has_priority_lists and (order == "shared" or worker.app.engine is not None),
         level=partial(_priority_level, worker),
+        weight=lambda queue: worker.queues[queue].weight if queue in worker.queues else 1,
     )
 
 

@@ -227,7 +227,6 @@ class FairQueue(WaitingQueue):
 
     def _in_turns(self) -> Iterator[Request]:
         lanes = {lane: dict(lines) for lane, lines in self._lanes.items()}
-        turn = max(self._last_turns.values(), default=0)
         while lanes:
             lane = min(lanes, key=self._rank)
             request = self._choose(lanes[lane].values())
@@ -235,8 +234,7 @@ class FairQueue(WaitingQueue):
             yield request
             was_taken = request.line is None
             if was_taken:
-                turn += 1
-                self._last_turns[lane[0]] = turn
+                self._count_turn(lane[0])
             if not (was_taken and line):
                 del lanes[lane][line.stats]
             if not lanes[lane]:
