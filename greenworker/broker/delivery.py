@@ -93,6 +93,7 @@ class Delivery:
     the broker redelivers the message.
 
     ``fetched_from`` is the side queue of ``queue`` that the message came from, if any. It is requeued there too.
+    ``held_for`` is the queue to which the broker has refused to move it, so that it has waited in this worker instead.
     """
 
     tag: int | str
@@ -104,6 +105,7 @@ class Delivery:
     channel: Channel
     settled: Settlement | None = field(default=None)  # set by settle()
     fetched_from: str = ""
+    held_for: str = ""
 
     @property
     def envelope(self) -> Envelope:
@@ -142,7 +144,9 @@ class Delivery:
 
     @property
     def side_queue(self) -> str:
-        """The side queue in which the message has just waited, or ""."""
+        """The side queue in which, or for which, the message has just waited, or ""."""
+        if self.held_for and self.held_for != self.queue:
+            return self.held_for
         return self.fetched_from
 
 
@@ -160,7 +164,7 @@ class QueueSpec:
     """A queue as this worker declares and consumes it.
 
     * ``arguments``: broker-specific declaration arguments (``x-...``).
-    * ``weight``: the queue's share of the slots, relative to other queues.
+    * ``weight``: the queue's share of the starts, relative to other queues.
     * ``dead_letter``: whether messages that cannot be run go to the dead-letter queue.
     * ``declare``: whether the worker may create the queue.
     * ``internal``: only greenworker uses the queue, and no delivery limit may drop its messages.

@@ -56,6 +56,7 @@ class Driver:
     has_hub: ClassVar[bool] = False  # whether it works with kombu's Hub
     uses_url_login: ClassVar[bool] = False  # whether login uses the URL and [broker] tls_*, not kombu options
     has_dead_letter_exchanges: ClassVar[bool] = False
+    has_alarms: ClassVar[bool] = False  # whether it may stop reading from publishers, and publish their messages later
     has_delay_exchanges: ClassVar[bool] = False  # whether Celery's clients use them for tasks with an ETA
     is_file: ClassVar[bool] = False  # whether it is a file, and so reachable from one machine only
     has_reply_queues: ClassVar[bool] = True  # whether it can carry rpc:// results

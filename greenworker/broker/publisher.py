@@ -49,12 +49,14 @@ class Outgoing:
 class Replacement:
     """A message to publish in place of a delivery: a retry, a dead letter, or a task to be parked until its ETA.
 
-    ``moves`` means that it is the delivery's own message, unchanged, going to another queue or coming back later.
+    ``parks`` means that it is the delivery's own message, whose task has not run, going to another queue or coming back
+    later. It also ``moves`` if it is unchanged.
     """
 
     delivery: Delivery
     outgoing: Outgoing
     moves: bool = False
+    parks: bool = False
 
 
 class Publisher(Protocol):

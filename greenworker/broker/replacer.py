@@ -1,4 +1,4 @@
-"""Background publishing of the messages that replace deliveries: retries, links, dead letters and deferred tasks.
+"""Background publishing of the messages that replace deliveries: retries, links and dead letters.
 
 Invariants:
 
@@ -53,6 +53,7 @@ class Fate(enum.Enum):
     PUBLISHED = "published"  # and its delivery is acked
     DROPPED = "dropped"  # not published, because we no longer hold the delivery and the broker redelivers it
     UNSENDABLE = "unsendable"  # never published: it cannot be encoded for this broker, or is too large
+    REFUSED = "refused"  # not published, and its delivery is still unsettled; only a Mover gives up like that
 
 
 @record
@@ -67,7 +68,7 @@ class Addition:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Entry:
+class ReplacerEntry:
     """A replacement and the callback for its fate."""
 
     replacement: Replacement | Addition
@@ -81,7 +82,7 @@ Route = tuple[str, str]  # exchange, routing key
 class _Refused:
     """The messages that the broker refuses on one route until an operator fixes the cause. ``due_at`` is monotonic."""
 
-    entries: list[_Entry] = field(default_factory=list)
+    entries: list[ReplacerEntry] = field(default_factory=list)
     delays: Iterator[float] = field(default_factory=lambda: backoff(REFUSED_DELAY, REFUSED_DELAY_MAX))
     due_at: float = 0.0
 
@@ -89,11 +90,11 @@ class _Refused:
 class Replacer:
     """Accepts replacements from any greenlet or thread and publishes them in its own thread."""
 
-    def __init__(self, publisher: Publisher, retry_delay: float = RETRY_DELAY) -> None:
+    def __init__(self, publisher: Publisher, retry_delay: float = RETRY_DELAY, *, name: str = "replacer") -> None:
         self._publisher = publisher
         # Failed messages go to the back of the queue, so an unroutable message does not hold up the others.
         self._thread = QueueThread(
-            "replacer",
+            name,
             self._work,
             max_batch=BATCH,
             retry_delays=(retry_delay, RETRY_DELAY_MAX),
@@ -101,7 +102,7 @@ class Replacer:
             maintenance=self._retry_refused,
         )
         self._refused: dict[Route, _Refused] = {}  # used only by the thread
-        self._acked: set[_Entry] = set()  # pending entries whose delivery was acked early
+        self._acked: set[ReplacerEntry] = set()  # pending entries whose delivery was acked early
 
     def start(self) -> None:
         self._thread.start()
@@ -111,8 +112,10 @@ class Replacer:
 
         ``done`` is called with the Fate in the replacer's thread and must not block.
         """
-        entry = _Entry(replacement, done)
-        if replacement.delivery.settled is not None:
+        self._enqueue(ReplacerEntry(replacement, done))
+
+    def _enqueue(self, entry: ReplacerEntry) -> None:
+        if entry.replacement.delivery.settled is not None:
             self._acked.add(entry)
         self._thread.put(entry)
 
@@ -129,11 +132,11 @@ class Replacer:
         """Flush pending replacements for up to STOP_TIMEOUT. The broker redelivers the originals of the rest."""
         self._thread.stop(STOP_TIMEOUT)
 
-    def _work(self, entries: Sequence[_Entry]) -> Sequence[_Entry]:
-        batch: list[_Entry] = []
+    def _work(self, entries: Sequence[ReplacerEntry]) -> Sequence[ReplacerEntry]:
+        batch: list[ReplacerEntry] = []
         for entry in entries:
             delivery = entry.replacement.delivery
-            if _is_lost(delivery):
+            if is_lost(delivery):
                 logger.info(
                     "Dropping the replacement of a message from queue %s: the connection was lost, so the broker "
                     "redelivers the original",
@@ -144,11 +147,11 @@ class Replacer:
                 batch.append(entry)
         return self._replace(batch) if batch else ()
 
-    def _replace(self, batch: Sequence[_Entry]) -> list[_Entry]:
+    def _replace(self, batch: Sequence[ReplacerEntry]) -> list[ReplacerEntry]:
         """Publish a batch and return the entries to retry."""
-        failed: list[_Entry] = []
+        failed: list[ReplacerEntry] = []
         try:
-            self._publisher.replace([_as_replacement(entry.replacement) for entry in batch])
+            self._publisher.replace([as_replacement(entry.replacement) for entry in batch])
         except _UNSENDABLE:
             if len(batch) > 1:
                 return list(batch)  # one of them cannot be encoded; batches shrink until it is isolated
@@ -174,7 +177,7 @@ class Replacer:
         self._on_published([entry for entry in batch if entry not in failed])
         return failed
 
-    def _on_published(self, entries: Sequence[_Entry]) -> None:
+    def _on_published(self, entries: Sequence[ReplacerEntry]) -> None:
         for entry in entries:
             if self._refused and (refused := self._refused.pop(_route(entry), None)) is not None:
                 logger.info("The broker accepts messages for %s again", _describe_route(_route(entry)))
@@ -184,7 +187,7 @@ class Replacer:
 
     # --- refused messages -------------------------------------------------------------------------------------------
 
-    def _isolate_refused(self, entries: Sequence[_Entry], refusal: RefusedError) -> list[_Entry]:
+    def _isolate_refused(self, entries: Sequence[ReplacerEntry], refusal: RefusedError) -> list[ReplacerEntry]:
         """Find out which ``entries`` the broker refuses by publishing smaller batches. Return the entries to retry."""
         if not entries:
             return []
@@ -194,7 +197,7 @@ class Replacer:
                 return []
             half = len(entries) // 2
             return [*self._replace(entries[:half]), *self._replace(entries[half:])]
-        routes: dict[Route, list[_Entry]] = {}
+        routes: dict[Route, list[ReplacerEntry]] = {}
         for entry in entries:
             routes.setdefault(_route(entry), []).append(entry)
         if len(routes) > 1:
@@ -202,7 +205,7 @@ class Replacer:
         self._retry_later(_route(entries[0]), entries, refusal)
         return []
 
-    def _abandon(self, entry: _Entry, refusal: RefusedError) -> None:
+    def _abandon(self, entry: ReplacerEntry, refusal: RefusedError) -> None:
         outgoing, delivery = entry.replacement.outgoing, entry.replacement.delivery
         logger.error(
             "The follow-up to a message from queue %s %s, because the broker will never accept it: %s",
@@ -216,7 +219,7 @@ class Replacer:
             self._acked.discard(entry)
             self.put(dataclasses.replace(entry.replacement, outgoing=outgoing.fallback()), entry.done)
 
-    def _retry_later(self, route: Route, entries: Sequence[_Entry], refusal: RefusedError) -> None:
+    def _retry_later(self, route: Route, entries: Sequence[ReplacerEntry], refusal: RefusedError) -> None:
         if route not in self._refused:
             logger.warning(
                 "Cannot publish retries, links or dead letters to %s; retrying until the broker accepts them: %s",
@@ -231,7 +234,7 @@ class Replacer:
         """Resubmit refused entries that are due or whose connection is lost. Return the seconds until the next call."""
         now = time.monotonic()
         for route, refused in list(self._refused.items()):
-            if now < refused.due_at and not any(_is_lost(entry.replacement.delivery) for entry in refused.entries):
+            if now < refused.due_at and not any(is_lost(entry.replacement.delivery) for entry in refused.entries):
                 continue
             if not refused.entries:  # their connection was lost
                 del self._refused[route]
@@ -240,7 +243,7 @@ class Replacer:
             refused.entries, refused.due_at = [], now + REFUSED_DELAY_MAX
         return REFUSED_CHECK_INTERVAL if self._refused else IDLE_INTERVAL
 
-    def _finish(self, entry: _Entry, fate: Fate) -> None:
+    def _finish(self, entry: ReplacerEntry, fate: Fate) -> None:
         self._acked.discard(entry)
         try:
             entry.done(fate)
@@ -248,18 +251,18 @@ class Replacer:
             logger.exception("Error after trying to replace a message from queue %s", entry.replacement.delivery.queue)
 
 
-def _is_lost(delivery: Delivery) -> bool:
+def is_lost(delivery: Delivery) -> bool:
     """Return whether the delivery's connection is lost, so that the broker will redeliver it."""
     return delivery.settled is None and delivery.channel.closed
 
 
-def _entries_for(entries: Sequence[_Entry], messages: Sequence[Outgoing]) -> list[_Entry]:
+def _entries_for(entries: Sequence[ReplacerEntry], messages: Sequence[Outgoing]) -> list[ReplacerEntry]:
     """Return the ``entries`` whose message is in ``messages``."""
     wanted = set(messages)
     return [entry for entry in entries if entry.replacement.outgoing in wanted]
 
 
-def _route(entry: _Entry) -> Route:
+def _route(entry: ReplacerEntry) -> Route:
     return entry.replacement.outgoing.exchange, entry.replacement.outgoing.routing_key
 
 
@@ -268,7 +271,7 @@ def _describe_route(route: Route) -> str:
     return f"exchange {exchange} with routing key {routing_key}" if exchange else f"queue {routing_key}"
 
 
-def _as_replacement(entry: Replacement | Addition) -> Replacement:
+def as_replacement(entry: Replacement | Addition) -> Replacement:
     """Return the Replacement to pass to the publisher.
 
     An addition becomes the replacement of a copy of its delivery, marked as acked, so the real delivery is untouched.

@@ -27,7 +27,7 @@ from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import StepError
 from greenworker.broker.connection import ConnectionLostError
-from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.drivers import open_any
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
@@ -358,6 +358,10 @@ class Consumer:
             return None
         return self.source.fetch(queue, count, origin)
 
+    def deliver_again(self, delivery: Delivery) -> None:
+        """Receive a message once more that this worker has kept, because the broker refused to move it."""
+        self.intake.on_delivery(delivery)
+
     def discard(self, queue: QueueSpec) -> bool:
         """Delete a side queue if it is empty, and return whether it is gone."""
         return self.source is not None and self.source.discard(queue)
@@ -388,7 +392,7 @@ class Consumer:
                 logger.exception("A scheduled call failed in the consumer loop: %r", call)
         if self.source is not None and not self.closing.is_set():
             services = self.parts.services
-            self.prefetch.apply(self.source, services.dispatcher.deferred, services.ledger.moving)
+            self.prefetch.apply(self.source, services.dispatcher.deferred, services.dispatcher.moving)
             if services.dispatcher.started:
                 self.prefetch.apply_bytes(self.source, services.crash_count())
             self.queues.apply(self.source)

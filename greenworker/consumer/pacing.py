@@ -281,6 +281,8 @@ class Pacing:
         self._review_at = now + SLOW_INTERVAL + REVIEW_COST * len(services.ledger)
         self._needs_review = bool(self._parts.pool.pending)
         services.dispatcher.park_rate_backlogs()
+        if services.fair is not None and self._returning is Returning.REPUBLISH:
+            services.dispatcher.requeue(services.fair.find_overdue(now))
         if self._look_ahead is None:
             return
         prefetch = self._prefetch.target()
@@ -333,7 +335,7 @@ class Pacing:
         pool = self._parts.pool
         services = self._parts.services
         waiting = self._waiting()
-        elsewhere = min(services.dispatcher.deferred + services.ledger.moving, self._prefetch.headroom)
+        elsewhere = min(services.dispatcher.deferred + services.dispatcher.moving, self._prefetch.headroom)
         received = self._intake.received - services.dispatcher.release_count
         return Load(
             pool.size,

@@ -385,17 +385,14 @@ class Settler:
         except Exception as exc:  # the task chose the contents, and its mistake must not leave the message unsettled
             yield from self._fail(request, exc)
             return
-        replacement = yield from self._publish_replacement(request, outgoing, moves=False)
+        replacement = yield from self._publish_replacement(request, outgoing)
         if replacement is None:
             yield from self._fail(request, EncodeError(UNSENDABLE))
 
-    def _publish_replacement(self, request: Request, outgoing: Outgoing, *, moves: bool) -> Steps[Replacement | None]:
+    def _publish_replacement(self, request: Request, outgoing: Outgoing) -> Steps[Replacement | None]:
         """Replace the request's message with ``outgoing``. Return what was published, or None if it is unsendable."""
         while True:
-            if moves:
-                self._notify_moved(outgoing)
-            is_unchanged = moves and not (outgoing.delay and DEBOUNCED in outgoing.envelope.headers)
-            replacement = Replacement(request.delivery, outgoing, is_unchanged)
+            replacement = Replacement(request.delivery, outgoing)
             fate = yield partial(self._replacer.put, replacement)
             if fate is Fate.PUBLISHED:
                 return replacement
@@ -508,44 +505,56 @@ class Settler:
         release_lock(self.app, delivery.envelope)
         self._dead_letters.dead_letter(delivery, kind, reason)
 
-    def move_request(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None) -> None:
+    def move_request(self, request: Request, outgoing: Outgoing, mover: Replacer, done: Callable[[Fate], None]) -> None:
         """Move a request that has not run back to the broker as ``outgoing``: parked, or to a side queue.
 
-        ``published`` is called once the broker has confirmed it, and must not block.
+        ``done``, which must not block, is called if the move is published or refused. In the latter case, the request
+        is unsettled and still in the ledger.
         """
-        _run(self._move_request(request, outgoing, published))
+        _run(self._move_request(request, outgoing, mover, done))
 
-    def _move_request(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None) -> Steps[None]:
-        replacement = yield from self._publish_replacement(request, outgoing, moves=True)
-        if replacement is None:
+    def _move_request(
+        self, request: Request, outgoing: Outgoing, mover: Replacer, done: Callable[[Fate], None]
+    ) -> Steps[None]:
+        while True:
+            self._notify_moved(outgoing)
+            is_unchanged = not (outgoing.delay and DEBOUNCED in outgoing.envelope.headers)
+            replacement = Replacement(request.delivery, outgoing, moves=is_unchanged, parks=True)
+            fate = yield partial(mover.put, replacement)
+            if fate is not Fate.DROPPED:
+                break
+            waited = yield from self._await_redelivery(request, replacement.delivery)
+            outgoing = outgoing.later(waited)
+        if fate is Fate.UNSENDABLE:
             yield from self._fail(request, EncodeError(UNSENDABLE))
             request.settle(ACK)
             self._release(request)
             return
-        request.settle(ACK)  # in case the message was redelivered meanwhile
-        # ``_release`` would count it as finished, but the message will come back, perhaps marked as redelivered.
-        self._ledger.remove(request)
-        self._remember_move(replacement)
-        if published is not None:
-            published()
+        if fate is Fate.PUBLISHED:
+            request.settle(ACK)  # in case the message was redelivered meanwhile
+            # ``_release`` would count it as finished, but the message will come back, perhaps marked as redelivered.
+            self._ledger.remove(request)
+            self._remember_move(replacement)
+        done(fate)
 
-    def move(self, delivery: Delivery, queue: QueueSpec, published: Callable[[], None]) -> None:
-        """Move a message to ``queue`` unchanged, without decoding it. ``published`` is as in ``move_request``."""
-        _run(self._move(delivery, queue, published))
+    def move(self, delivery: Delivery, queue: QueueSpec, mover: Replacer, done: Callable[[Fate], None]) -> None:
+        """Move a message to ``queue`` unchanged, without decoding it. ``done`` is as in ``move_request``."""
+        _run(self._move(delivery, queue, mover, done))
 
-    def _move(self, delivery: Delivery, queue: QueueSpec, published: Callable[[], None]) -> Steps[None]:
+    def _move(self, delivery: Delivery, queue: QueueSpec, mover: Replacer, done: Callable[[Fate], None]) -> Steps[None]:
         envelope = delivery.envelope
         self._ledger.move(delivery, envelope.headers)
         outgoing = Outgoing(as_sent(envelope), queue.name, queue=queue)
         self._notify_moved(outgoing)
-        replacement = Replacement(delivery, outgoing, moves=True)
-        fate = yield partial(self._replacer.put, replacement)
+        replacement = Replacement(delivery, outgoing, moves=True, parks=True)
+        fate = yield partial(mover.put, replacement)
         if fate is Fate.PUBLISHED:
             self._remember_move(replacement)
-            published()
         elif fate is Fate.UNSENDABLE:
             delivery.requeue()  # it comes back marked as redelivered, and is decoded then
         self._ledger.end_move(delivery)
+        if fate in (Fate.PUBLISHED, Fate.REFUSED):
+            done(fate)
 
     def _notify_moved(self, outgoing: Outgoing) -> None:
         for hook in self._middleware.returned.on_moved:

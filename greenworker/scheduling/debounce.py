@@ -176,5 +176,6 @@ def _call_of(request: Request, rule: Debounce) -> DebouncedCall:
         arguments = rule.all_arguments.of(message.task, message.args, message.kwargs, {})
     except EncodeError:  # pickled objects cannot be compared, which only costs a warning
         arguments = ""
-    may_be_old = request.returned or DEBOUNCED in message.headers or SENT_AGAIN in message.headers
+    was_parked = DEBOUNCED in message.headers or bool(request.delivery.held_for)
+    may_be_old = request.returned or was_parked or SENT_AGAIN in message.headers
     return DebouncedCall(message.id, arguments, request.stage is Stage.RECEIVED and not may_be_old, rule)

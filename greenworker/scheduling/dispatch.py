@@ -5,7 +5,7 @@ Rules:
 * Only the consumer loop admits, defers and returns. A timer that fires just schedules a call there (``call_soon``).
 * At most ``deferred_limit`` requests, totalling ``deferred_bytes``, wait in memory for an ETA or a rate limit, and none
   for long. The rest are parked: republished to the broker with a delay. A million ETA tasks therefore neither fill this
-  process nor hold up the delivery of other tasks.
+  process nor hold up the delivery of other tasks. While the broker refuses that, only the prefetch bounds them.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ MAX_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message 
 SEARCH_DELAY = 20e-6  # seconds between searches for revoked requests, for each request that must be searched
 MAX_SEARCH_DELAY = 1.0
 MIN_PARK_DELAY = 1.0  # RabbitMQ's delay queues work in whole seconds
+PARK_RETRY_DELAY = 30.0  # seconds after which a request whose parking was refused is admitted again
 MAX_RELEASED = 10_000  # how many released requests are remembered, which is several times the look-ahead
 
 
@@ -101,6 +102,11 @@ class Dispatcher:
         return self._not_due + self.waiting_for_rates
 
     @property
+    def moving(self) -> int:
+        """The number of messages on their way to another queue by which the prefetch grows."""
+        return self._ledger.moving + self._side_queues.mover.stuck
+
+    @property
     def waiting_for_rates(self) -> int:
         if not (self._rates.by_task and self._pool.pending):
             return 0
@@ -134,7 +140,7 @@ class Dispatcher:
 
         It comes back after a second. Its record of crashed processes is preserved.
         """
-        if not self._can_park:
+        if not self._can_move_to(request.delivery.queue):
             self.admit(request)
             return
         logger.info("Task %s: redelivered so often that the broker may drop it; republishing it", request)
@@ -149,8 +155,15 @@ class Dispatcher:
 
     def requeue_pending(self) -> None:
         """Requeue every request that has not started. Called at shutdown and when the connection is lost."""
+        self._side_queues.requeue_held()
         for request in self._cancel_pending(lambda request: True):
             self._requeue(request)
+
+    def requeue(self, requests: Iterable[Request]) -> None:
+        """Requeue those of the waiting ``requests`` that have not started by now."""
+        for request in filter(self._scheduler.remove, requests):
+            self._requeue(request)
+            self._remember_released(request)
 
     def divert(self, request: Request, answer: Divert) -> None:
         """Move the message of a request that the scheduler has given up to a side queue."""
@@ -170,7 +183,7 @@ class Dispatcher:
 
     def republish_last(self, task: str, queue: str, count: int) -> None:
         """Like ``release``, for a broker that cannot do that: move the messages to the end of their queue."""
-        requests = self._scheduler.remove_last(task, queue, count)
+        requests = self._scheduler.remove_last(task, queue, count) if self._can_move_to(queue) else []
         if not requests:
             return
         logger.warning(
@@ -196,6 +209,7 @@ class Dispatcher:
         def matches(request: Request) -> bool:
             return request.delivery.queue in queues and fnmatch.fnmatchcase(request.name, pattern)
 
+        self._side_queues.deliver_held()
         dropped = []
         for request in self._cancel_pending(matches):
             dropped.append(request)
@@ -231,9 +245,14 @@ class Dispatcher:
     def _move(self, request: Request, outgoing: Outgoing) -> None:
         """Move a request's message to its own queue."""
         self._give_up(request)
-        self._side_queues.move(request, outgoing)
+        self._side_queues.put_back(request, outgoing)
+
+    def _can_move_to(self, queue: str) -> bool:
+        return self._can_park and self._side_queues.accepts(queue)
 
     def _give_up(self, request: Request) -> None:
+        if request.delivery.held_for:  # it may come back many more times
+            self._remember_released(request)
         self._notify_release(request)
         request.move(Move.SETTLE)
 
@@ -247,8 +266,10 @@ class Dispatcher:
         """Let a request wait for its ETA, in memory or else on the broker."""
         is_too_much = self._not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
         if self._can_park and (is_too_much or delay > MAX_DEFERRAL):
-            self._park(request, delay)
-            return
+            if self._can_move_to(request.delivery.queue):
+                self._park(request, delay)
+                return
+            delay = min(delay, PARK_RETRY_DELAY)
         request.move(Move.DEFER)
         self._not_due += 1
         self._free_bytes -= request.delivery.size
@@ -288,6 +309,9 @@ class Dispatcher:
             over_time = waiting - max(1, int(MAX_DEFERRAL / rate.interval))
             excess = max(over_count, over_bytes, over_time)  # each is the number of requests beyond one limit
             if excess <= 0:
+                continue
+            if not self._can_move_to(queue):
+                rate.forget_parked()  # or each refused attempt would add to the delays of later ones
                 continue
             requests = self._scheduler.remove_last(task, queue, excess)
             total -= len(requests)

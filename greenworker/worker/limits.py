@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 from greenworker.app.limits import limits_of
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.broker.delivery import Delivery
+from greenworker.broker.drivers import driver_class_for
+from greenworker.broker.mover import Mover
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
 from greenworker.limits.client import LimitClient
@@ -46,9 +48,12 @@ class WorkerLimits:
         self._worker = worker
         self.side_queues = SideQueues(
             worker.settings,
+            mover=Mover(worker.app.publisher, has_alarms=driver_class_for(worker.settings.broker.url[0]).has_alarms),
             settler=settler,
+            ledger=worker.ledger,
             consumer=lambda: worker.consumer,
             queues=worker.queues,
+            timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
         )
@@ -126,6 +131,7 @@ class WorkerLimits:
 
     def start(self) -> None:
         """Start the client and the gates. Raise StateFolderError or LimitStoreError if the store's file is unusable."""
+        self.side_queues.mover.start()
         if self.calls is not None:
             self.calls.start()
         for limiter in self.limiters:
@@ -136,7 +142,8 @@ class WorkerLimits:
             self.keeper.start()
 
     def stop(self) -> None:
-        """Flush the calls to the store, and close it."""
+        """Flush the moves and then the calls to the store, and close it."""
+        self.side_queues.mover.stop()
         if self.keeper is not None:
             self.keeper.stop()
         if self._client is not None and self._is_started:

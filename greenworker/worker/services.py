@@ -64,10 +64,10 @@ class ResultsStep(StartStopStep[Execution]):
 
 
 class LimitsStep(StartStopStep[Execution]):
-    """The limit store's client, and the gates that use it."""
+    """The limit store's client, its gates, and the side queues. It stores the failure of a task that cannot move."""
 
     name = "limits"
-    requires = (AppStep,)
+    requires = (AppStep, ResultsStep)
 
     def create(self, parent: Execution) -> object:
         return parent.limits

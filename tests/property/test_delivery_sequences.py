@@ -18,11 +18,12 @@ import greenlet
 import pytest
 
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
+from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing, Replacement, publish_then_ack
 from greenworker.broker.replacer import Replacer
 from greenworker.consumer.handlers import make_strategy
 from greenworker.consumer.strategy import Intake, TaskServices
-from greenworker.errors import Retry
+from greenworker.errors import RefusedError, Retry
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.outcome import Outcome, Rejected, Retried, Succeeded
 from greenworker.execution.request import Request
@@ -77,6 +78,7 @@ class Broker:
     def __init__(self, clock: FakeClock, in_one_step: bool) -> None:
         self.ready: deque[Message] = deque()
         self.unacked: dict[Any, Message] = {}
+        self.refuses_moves = False
         self._tags = itertools.count(1)
         self._clock = clock
         self._in_one_step = in_one_step
@@ -88,6 +90,8 @@ class Broker:
 
     def replace(self, replacements: list[Replacement], timeout: float | None = None) -> None:
         pause()
+        if self.refuses_moves and replacements[0].parks:
+            raise RefusedError("no permission")
         if not self._in_one_step:
             publish_then_ack(self.publish, replacements, timeout)
             return
@@ -166,6 +170,8 @@ class Sequence:
         self.broker = Broker(self.clock, in_one_step)
         self.replacer = Replacer(self.broker)  # type: ignore[arg-type]
         self.line = self.replacer._thread = Line()  # type: ignore[assignment]
+        self.mover = Mover(self.broker, has_alarms=False)  # type: ignore[arg-type]
+        self.moves = self.mover._thread = Line()  # type: ignore[assignment]
         self.bench = SettlerBench(self.replacer, self.clock)
         self.bench.app.task(name=EARLY, acks_late=False)(lambda: None)
         self.connection = Connection()
@@ -176,7 +182,15 @@ class Sequence:
         self.sent: list[str] = []
         self.succeeded: Counter[str] = Counter()
         self.outcomes: list[Outcome] = OUTCOMES
-        self.side_queues = make_side_queues(self.bench.settler, self.timer, self.clock, self.calls.append)
+        self.side_queues = make_side_queues(
+            self.bench.settler,
+            self.timer,
+            self.clock,
+            self.calls.append,
+            consumer=self,
+            mover=self.mover,
+            ledger=self.bench.ledger,
+        )
         self.places = self._full_places()
         revocations = Revocations()
         executor = make_executor(
@@ -236,6 +250,13 @@ class Sequence:
         places._mark_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
         return places
 
+    def consumes(self, queue: str) -> bool:
+        """Fake the consumer, like the next method."""
+        return not self.connection.closed
+
+    def deliver_again(self, delivery: Delivery) -> None:
+        self.intake.on_delivery(delivery)
+
     def call(self, call: Callable[[], None]) -> None:
         """Fake LimitClient's ``call``."""
 
@@ -255,14 +276,14 @@ class Sequence:
             step()
 
     def _possible(self) -> Iterator[Callable[[], None]]:
-        yield from (self.wait, self.results_store)
+        yield from (self.wait, self.results_store, self.refuse)
         if len(self.sent) < 6:
             yield self.send
         if self.slots.runs:
             yield from (self.begin, self.begin, self.give_back, self.republish)
         if self.bodies:
             yield from (self.end, self.end)
-        if self.publishing or self.line.waiting:
+        if self.publishing or self.line.waiting or self.moves.waiting:
             yield from (self.publish, self.publish)
         if self.connection.closed:
             yield from (self.reconnect, self.reconnect)
@@ -313,10 +334,16 @@ class Sequence:
     def publish(self) -> None:
         """Do half of a publish: the replacer either takes the pending batch, or publishes the batch that it took."""
         if self.publishing is None:
-            self.publishing = greenlet.greenlet(lambda: self.replacer._work(self.line.take()))
+            replacer = self.random.choice([each for each in (self.replacer, self.mover) if each._thread.waiting])
+            self.publishing = greenlet.greenlet(lambda: replacer._work(replacer._thread.take()))
         self.publishing.switch()
         if self.publishing.dead:
             self.publishing = None
+
+    def refuse(self) -> None:
+        """Have the broker refuse moves, or accept them again."""
+        self.broker.refuses_moves = not self.broker.refuses_moves
+        self.mover._refusals.clear()
 
     def write(self) -> None:
         self.broker.hear(self.connection)
@@ -364,6 +391,8 @@ class Sequence:
             self.reconnect()
         if self.bench.results.held:
             self.results_store()
+        self.broker.refuses_moves = False
+        self.mover._refusals.clear()
         for _ in range(20):
             self.wait()
             for _ in range(len(self.broker.ready)):
@@ -372,7 +401,7 @@ class Sequence:
                 self.begin()
             while self.bodies:
                 self.end()
-            while self.publishing or self.line.waiting:
+            while self.publishing or self.line.waiting or self.moves.waiting:
                 self.publish()
             self.write()
 
@@ -381,6 +410,7 @@ class Sequence:
         assert self.succeeded == dict.fromkeys(self.sent, 1)
         assert not self.broker.ready
         assert not self.broker.unacked
+        assert not (self.side_queues.held or self.mover.is_busy)
         assert len(self.bench.ledger) == self.bench.ledger.moving == self.dispatcher.deferred == 0
 
 

@@ -30,6 +30,7 @@ class AmqpDriver(Driver):
     has_hub = True
     uses_url_login = True
     has_dead_letter_exchanges = True
+    has_alarms = True
     has_delay_exchanges = True
 
     @staticmethod

@@ -48,7 +48,7 @@ from greenworker.broker.redis.keys import PARKED, UNACKED, UNACKED_INDEX, publis
 from greenworker.broker.redis.message import pack
 from greenworker.broker.redis.routing import Router, list_ttl
 from greenworker.broker.redis.scripts import PUBLISH, Argument
-from greenworker.errors import BrokerError, PublishError
+from greenworker.errors import BrokerError, PublishError, RefusedError
 
 logger = logging.getLogger(__name__)
 
@@ -75,12 +75,14 @@ class _BatchEntry:
 class _Batch:
     """The messages that one script call publishes, and the key of its receipt.
 
-    ``origin`` is the URL of the server that the replaced deliveries came from, or None if there are none.
+    ``origin`` is the URL of the server that the replaced deliveries came from, or None if there are none. A batch
+    that only ``parks`` deliveries takes no more memory, so it also works on a full Redis.
     """
 
     entries: Sequence[_BatchEntry]
     deadline: float  # monotonic
     origin: str | None
+    parks: bool = False
     receipt: str = field(default_factory=lambda: published_key(uuid4().hex))
     attempts: int = 0
     in_doubt: bool = False  # whether an attempt got no reply, so that Redis may have run the script, or may yet
@@ -123,6 +125,7 @@ class RedisPublisher:
         self._pool: ConnectionPool[_Producer] = ConnectionPool(options.connections)
         self._batcher = PublishBatcher(options.connections, self._publish_batch)
         self._blocked_state = BlockedState()
+        self._is_full = False  # why it was last blocked
 
     @property
     def blocked(self) -> str | None:
@@ -149,6 +152,7 @@ class RedisPublisher:
             ],
             self._timeout if timeout is None else timeout,
             _origin(replacements),
+            parks=all(each.parks for each in replacements),
         )
 
     def is_empty(self, queue: str) -> bool:
@@ -173,11 +177,13 @@ class RedisPublisher:
     def close(self) -> None:
         self._pool.close()
 
-    def _publish(self, entries: Sequence[_BatchEntry], timeout: float, origin: str | None = None) -> None:
+    def _publish(
+        self, entries: Sequence[_BatchEntry], timeout: float, origin: str | None = None, *, parks: bool = False
+    ) -> None:
         for start in range(0, len(entries), CHUNK):
             chunk = entries[start : start + CHUNK]
             try:
-                result = self._deliver(_Batch(chunk, time.monotonic() + timeout, origin))
+                result = self._deliver(_Batch(chunk, time.monotonic() + timeout, origin, parks))
             except PublishError as exc:
                 exc.unpublished = [entry.outgoing for entry in entries[start:]]
                 raise
@@ -205,11 +211,15 @@ class RedisPublisher:
                 self._raise_if_late(batch, exc)
             except ResponseError as exc:
                 if error_code(exc) not in TRANSIENT_CODES:
+                    if batch.parks and not batch.in_doubt:
+                        raise RefusedError(describe_error(exc)) from exc
                     raise batch.error(describe_error(exc)) from exc
+                self._is_full = error_code(exc) == "OOM"
                 self._blocked_state.block(describe_error(exc))
                 self._raise_if_late(batch, exc)
             else:
-                self._blocked_state.unblock()
+                if not (batch.parks and self._is_full):
+                    self._blocked_state.unblock()
                 return result
             time.sleep(min(delay, max(0.0, batch.deadline - time.monotonic())))
         raise AssertionError("unreachable: backoff is infinite")
@@ -336,7 +346,7 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     batch.attempts += 1
     try:
         replies = check_replies(
-            producer.conn.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], timeout)
+            producer.conn.call([PUBLISH(keys, expires, int(batch.parks), *arguments), *clean_up, *broadcasts], timeout)
         )
     except CONNECTION_ERRORS:
         batch.in_doubt = True

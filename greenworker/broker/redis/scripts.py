@@ -7,7 +7,8 @@ Rules:
 * Scripts never decode messages, because cjson turns ``[]`` into ``{}``. They only add text before and after them.
 * Consuming frees memory, so it must keep working when Redis is out of memory. Redis then refuses a script whose first
   write may allocate, but lets a script finish once it has written anything. So the consumer's scripts start with a
-  write that allocates nothing. Publishing must be refused in that state, so its script starts with a SET.
+  write that allocates nothing. Publishing must be refused in that state, so its script starts with a SET, unless
+  it only parks deliveries.
 """
 
 from __future__ import annotations
@@ -397,9 +398,9 @@ return {restored, problem}
 )
 
 # KEYS: published, parked, unacked, unacked_index, then the target lists of each message in turn.
-# ARGV: TTL of published (s), then for each message: held key and tag of the delivery that it replaces ('': none); how
-# long to park it (ms); TTL of its lists (ms, 0: none); its text ('': that of the replaced delivery); its number of
-# lists.
+# ARGV: TTL of published (s); whether it only parks deliveries (1); then for each message: held key and tag of the
+# delivery that it replaces ('': none); how long to park it (ms); TTL of its lists (ms, 0: none); its text ('': that of
+# the replaced delivery); its number of lists.
 # Publishes all messages and returns one digit for each: 1, or 0 if it was skipped because the delivery it replaces is
 # no longer ours. Idempotent: the result is stored in published, and a repeated call only returns it. Publishes nothing
 # if any target key is not a list.
@@ -414,6 +415,7 @@ for list = 5, #KEYS do
     return redis.error_reply('WRONGTYPE ' .. KEYS[list] .. ' is not a list')
   end
 end
+if ARGV[2] == '1' then redis.call('DEL', KEYS[1]) end
 redis.call('SET', KEYS[1], '', 'EX', ARGV[1])
 local result, list = '', 5
 local function put(key, message, delay, expires)
@@ -421,7 +423,7 @@ local function put(key, message, delay, expires)
   redis.call('LPUSH', key, message)
   if expires > 0 then redis.call('PEXPIRE', key, expires) end
 end
-for index = 2, #ARGV, 6 do
+for index = 3, #ARGV, 6 do
   local held, tag, lists = ARGV[index], ARGV[index + 1], tonumber(ARGV[index + 5])
   local message = ARGV[index + 4]
   if message == '' then message = string.match(redis.call('HGET', KEYS[3], tag) or '', '^%[(.*), "", "') end

@@ -5,6 +5,9 @@ Rules:
 * Nothing is parked until a task name has had a backlog for BACKLOG_AFTER, and then only keys with several tasks.
 * While a key has parked messages, its new ones follow them. The worker buffers about a second's worth of the oldest.
 * A side queue is listed before messages are moved there. So while the limit store is down, tasks are not parked.
+* Nor are they while the broker refuses that. Only the prefetched tasks, and those parked earlier, then take turns.
+* A turn may be hours away, but RabbitMQ closes a channel that holds a message for 30 minutes (``consumer_timeout``).
+  So there a message that has waited for MAX_WAIT is requeued, which keeps its position and works during an alarm.
 """
 
 from __future__ import annotations
@@ -45,6 +48,10 @@ MAX_BUFFER = 500
 MAX_FETCH = 100  # messages at once
 SHRINK_DELAY = 5.0  # seconds until the prefetch follows buffers that have shrunk
 MIN_BUFFERED_FLOWS = 16  # of a task name; those whose turns are further off stay on the broker
+MAX_WAIT = 600.0  # seconds
+# A requeued message counts as redelivered. To keep that rare, its task name then buffers next to nothing for a while.
+SLOW_TIME = 3_600.0  # seconds
+SLOW_BUFFERED_FLOWS = 2
 
 # To find large keys, the worker takes more messages than it needs: at intervals, and for as long as it parks some.
 SEARCH_TIME = 1.5  # seconds
@@ -90,7 +97,9 @@ class FairParking(Gate, Middleware):
         self._found: set[SideQueue] = set()  # those that may have messages; added to by the thread of LimitClient
         self._sizes: dict[str, int] = {}  # by task name, the bytes of its last buffered message
         self._backlogged: set[str] = set()  # task names, as of the last review
-        self._waiting_since: dict[str, float] = {}  # by task name; monotonic, like the next
+        self._waiting_since: dict[str, float] = {}  # by task name; monotonic, like the next four
+        self._slow_until: dict[str, float] = {}
+        self._overdue_at = 0.0
         self._search_until = -math.inf
         self._shrink_at = 0.0
         self._search_size = 0.0  # messages
@@ -118,13 +127,15 @@ class FairParking(Gate, Middleware):
             return False
         with self._lock:
             flow = self.queue.flow_of(request)
-            if request.delivery.side_queue:
+            side_queue = request.delivery.side_queue
+            is_second_try = self._fetching is None and side_queue == flow.side.name
+            if side_queue and not is_second_try:
                 self._buffer(request, self._fetching or flow)
                 return False
         if flow.task in self._backlogged and len(flow.waiting) - flow.buffered >= LARGE_FLOW:
             self._park_excess(flow)  # or it would fill the prefetch until the next review
         has_backlog = flow in self.parked and self._now() < flow.short_since + CAUGHT_UP_AFTER
-        if request.stopping is not None or not has_backlog or not self._listing.keep_listed(flow.side):
+        if request.stopping is not None or not has_backlog or not self._can_park(flow):
             return False
         self._move(request, flow)
         return True
@@ -183,6 +194,18 @@ class FairParking(Gate, Middleware):
             rows.append(row._replace(waiting=waiting))
         return rows
 
+    def find_overdue(self, now: float) -> list[Request]:
+        """Return the requests that have waited for MAX_WAIT. The caller must requeue them."""
+        if now < self._overdue_at:
+            return []
+        self._overdue_at = now + MAX_WAIT / 20
+        with self._lock:
+            lines = [line for line in self.queue.lines() if line.stats.task.name in self.queue.rules]
+            overdue = [request for line in lines for request in line if now > request.received_at + MAX_WAIT]
+        for request in overdue:
+            self._slow_until[request.name] = now + SLOW_TIME
+        return overdue
+
     # --- parking ----------------------------------------------------------------------------------------------------
 
     def _review_later(self) -> None:
@@ -235,7 +258,7 @@ class FairParking(Gate, Middleware):
         if not any(count >= least and others < most for least, most in THRESHOLDS):
             return
         self._listed.add(flow.side)
-        if not self._listing.keep_listed(flow.side):
+        if not self._can_park(flow):
             return
         with self._lock:
             requests = [each for each in flow.waiting if each not in self.queue.buffered]
@@ -246,6 +269,9 @@ class FairParking(Gate, Middleware):
             flow.short_since = math.inf
         for request in excess:
             self._move(request, flow)
+
+    def _can_park(self, flow: Flow) -> bool:
+        return self._side_queues.accepts(flow.side.name) and self._listing.keep_listed(flow.side)
 
     def _move(self, request: Request, flow: Flow) -> None:
         with self._lock:
@@ -260,7 +286,7 @@ class FairParking(Gate, Middleware):
             self._scheduler().start_now(START_EVERY)
 
     def _on_moved(self, side: SideQueue) -> None:
-        """Runs in the thread of the Replacer."""
+        """May run in the thread of the Mover."""
         self._listing.note_use(side)
         with self._lock:
             flow = self._note_messages(side)
@@ -304,10 +330,13 @@ class FairParking(Gate, Middleware):
         wanted = {}
         for (task, _), flows in by_line.items():
             fitting = max(1, self._max_bytes // len(by_line) // (self._sizes.get(task) or self._max_bytes))
-            count = min(len(flows), fitting, MIN_BUFFERED_FLOWS + int(sum(flow.recent for flow in flows)))
+            is_slow = self._now() < self._slow_until.get(task, -math.inf)
+            least_flows = SLOW_BUFFERED_FLOWS if is_slow else MIN_BUFFERED_FLOWS
+            count = min(len(flows), fitting, least_flows + int(sum(flow.recent for flow in flows)))
             share = len(self.queue.running) // count  # the running tasks may all end at once
             for flow in heapq.nsmallest(count, flows, key=_turn):
-                size = min(MIN_BUFFER + max(share, int(flow.recent)), MAX_BUFFER, fitting // count)
+                size = 1 + int(flow.recent) if is_slow else MIN_BUFFER + max(share, int(flow.recent))
+                size = min(size, MAX_BUFFER, fitting // count)
                 missing = size - flow.buffered
                 if missing > size // 4:
                     wanted[flow] = min(missing, MAX_FETCH)

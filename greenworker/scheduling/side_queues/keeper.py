@@ -125,6 +125,8 @@ class SideQueueKeeper:
     # --- the index ----------------------------------------------------------------------------------------------
 
     def _extend_index(self) -> None:
+        if self._side_queues.mover.is_blocked:
+            return  # each attempt would leave a copy
         if self._index is not None and (new := self._unindexed.copy()):
             self._index.add(new)
             self._indexed |= new

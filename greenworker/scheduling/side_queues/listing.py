@@ -70,8 +70,9 @@ class SideQueueListing:
         return self._now() - self._marked_at.get(side, -math.inf)
 
     def sweep(self) -> None:
-        """Mark what is due, read the list, and call the watchers."""
+        """Mark what is due or has held messages, read the list, and call the watchers."""
         try:
+            self._unmarked.update(side for side in list(self._side_queues.held) if side in self._marked_at)
             self._mark_due()
             consumed = set(filter(self._side_queues.is_consumed, list(self._side_queues.origins)))
             if consumed - self._consumed:

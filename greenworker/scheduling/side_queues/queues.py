@@ -3,7 +3,14 @@
 Limits, turns and pauses only decide which side queue is next, and how many messages to fetch. ``listing`` tells them
 which side queues exist, and ``keeper`` cleans up.
 
-Rule: the copy of a message is confirmed before its original is acked.
+Rules:
+
+* The copy of a message is confirmed before its original is acked.
+* No task depends on a move. If the broker refuses one (broker/mover), the message is *held*: it stays here, unacked,
+  and ``fetch`` delivers it as if it were in its side queue. So limits and pauses hold without knowing of this.
+* Held messages use up the prefetch, which bounds them. Whenever their move may be tried again, they are delivered
+  afresh. That also ends the wait of those that are revoked, or whose limit is gone.
+* Whoever can do without a move first asks whether the broker ``accepts`` it.
 """
 
 from __future__ import annotations
@@ -15,16 +22,20 @@ from contextlib import closing
 from typing import Protocol
 
 from greenworker.app.services import driver_for, publisher_options
-from greenworker.base.clock import Clock
+from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, QueueSpec
+from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Purger, QueueUnavailableError
+from greenworker.broker.replacer import Fate
+from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
 from greenworker.limits.store import SideQueue
 from greenworker.settings.model import Settings
 
 BACKGROUND_BUDGET = 0.05  # seconds per loop iteration for low-priority work
+REVIEW_INTERVAL = 0.25  # seconds, while messages are moving or held
 MAX_CACHED_SPECS = 10_000
 
 
@@ -37,6 +48,8 @@ class SideConsumer(Protocol):
 
     def discard(self, queue: QueueSpec) -> bool: ...
 
+    def deliver_again(self, delivery: Delivery) -> None: ...
+
 
 class SideQueues:
     """Runs in the consumer loop, unless a method says otherwise."""
@@ -45,21 +58,29 @@ class SideQueues:
         self,
         settings: Settings,
         *,
+        mover: Mover,
         settler: Settler,
+        ledger: Ledger,
         consumer: Callable[[], SideConsumer],
         queues: Mapping[str, QueueSpec],
+        timer: Timer,
         clock: Clock,
         call_soon: Callable[[Callable[[], None]], None],
     ) -> None:
         """``consumer`` returns the consumer, which is created later."""
         self.origins = queues  # every queue that this worker has ever consumed
+        self.mover = mover
+        self.held: dict[SideQueue, deque[Delivery]] = {}  # none is empty; other threads may read the keys
         self._settings = settings
         self._settler = settler
+        self._ledger = ledger
+        self._timer = timer
         self._consumer = consumer
         self._now = clock.monotonic
         self._call_soon = call_soon
         self._spec = functools.lru_cache(MAX_CACHED_SPECS)(self._make_spec)
         self._background: deque[Callable[[], None]] = deque()
+        self._is_review_due = False
 
     def is_consumed(self, origin: str) -> bool:
         """Return whether messages of that queue can be fetched now. Thread-safe."""
@@ -71,18 +92,100 @@ class SideQueues:
 
     # --- putting ----------------------------------------------------------------------------------------------------
 
+    def accepts(self, queue: str) -> bool:
+        """Return False if a move to that queue would be refused now."""
+        return self.mover.accepts(queue)
+
     def put(self, request: Request, side: SideQueue, on_put: Callable[[], None] | None) -> None:
-        """Move the message of a request that has left the scheduler. ``on_put`` is called in any thread afterwards."""
+        """Move the message of a request that has left the scheduler.
+
+        ``on_put`` is called, in any thread, once it can be fetched.
+        """
         queue = self._spec(side)
-        self.move(request, Outgoing(request.moved(), queue.name, queue=queue), on_put)
+        outgoing = Outgoing(request.moved(), queue.name, queue=queue)
+        self._settler.move_request(request, outgoing, self.mover, self._on_end(request, side, on_put))
+        self._review_soon()
 
     def put_unread(self, delivery: Delivery, side: SideQueue, on_put: Callable[[], None]) -> None:
         """Like ``put``, for a message that has not become a request."""
-        self._settler.move(delivery, self._spec(side), on_put)
+        self._settler.move(delivery, self._spec(side), self.mover, self._on_end(delivery, side, on_put))
+        self._review_soon()
 
-    def move(self, request: Request, outgoing: Outgoing, on_put: Callable[[], None] | None = None) -> None:
-        """Like ``put``, to any destination, such as the end of the request's own queue."""
-        self._settler.move_request(request, outgoing, on_put)
+    def put_back(self, request: Request, outgoing: Outgoing) -> None:
+        """Move a request's message to its own queue, perhaps with a delay. If that is refused, deliver it again."""
+        self._settler.move_request(request, outgoing, self.mover, self._on_end(request, None, None))
+        self._review_soon()
+
+    def _on_end(
+        self, moved: Request | Delivery, side: SideQueue | None, on_put: Callable[[], None] | None
+    ) -> Callable[[Fate], None]:
+        """Return the function that the mover's thread calls with the fate of a move."""
+
+        def on_end(fate: Fate) -> None:
+            if fate is Fate.REFUSED:
+                self._call_soon(functools.partial(self._on_refused, moved, side, on_put))
+            elif on_put is not None:
+                on_put()
+
+        return on_end
+
+    # --- held messages ----------------------------------------------------------------------------------------------
+
+    def _on_refused(self, moved: Request | Delivery, side: SideQueue | None, on_put: Callable[[], None] | None) -> None:
+        delivery = moved if isinstance(moved, Delivery) else moved.delivery
+        if isinstance(moved, Request):
+            self._ledger.remove(moved)
+        delivery.held_for = delivery.queue if side is None else side.name
+        if side is None:
+            self._deliver(delivery)
+        else:
+            self.held.setdefault(side, deque()).append(delivery)
+            self._review_soon()
+        if on_put is not None:
+            on_put()
+
+    def requeue_held(self) -> None:
+        """Return all held messages to the broker."""
+        while self.held:
+            for delivery in self.held.popitem()[1]:
+                delivery.requeue()
+
+    def deliver_held(self) -> None:
+        """Turn all held messages into requests, so that a purge finds them."""
+        for side, deliveries in list(self.held.items()):
+            self._take_held(side, len(deliveries))
+
+    def _take_held(self, side: SideQueue, count: int) -> int:
+        """Deliver up to ``count`` of the messages that are held for ``side``, and return how many."""
+        taken = 0
+        while taken < count and side in self.held:
+            delivery = self.held[side].popleft()
+            if not self.held[side]:
+                del self.held[side]
+            taken += self._deliver(delivery)
+        return taken
+
+    def _deliver(self, delivery: Delivery) -> bool:
+        """Return False if the message goes back to the broker instead."""
+        if delivery.channel.closed or not self.is_consumed(delivery.queue):
+            delivery.requeue()
+            return False
+        self._consumer().deliver_again(delivery)
+        return True
+
+    def _review_soon(self) -> None:
+        if not self._is_review_due:
+            self._is_review_due = True
+            self._timer.call_later(REVIEW_INTERVAL, functools.partial(self._call_soon, self._review))
+
+    def _review(self) -> None:
+        self._is_review_due = False
+        self.mover.check()
+        for side, deliveries in list(self.held.items()):
+            if self.accepts(side.name) or not self.is_consumed(side.origin):
+                self._take_held(side, len(deliveries))
+        if self.held or self.mover.is_busy:
+            self._review_soon()
 
     # --- fetching ---------------------------------------------------------------------------------------------------
 
@@ -91,7 +194,11 @@ class SideQueues:
 
         Return how many there were, or None if their own queue is not being consumed.
         """
-        return self._consumer().fetch(self._spec(side), count, side.origin)
+        taken = self._take_held(side, count)  # first, because that frees the prefetch
+        if taken == count:
+            return taken
+        found = self._consumer().fetch(self._spec(side), count - taken, side.origin)
+        return (taken or None) if found is None else taken + found
 
     def delete(self, side: SideQueue) -> bool:
         """Delete a side queue that was just found empty, if it still is. Return whether it is gone."""

@@ -94,18 +94,24 @@ def make_scheduler(
     )
 
 
-def make_side_queues(
-    settler: Any, timer: Any, clock: Any, call_soon: Any, *, consumer: Any = None, queues=None, settings=None
-):
-    """Return the side queues of a worker that consumes ``celery``."""
-    queues = {"celery": QueueSpec("celery")} if queues is None else queues
+class IdleMover:
+    """For a fake settler, which moves messages itself. Set ``refuses`` to make that fail."""
+
+    refuses = is_busy = is_blocked = False
+    stuck = 0
+
+    def accepts(self, queue: str) -> bool:
+        return not self.refuses
+
+    def check(self) -> None:
+        pass
+
+
+def make_side_queues(settler: Any, timer: Any, clock: Any, call_soon: Any, *, consumer: Any = None, **others: Any):
+    """Return the side queues of a worker that consumes ``celery``. ``others`` override the remaining arguments."""
+    defaults = {"settings": Settings(), "queues": {"celery": QueueSpec("celery")}, "mover": IdleMover(), "ledger": None}
     return SideQueues(
-        settings or Settings(),
-        settler=settler,
-        consumer=lambda: consumer,
-        queues=queues,
-        clock=clock,
-        call_soon=call_soon,
+        settler=settler, consumer=lambda: consumer, timer=timer, clock=clock, call_soon=call_soon, **defaults | others
     )
 
 
@@ -234,7 +240,7 @@ class DispatcherBench:
         request.move(Move.SETTLE)
         self.ledger.remove(request)
 
-    def move_request(self, request: Request, outgoing: Outgoing, published: object = None) -> None:
+    def move_request(self, request: Request, outgoing: Outgoing, mover: object, done: object) -> None:
         self.parked.append(outgoing)
         self.ledger.remove(request)
 

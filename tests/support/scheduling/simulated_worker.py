@@ -27,6 +27,7 @@ import greenlet
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.replacer import Fate
 from greenworker.broker.source import capacity_by_queue
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.broker.task_stores import StartRecord
@@ -70,7 +71,7 @@ from greenworker.scheduling.side_queues.listing import SideQueueListing
 from greenworker.scheduling.stats import Statistics
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_app, make_executor
-from tests.support.scheduling.dispatch_bench import make_side_queues
+from tests.support.scheduling.dispatch_bench import IdleMover, make_side_queues
 
 HELD, OTHER = "tests.add", "tests.other"
 QUEUES = ("celery", "urgent")
@@ -105,6 +106,7 @@ class World:
         self.processes = 1  # what each worker's settings say
         self.is_locked = False  # no running task ends
         self.are_suspects = False  # held tasks were running at two crashes
+        self.mover = IdleMover()
         self.cleanup = ExitStack()
         self._numbers = itertools.count()
 
@@ -147,7 +149,7 @@ class Source:
         self.limits = {}
         self.held: dict[Delivery, Stored] = {}
         self.counts: Counter[str] = Counter()
-        self.turn = itertools.cycle(QUEUES)
+        self.turn = itertools.cycle([name for name in QUEUES for _ in range(worker.queues[name].weight)])
 
     @property
     def unsettled(self) -> int:
@@ -259,11 +261,16 @@ class InlineClient(LimitClient):
 
 
 class Worker:
-    """Also stands in for the settler, the consumer and Django's pool. Its tasks are acked early."""
+    """Also stands in for the settler, the consumer and Django's pool. Its tasks are acked early.
+
+    ``weight`` is that of the queue ``urgent``.
+    """
 
     baseline = 2
 
-    def __init__(self, world: World, reasons, *, slots: int = 1_000, rate: str = "2/s", permits: int = 2) -> None:
+    def __init__(
+        self, world: World, reasons, *, slots: int = 1_000, rate: str = "2/s", permits: int = 2, weight: int = 1
+    ) -> None:
         self.world, self.reasons = world, reasons
         clock, timer = world.clock, world.timer
         self.app = make_app()
@@ -276,8 +283,17 @@ class Worker:
         self.rates = RateLimits()
         self.rates.limit(HELD, rate if "rate" in reasons else None)
         self.statistics = self._make_statistics()
-        self.queues = {name: QueueSpec(name) for name in QUEUES}
-        self.side_queues = make_side_queues(self, timer, clock, self.calls.append, consumer=self, queues=self.queues)
+        self.queues = {"celery": QueueSpec("celery"), "urgent": QueueSpec("urgent", weight=weight)}
+        self.side_queues = make_side_queues(
+            self,
+            timer,
+            clock,
+            self.calls.append,
+            consumer=self,
+            queues=self.queues,
+            mover=world.mover,
+            ledger=self.ledger,
+        )
         gates = list(self._make_gates(permits))
         self.middleware.use([each for each in gates if isinstance(each, Middleware)])
         shared = {"timer": timer, "clock": clock, "middleware": self.middleware, "revocations": self.revocations}
@@ -288,7 +304,7 @@ class Worker:
             perform=executor.perform,
             gates=gates,
             statistics=self.statistics,
-            order=QueueOrder(),
+            order=QueueOrder(weight=lambda queue: self.queues[queue].weight),
             baseline=self.baseline,
             make_pacer=lambda start: LoopPacer(start, self.pool, clock, self.idle_calls.append, lambda: 0),
             reason_to_skip=executor.reason_to_skip,
@@ -491,7 +507,10 @@ class Worker:
         request.move(Move.SETTLE)
         self.ledger.remove(request)
 
-    def move_request(self, request: Request, outgoing, published=None) -> None:
+    def move_request(self, request: Request, outgoing, mover, done) -> None:
+        if mover.refuses:
+            done(Fate.REFUSED)
+            return
         publish = partial(self.world.publish, request.message, outgoing.routing_key)
         if outgoing.delay:
             self.world.parked += 1
@@ -500,13 +519,15 @@ class Worker:
             publish()
         request.delivery.ack()
         self.ledger.remove(request)
-        if published is not None:
-            published()
+        done(Fate.PUBLISHED)
 
     # --- as the consumer
 
     def consumes(self, queue: str) -> bool:
         return True
+
+    def deliver_again(self, delivery: Delivery) -> None:
+        self.receive(self.source.held[delivery].message, delivery)
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int:
         count = min(count, len(self.world.queues[queue.name]))

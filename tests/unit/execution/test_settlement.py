@@ -149,7 +149,7 @@ def test_rejected_message_is_dead_lettered_unchanged(bench: SettlerBench) -> Non
 def test_moved_message_is_stripped_of_broker_headers(bench: SettlerBench) -> None:
     sent = make_request(headers={"tenant": "a"}).delivery.envelope
     came = replace(sent, headers={**sent.headers, "x-death": [{}], "x-delivery-count": 3, "CC": ["elsewhere"]})
-    bench.settler.move(make_delivery(came, bench.source), QueueSpec("side"), lambda: None)
+    bench.settler.move(make_delivery(came, bench.source), QueueSpec("side"), bench.replacer, lambda fate: None)
     (replacement,) = bench.replacer.replacements
     assert replacement.outgoing.envelope == sent
 
@@ -262,7 +262,7 @@ def test_moved_message_does_not_count_as_finished(bench: SettlerBench) -> None:
     request.move(Move.SETTLE)
     told: list[bool] = []
     outgoing = Outgoing(request.delivery.envelope, "elsewhere")
-    bench.settler.move_request(request, outgoing, lambda: told.append(True))
+    bench.settler.move_request(request, outgoing, bench.replacer, lambda fate: told.append(True))
     bench.ledger.connection_lost(0.0)
     assert not bench.ledger.was_finished(request.identity)
     assert (bench.settlements, len(bench.ledger), told) == ([Settlement.ACK], 0, [True])
@@ -277,7 +277,9 @@ def test_parked_message_is_recognized_only_at_its_origin(bench: SettlerBench, pa
     request.delivery.content = when_due if parked_before else envelope
     bench.ledger.add(request)
     request.move(Move.SETTLE)
-    bench.settler.move_request(request, Outgoing(request.moved(), "celery", delay=60.0))
+    bench.settler.move_request(
+        request, Outgoing(request.moved(), "celery", delay=60.0), bench.replacer, lambda fate: None
+    )
     bench.ledger.connection_lost(0.0)
     assert bench.ledger.was_moved(request.delivery) is not parked_before
     assert not bench.ledger.was_moved(replace(request.delivery, content=when_due)), "it would never run"

@@ -86,6 +86,27 @@ def test_an_urgent_task_passes_the_backlog(world: World, reason: str, urgent: di
     assert world.started().index(task) - before <= 6
 
 
+@reasons(*FLOWING, but=("quarantine", "max_running"))
+def test_queues_share_the_starts_by_weight(world: World, reason: str) -> None:
+    """``max_running`` has permits for each queue."""
+    world.start_worker(reason, weight=3)
+    world.send(HELD, BACKLOG)
+    world.send(HELD, BACKLOG, queue="urgent")
+    world.run(30)
+    queues = [request.delivery.queue for _, _, request in world.starts[4:]]
+    assert len(queues) >= 48
+    assert all(8 <= queues[start : start + 12].count("urgent") <= 10 for start in range(len(queues) - 12))
+
+
+def test_an_idle_queue_saves_no_turns(world: World) -> None:
+    with_backlog(world, "slots", seconds=20, weight=3)
+    world.send(HELD, BACKLOG, queue="urgent")
+    world.run(4)
+    before = len(world.starts)
+    world.run(10)
+    assert sum(request.delivery.queue == "celery" for _, _, request in world.starts[before:]) >= 4
+
+
 @reasons(but=("quarantine", *SIDE_QUEUES))
 def test_an_urgent_message_arrives_while_nothing_ends(tmp_path: Path, reason: str) -> None:
     """On RabbitMQ, it arrives when the next task starts."""
@@ -316,3 +337,46 @@ def test_the_reason_is_known(world: World, reason: str) -> None:
         assert [name for name, messages in world.queues.items() if messages and ".side." in name]
     else:
         assert found == {{"database": "pool"}.get(reason, reason)}
+
+
+# --- 7. Nothing depends on a move. tests/integration/scheduling/test_broker_pressure.py has real refusals.
+
+
+def test_a_limit_runs_at_full_speed_while_moves_are_refused(world: World) -> None:
+    world.mover.refuses = True
+    with_backlog(world, "max_running", seconds=30)
+    assert 55 <= len(set(world.started())) == len(world.started()) <= 62
+
+
+@reasons(*SIDE_QUEUES)
+@pytest.mark.parametrize("action", ["accept", "purge", "requeue"])
+def test_held_messages_are_parked_later_or_purged_or_requeued(world: World, reason: str, action: str) -> None:
+    world.mover.refuses = world.is_locked = True
+    worker = world.start_worker(reason)
+    world.send(HELD, 8)
+    world.run(2)
+    left = 8 - len(world.starts)
+    assert (left, any(world.queues.values())) == (6 if reason == "max_running" else 8, False)
+    if action == "accept":
+        world.mover.refuses = False
+        world.run(1)
+        assert sum(len(messages) for name, messages in world.queues.items() if ".side." in name) == left
+    elif action == "purge":
+        assert len(worker.dispatcher.drop(["celery"])) == left
+    else:
+        worker.dispatcher.requeue_pending()
+        assert len(world.queues["celery"]) == left
+    assert not worker.source.unsettled
+
+
+def test_a_backlog_that_cannot_be_handed_back_runs_here(tmp_path: Path) -> None:
+    world = World(tmp_path, can_release=False)
+    world.mover.refuses = True
+    world.start_worker("database")
+    tasks = world.send(HELD, 1_000, seconds=STEP)
+    world.run(5)
+    world.is_locked = True
+    world.run(2 * look_ahead.SHARED_HOLD_TIME)
+    world.is_locked = False
+    world.run(60)
+    assert (world.started(), world.deliveries) == (tasks, len(tasks))

@@ -172,7 +172,12 @@ class RedisSource(Source):
         with self._handling_errors():
             if not self._prefetcher.stopped and self._ready():
                 take = self._session.take([QueueQuota(queue.name, count)], count, strict=False)
-                reply = self._connection.execute(take.call)
+                try:
+                    reply = self._connection.execute(take.call)
+                except ResponseError as exc:
+                    if error_code(exc) == "NOPERM":
+                        return 0  # nor may anything be parked there, which is logged; the other queues must go on
+                    raise
                 taken = take.read(reply).taken
                 self._prefetcher.fetched(taken, origin)
         self._prefetcher.dispatch(self.on_delivery, self)
