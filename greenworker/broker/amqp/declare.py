@@ -7,7 +7,7 @@ import logging
 from dataclasses import replace
 from typing import Any
 
-from amqp.exceptions import ChannelError, InternalError, NotFound, PreconditionFailed
+from amqp.exceptions import AccessRefused, ChannelError, InternalError, NotFound, PreconditionFailed
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import BrokerError
@@ -183,7 +183,7 @@ def delete_if_empty(connection: Any, queue: QueueSpec) -> bool:
             if not if_empty and channel.basic_get(queue.name) is not None:  # without a leader, it may have counted 0
                 return False
             channel.queue_delete(queue.name, if_empty=if_empty)
-    except PreconditionFailed:  # a message has just arrived
+    except (PreconditionFailed, AccessRefused):  # a message has just arrived, or this user may not delete it
         return False
     except NotFound as exc:
         return is_missing(exc)

@@ -123,6 +123,11 @@ class KombuSource(Source):
 
     def discard(self, queue: QueueSpec) -> bool:
         with self._detect_loss():
+            kombu_queue(queue).bind(self._channel).declare()
+            message = self._channel.basic_get(queue.name)  # some transports only estimate the length of a queue
+            if message is not None:
+                message.requeue()
+                return False
             self._channel.queue_delete(queue.name, if_empty=True)
         return True  # kombu does not tell, but a message that has arrived since changes the side queue's mark
 

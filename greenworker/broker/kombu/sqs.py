@@ -137,7 +137,7 @@ class SqsSource(KombuSource):
         while self._arrived:
             queue, message = self._arrived.popleft()
             if self._pollers[queue].thread.running:
-                super()._on_message(queue, message, fetched_from)
+                super()._on_message(queue, message)
             else:
                 self._unsettled[message.delivery_tag] = message
                 self._outbox.append((message.delivery_tag, Settlement.REQUEUE))
@@ -237,6 +237,9 @@ class SqsSource(KombuSource):
 
     def _on_message(self, queue: str, message: Any, fetched_from: str = "") -> None:
         self._hold(queue, message)
+        if fetched_from:  # by the loop, which expects it at once
+            super()._on_message(queue, message, fetched_from)
+            return
         self._arrived.append((queue, message))
         self.wake()
 

@@ -70,7 +70,9 @@ class SideQueueListing:
         return self._now() - self._marked_at.get(side, -math.inf)
 
     def sweep(self) -> None:
-        """Mark what is due or has held messages, read the list, and call the watchers."""
+        """Mark what is due or has held messages, read the list, and call the watchers, even if that fails."""
+        ours: list[SideQueue] = []
+        is_full = False
         try:
             self._unmarked.update(side for side in list(self._side_queues.held) if side in self._marked_at)
             self._mark_due()
@@ -79,13 +81,13 @@ class SideQueueListing:
                 self._full_sweep_at = 0.0
             self._consumed = consumed
             sides, is_full = self._read(self._client.store)
+            ours = [side for side in sides if side.origin in consumed]
             if is_full:
                 self._keep_unacked_listed()
-            ours = [side for side in sides if side.origin in consumed]
-            for watcher in self._watchers:
-                watcher(ours, is_full)
         finally:
             self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._client.call, self.sweep))
+            for watcher in self._watchers:
+                watcher(ours, is_full)
 
     def _read(self, store: LimitStore) -> tuple[list[SideQueue], bool]:
         """Return the side queues that have changed lately or, now and then, all; and whether it was all."""

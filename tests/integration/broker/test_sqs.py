@@ -70,8 +70,8 @@ class Project:
     def command(self, line: str) -> subprocess.CompletedProcess[str]:
         return self._python("-m", "greenworker", *line.split(), "-A", "project")
 
-    def worker(self, *arguments: str, isolation: str = "auto") -> Worker:
-        ini = {"http": self.readiness.section, "task": {"isolation": isolation}}
+    def worker(self, *arguments: str, isolation: str = "auto", **sections: dict[str, str]) -> Worker:
+        ini = {"http": self.readiness.section, "task": {"isolation": isolation}, **sections}
         return Worker(
             self.folder, app="project", ini=ini, arguments=arguments, environ=self.environ, launcher=self.launcher
         )
@@ -110,6 +110,20 @@ def test_predefined_dead_letter_queue_is_found_under_the_prefix(tmp_path, launch
     done = project.command("task 1f0c4b5e")
     assert done.returncode == 1
     assert "dead letters were not searched" in done.stderr
+
+
+def test_tasks_return_from_the_side_queue_of_a_limit(tmp_path, launcher, redis_url, request):
+    """The limit store must be in moto's network namespace."""
+    store = subprocess.Popen([*launcher, "redis-server", "--bind", "127.0.0.1", "--save", ""], cwd=tmp_path)
+    request.addfinalizer(store.wait)
+    request.addfinalizer(store.kill)
+    project = Project(tmp_path, launcher, ())
+    project.call("send", *["celery"] * 20)
+    sections = {"limit work": {"max_running": "1"}, "results": {"url": "redis://127.0.0.1:6379/0"}}
+    with project.worker(**sections) as worker:
+        wait_until(lambda: len(project.journal.lines()) == 20, 60.0, "all have run", lambda: worker.output)
+        assert "side" in project.call("names")
+    assert "Traceback" not in worker.output
 
 
 def test_reload_replaces_the_worker(tmp_path, launcher):
