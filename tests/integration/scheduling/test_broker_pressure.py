@@ -293,7 +293,10 @@ def test_held_tasks_are_parked_once_the_broker_allows_it(scene: PressureScene, c
 @pytest.mark.parametrize("condition", ["alarm", "alarm_quorum"])
 def test_nothing_that_fair_buffers_outlasts_the_consumer_timeout(scene: PressureScene) -> None:
     """Time is scaled by 1 to 300, and there is no alarm: the conditions only choose the type of the queue."""
-    shorten = "import greenworker.scheduling.fair.parking as parking; parking.MAX_WAIT = 2.0"
+    shorten = (
+        "import greenworker.scheduling.fair.parking as parking; parking.MAX_WAIT = 600 / 300\n"
+        "import greenworker.broker.amqp.consumption as consumption; consumption.OVERFULL_TIMEOUT = 10 / 300"
+    )
     (scene.folder / "impatient.py").write_text(f"{shorten}\nfrom {APP.replace(':', ' import ')}")
     ids = scene.send_each(TASK, [(str(number // 5), 1.0) for number in range(50)], ignore_result=True)
     scene.rabbitmq.set_consumer_timeout(6_000, 500)
