@@ -98,6 +98,11 @@ def report_loaded(invocation: Invocation, log_file: str | None) -> None:
 def finish_detaching(invocation: Invocation) -> None:
     """Let a waiting command return."""
     _report(invocation, READY)
+    close_report(invocation)
+
+
+def close_report(invocation: Invocation) -> None:
+    """Report nothing more to a waiting command."""
     if pipe := invocation.environ.get(DETACHED_VARIABLE):
         invocation.environ[DETACHED_VARIABLE] = ""  # restarts and later workers must not detach again
         os.close(int(pipe))

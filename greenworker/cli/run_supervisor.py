@@ -40,7 +40,7 @@ def run(namespace: argparse.Namespace) -> int:
         return EXIT_OK
     prepare(namespace)
     name = node_name(settings.worker.name, socket.gethostname())
-    with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_lock(settings, name):
+    with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
         count = _process_count(settings)  # None: a single worker, which prints all this itself
         if count is not None:
@@ -82,16 +82,25 @@ def _report_ready(invocation: Invocation, count: int | None) -> None:
 
 
 @contextlib.contextmanager
-def name_lock(settings: Settings, name: str) -> Iterator[None]:
-    """Hold a lock on the workers' explicit name for the duration of the block. Raise UsageError if it is taken.
+def name_locks(settings: Settings, name: str) -> Iterator[None]:
+    """Hold locks on the workers' explicit names for the duration of the block. Raise UsageError if one is taken.
 
-    Without it, a second supervisor would just add workers of the same name, and a service that was started twice would
-    go unnoticed.
+    Without them, a second supervisor would just add workers of the same name, and a service that was started twice
+    would go unnoticed.
     """
-    if settings.worker.processes is None or settings.origin("worker", "name").is_default:
+    with contextlib.ExitStack() as stack:
+        for own_name in {node_name(each.worker.name, socket.gethostname()) for each in settings.by_worker.values()}:
+            # Two projects on one machine may both have a section [worker default].
+            stack.enter_context(_name_lock(settings, own_name, f"{own_name} {settings.worker.app}"))
+        is_named = settings.worker.processes is not None and not settings.origin("worker", "name").is_default
+        if is_named and not settings.by_worker:
+            stack.enter_context(_name_lock(settings, name, name))
         yield
-        return
-    path = state_directory(settings, os.environ) / f"{quote(name, safe='@')}.supervisor"
+
+
+@contextlib.contextmanager
+def _name_lock(settings: Settings, name: str, key: str) -> Iterator[None]:
+    path = state_directory(settings, os.environ) / f"{quote(key, safe='@')}.supervisor"
     with contextlib.ExitStack() as stack:
         try:
             create_files(path, LOCK_FILE, None)

@@ -19,7 +19,7 @@ from greenworker.app.remote.purge import Purge
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
-from greenworker.cli.detach import DETACHED_VARIABLE, detached_output, finish_detaching, report_loaded
+from greenworker.cli.detach import DETACHED_VARIABLE, close_report, detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
 from greenworker.cli.process import (
     STARTED_VARIABLE,
@@ -406,5 +406,8 @@ def _queue(queue: QueueSpec) -> str:
 
 def _on_ready(invocation: Invocation, app: App, hostname: str) -> None:
     check_beat_later(app)
-    finish_detaching(invocation)
+    if app.settings.worker_name:  # another may yet fail to start, so it is for the supervisor to say
+        close_report(invocation)
+    else:
+        finish_detaching(invocation)
     announce(f"{hostname} ready")

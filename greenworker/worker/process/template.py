@@ -100,6 +100,7 @@ class Template:
             if (fork := self._serve_once()) is not None:
                 for signum, handler in handlers.items():
                     signal.signal(signum, handler)
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, SHUTDOWN_SIGNALS)
                 return fork
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(TEMPLATE_EXIT_TIMEOUT)  # the project's receivers, threads and exit handlers may hang
@@ -185,6 +186,8 @@ class Template:
                 posix.waitpid(between, 0)
             return int(ours.recv(TEMPLATE_MESSAGE_BYTES, socket.MSG_DONTWAIT))
         between = os.getpid()
+        # The supervisor may stop the new process at once, while it still has the handlers that ignore these.
+        signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
         try:
             if pid := fork_worker(self._backend, again=True):
                 theirs.send(b"%d" % pid)

@@ -112,11 +112,21 @@ def test_each_worker_has_its_own_queues_flags_and_signals_from_one_import(servic
     assert {line["worker"] for line in lines} == {"default", "ledger", "export"}
 
 
-def test_reload_keeps_the_order_of_a_worker_with_one_slot(service):
+@pytest.mark.parametrize(
+    ("broker", "shared"),
+    [
+        pytest.param("redis", "", id="redis"),
+        pytest.param("rabbitmq", "", id="rabbitmq", marks=pytest.mark.full),
+        pytest.param("redis", "[worker]\npool = eventlet\npreload = yes", id="eventlet", marks=pytest.mark.full),
+    ],
+)
+def test_reload_keeps_the_order_of_a_worker_with_one_slot(open_scene, broker, shared):
+    service = Service(open_scene(broker, results="redis"))
+    service.write(shared + SECTIONS)
     with service.running() as worker:
         results = [service.send("post", "ledger", number, "release" if number == 0 else None) for number in range(8)]
         wait_until(lambda: service.events("begin"), TIMEOUT)
-        service.write(SECTIONS, SOURCE.replace('"old"', '"new"'))
+        service.write(shared + SECTIONS, SOURCE.replace('"old"', '"new"'))
         worker.send(signal.SIGHUP)
         worker.wait_for_line("has replaced", TIMEOUT, count=3)
         assert service.describe("celery")["version"] == "new"
@@ -193,3 +203,52 @@ def test_a_worker_that_cannot_start_fails_the_start_and_is_named(service):
     worker.launch()
     assert worker.wait(TIMEOUT) == 70
     assert "(broken) failed to start" in worker.output
+
+
+@pytest.mark.full
+def test_detach_waits_for_every_worker(service):
+    service.write("[worker default]\n[worker broken]\n")
+    worker = service.worker("--detach", "--logfile", "%n.log")
+    worker.launch()
+    assert worker.wait(TIMEOUT) == 70
+    assert "(broken) failed to start" in (service.scene.folder / "greenworker.log").read_text()
+    assert "Warm shutdown" in (service.scene.folder / "default.log").read_text()
+
+
+@pytest.mark.full
+def test_a_worker_is_not_started_twice(service):
+    with service.running("--only", "default,ledger") as first:
+        second = service.worker("--only", "export,ledger")
+        second.launch()
+        try:
+            assert second.wait(TIMEOUT) == 64
+        finally:
+            second.kill()
+        assert f"process {first.pid} is already running workers named {node('ledger')}" in second.output
+        with service.running("--only", "export"):
+            assert service.describe("export")["node"] == "export"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_reload", [False, True])
+def test_a_stop_reaches_workers_that_have_only_just_been_forked(service, is_reload):
+    release = service.scene.folder / "release"
+    (service.scene.folder / "events").touch()
+    worker = service.worker(HOLD_FORKS="yes")
+    if is_reload:
+        release.touch()
+    worker.launch()
+    try:
+        if is_reload:
+            worker.wait_for_line("worker processes are ready", TIMEOUT)
+            release.unlink()
+            worker.send(signal.SIGHUP)
+        wait_until(lambda: len(service.events("fork")) == (6 if is_reload else 3), TIMEOUT)
+        family = psutil.Process(worker.pid).children(recursive=True)
+        worker.send(signal.SIGTERM)
+        worker.wait_for_line("stopping the workers", TIMEOUT)
+        release.touch()
+        assert worker.wait(TIMEOUT) == 0
+    finally:
+        worker.kill()
+    assert not any(is_running(each.pid) for each in family)

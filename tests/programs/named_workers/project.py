@@ -16,7 +16,24 @@ def note(event):
         file.write(f"{os.getpid()} {event}\n")
 
 
+def wait_for(condition):
+    deadline = time.monotonic() + 50
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.02)
+
+
+def hold_fork():
+    """Keep a worker in its first moments, when the supervisor already has its id. It is the second of two forks."""
+    forks.append(os.getpid())
+    if len(forks) == 2:
+        note("fork")
+        wait_for(Path("release").exists)
+
+
 note("import")
+forks = []
+if "HOLD_FORKS" in os.environ:
+    os.register_at_fork(after_in_child=hold_fork)
 app = Celery("proj", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 if "BEAT" in os.environ:
     app.conf.beat_schedule = {"tick": {"task": "proj.tick", "schedule": 0.5}}
@@ -26,6 +43,8 @@ if "BEAT" in os.environ:
 def on_init(sender, **_):
     note(f"init:{sender.partition('@')[0]}")
     if sender.startswith("broken"):
+        wait_for(lambda: "ready:default" in Path("events").read_text())
+        time.sleep(0.5)  # that worker then says so
         sys.exit(70)
 
 
@@ -68,7 +87,5 @@ def sleep(seconds):
 @app.task
 def post(number, awaited=None):
     note(f"begin:{number}")
-    deadline = time.monotonic() + 50
-    while awaited and not Path(awaited).exists() and time.monotonic() < deadline:
-        time.sleep(0.02)
+    wait_for(lambda: not awaited or Path(awaited).exists())
     note(f"end:{number}")
