@@ -2,6 +2,7 @@
 unit=greenworker@shop.service
 pair=greenworker@pair.service
 full=greenworker@full.service
+named=greenworker@proj.service
 journal() { journalctl -u "$1" -o cat --no-pager; }
 # Wait until a command succeeds.
 until_() { for _ in $(seq 200); do "$@" && return; sleep 0.1; done; echo "never: $*"; return 1; }
@@ -26,12 +27,18 @@ greenworker() {
 }
 as_producer() { greenworker "$@" -C /etc/greenworker/shop.ini; }
 to_pair() { greenworker call -C /etc/greenworker/pair.ini "$@" | tail -n 1; }
+describe_named() {
+    LD_LIBRARY_PATH=/opt/python/lib PYTHONPATH=/opt/shop /opt/greenworker/bin/python -B -c '
+from proj import describe
+print(*(describe.apply_async(queue=queue).get(30) for queue in ("notify", "ledger", "export")), sep=", ")'
+}
 finish() {
     echo "--- journal"
     journal $unit
     journal greenworker@broken.service
     journal $pair
     journal $full
+    journal $named
 }
 trap finish EXIT
 
@@ -120,6 +127,16 @@ echo "while it stops: $(state $pair ActiveState)"
 until_ is $pair ActiveState inactive
 done=$(journal $pair | grep -c 'shop.sleep.* succeeded')
 echo "drained stop: $(state $pair Result) $(state $pair ExecMainStatus) $done"
+
+systemctl start $named
+echo "named workers: $(describe_named)"
+until_ says $named "proj.describe.* succeeded" 5 && echo "their beat: sends"
+sed -i 's/ old / new /' /opt/shop/proj.py
+systemctl reload $named && until_ says $named "has replaced" 3 && until_ is $named ActiveState active
+echo "after their reload: $(describe_named)"
+echo "their service: $(state $named ActiveState) $(state $named NRestarts) restarts"
+systemctl stop $named
+echo "their stop: $(state $named Result) $(state $named ExecMainStatus)"
 
 # Once more, from nothing, by the commands of the manual.
 rm /etc/greenworker/shop.ini /etc/systemd/system/greenworker@.service

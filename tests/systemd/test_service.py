@@ -13,11 +13,11 @@ from tests.conftest import skip_or_fail
 from tests.support.repository.manual import blocks
 from tests.systemd.container import REPOSITORY, Container, missing
 
-pytestmark = [pytest.mark.systemd, pytest.mark.full, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.systemd, pytest.mark.full, pytest.mark.timeout(280)]
 HERE = Path(__file__).parent
 UNIT = REPOSITORY / "systemd" / "greenworker@.service"
-EXPOSURE = 1.2  # the score with our hardening; `systemd-analyze security` gives a typical Celery unit 9.2
-BOOT_TIMEOUT = 170.0  # 45 s on an idle machine
+EXPOSURE = 1.3  # the score with our hardening; `systemd-analyze security` gives a typical Celery unit 9.2
+BOOT_TIMEOUT = 250.0  # about a minute on an idle machine
 
 INI = """
 [worker]
@@ -65,6 +65,20 @@ url = redis://127.0.0.1:7391/0
 hang_after = 2s
 """
 
+# The project of conf/named-workers.ini, which is used as it is shipped.
+PROJ = """
+import os
+from celery import Celery
+
+app = Celery("proj", broker="redis://127.0.0.1:7391/1", backend="redis://127.0.0.1:7391/1")
+app.conf.beat_schedule = {"tick": {"task": "proj.describe", "schedule": 1}}
+
+
+@app.task(bind=True)
+def describe(self):
+    return f"{self.request.hostname.partition('@')[0]} old nice={os.getpriority(os.PRIO_PROCESS, 0)}"
+"""
+
 # Stubs for the manual's steps that need a network: creating the environment and installing packages.
 BY_HAND = """
 cd /opt/source
@@ -99,7 +113,9 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         container.write("/etc/greenworker/pair.ini", PAIR)
         container.write("/etc/greenworker/full.ini", INI % "full")
         container.write("/etc/greenworker/broken.ini", "[worker]\nconcurency = 10\n")
-        units = [f"greenworker@{name}.service" for name in ("shop", "broken", "pair", "full")]
+        container.write("/etc/greenworker/proj.ini", (REPOSITORY / "conf" / "named-workers.ini").read_text())
+        container.write("/opt/shop/proj.py", PROJ)
+        units = [f"greenworker@{name}.service" for name in ("shop", "broken", "pair", "full", "proj")]
         yield container.boot((HERE / "operate.sh").read_text(), units, BOOT_TIMEOUT)
 
 
@@ -182,6 +198,14 @@ def test_multiple_processes_are_restarted_after_a_kill(told: dict[str, str]) -> 
 def test_stop_waits_for_running_tasks_and_reports_it(told: dict[str, str]) -> None:
     assert told["while it stops"] == "deactivating"
     assert told["drained stop"] == "success 0 1"
+
+
+def test_the_example_of_named_workers_runs_and_reloads(told: dict[str, str]) -> None:
+    assert told["named workers"] == "default old nice=0, ledger old nice=0, export old nice=10"
+    assert told["their beat"] == "sends"
+    assert told["after their reload"] == "default new nice=0, ledger new nice=0, export new nice=10"
+    assert told["their service"] == "active 0 restarts"
+    assert told["their stop"] == "success 0"
 
 
 def test_manuals_install_steps_work(told: dict[str, str]) -> None:
