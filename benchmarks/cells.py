@@ -45,6 +45,7 @@ ONLY_ORM = "greenworker (Django, only ORM)"
 SMALL_WORKER = "greenworker (Django, idle)"
 EIGHT_PROCESSES = "greenworker (--processes 8)"
 EIGHT_CHILDREN = "greenworker (--processes 8, tasks in children)"
+NAMED_WORKERS = "greenworker (named workers)"
 DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
 PREFORK = "celery (Django, prefork, {})".format
 THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
@@ -260,6 +261,15 @@ def cores_cell(title: str, *variants: str, large: bool) -> Cell:
     )
 
 
+def named_workers_cell(title: str, names: Sequence[str], *goals: Goal) -> Cell:
+    contenders = (NAMED_WORKERS, "celery (separate workers)", "celery (forked workers)")
+    return Cell(title, partial(cores.named_workers, names=names), contenders, goals, once=True)
+
+
+def mebibytes_after_tasks(medians: Medians) -> float:
+    return medians[NAMED_WORKERS][cores.AFTER_LOAD] * memory.MEGABYTE / 2**20
+
+
 def over_older_commit(medians: Medians) -> float:
     """greenworker's successful tasks a second, over those of the first commit that ``--against`` names."""
     older = next((who for who in medians if "@" in who), "")  # KeyError if there is none
@@ -366,6 +376,15 @@ CELLS = {
     ),
     "cores": cores_cell("The Django project with 100 MB more to import", EIGHT_CHILDREN, large=True),
     "cores-small": cores_cell("The Django project as it is, with one model", large=False),
+    "five-workers": named_workers_cell(
+        "Five workers and beat",
+        ("default", "notify", "export", "search", "backup"),
+        Goal("MiB after the tasks", mebibytes_after_tasks, most=480),
+        Goal("CPU seconds to start", lambda medians: medians[NAMED_WORKERS][cores.START_CPU], most=7),
+    ),
+    "two-workers": named_workers_cell(
+        "Two workers and beat", ("default", "notify"), Goal("MiB after the tasks", mebibytes_after_tasks, most=300)
+    ),
     "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
     "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),
     "report": overload_cell("8 ms of CPU time between four queries", AS_GOOD_AS_PREFORK, "report", 1_500),

@@ -91,6 +91,16 @@ CONTENDERS = {
         _LEAN_SHOP, command=f"{_SHOP.command} --processes 8 --isolation process -c 8"
     ),
     "celery (-c 8)": Contender("celery-django", f"celery {SHOP} -c 8", package="celery", processes=8),
+    "greenworker (named workers)": replace(
+        _LEAN_SHOP,
+        command="greenworker worker -A benchmarks.apps.shop.large -C benchmarks/apps/shop/workers.ini -l INFO",
+    ),
+    **{
+        f"celery ({mode} workers)": Contender(
+            "celery-django", f"python -m benchmarks.apps.celery_set {mode}", package="celery", all_processors=True
+        )
+        for mode in ("separate", "forked")
+    },
     "greenworker (django.tasks)": Contender(
         "greenworker",
         "greenworker worker -A benchmarks.apps.native_django.settings -l WARNING",

@@ -13,6 +13,7 @@ from benchmarks.cells import (
     DJANGO,
     DJANGO_POOLS,
     EIGHT_PROCESSES,
+    NAMED_WORKERS,
     NO_FLAGS,
     OURS,
     PREFORK,
@@ -21,7 +22,7 @@ from benchmarks.cells import (
     over_best_celery,
 )
 from benchmarks.contenders import SHOP_POOLS
-from benchmarks.cores import AFTER_TASKS, AT_START, START_CPU
+from benchmarks.cores import AFTER_LOAD, AFTER_TASKS, AT_START, START_CPU
 from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
 from benchmarks.mixed import PSS
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
@@ -81,7 +82,7 @@ certificate. Costlier handshakes narrow the lead, as with an `OPENSSL_CONF` that
 About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
 largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
 rest is Django, requests, psycopg and gevent.
-{cores}{kept}{overload}{hazards}{live}{fair}
+{cores}{named}{kept}{overload}{hazards}{live}{fair}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
@@ -119,6 +120,16 @@ CORES = """
 The worker [imports the project once](../how-to/several-workers.md#using-all-cores-of-one-machine) and forks its
 processes. Forks share less memory as they run, so it is measured again after 20,000 ORM updates. It is that of all
 processes (PSS). "Tasks in children" gives each of the eight a child process, which runs all its tasks.
+
+{table}
+"""
+NAMED = """
+## Named workers
+
+The project with 100 MB more to import runs beat and several workers, each with its own queue and `-c 2`. greenworker runs
+them as [one service](../how-to/named-workers.md). Celery runs them as separate programs, which is usual, or forked from
+one import by a small launcher. The tasks are ORM updates, divided equally between the workers.
+These rows were measured on a busy machine.
 
 {table}
 """
@@ -209,7 +220,9 @@ def _page(cells: Mapping[str, Measured]) -> str:
     kept = {name: cell for name, cell in django.items() if SAME_SLOTS in cell.contenders}
     django = {name: cell for name, cell in django.items() if name not in kept}
     eight = {name: cell for name, cell in others.items() if EIGHT_PROCESSES in cell.contenders}
-    others = {name: cell for name, cell in others.items() if name not in eight}
+    named = {name: cell for name, cell in others.items() if NAMED_WORKERS in cell.contenders}
+    others = {name: cell for name, cell in others.items() if name not in eight and name not in named}
+    named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
     eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
@@ -218,6 +231,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
         fair=FAIR.format(rows="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         cores=CORES.format(table="\n".join(eight_rows)) if eight else "",
+        named=NAMED.format(table="\n".join(named_rows)) if named else "",
         django="\n".join(_django_rows(django)),
         most_children=_most_children(django),
         kept=KEPT.format(rows="\n".join(_kept_rows(kept))) if kept else "",
