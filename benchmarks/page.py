@@ -126,10 +126,10 @@ processes (PSS). "Tasks in children" gives each of the eight a child process, wh
 NAMED = """
 ## Named workers
 
-The project with 100 MB more to import runs beat and several workers, each with its own queue and `-c 2`. greenworker runs
-them as [one service](../how-to/named-workers.md). Celery runs them as separate programs, which is usual, or forked from
-one import by a small launcher. The tasks are ORM updates, divided equally between the workers.
-These rows were measured on a busy machine.
+The project with 100 MB more to import runs beat and several workers, each with its own queue and `-c 2`. greenworker
+runs them as [one service](../how-to/named-workers.md). Celery runs them as separate programs, which is usual, or forked
+from one import by a small launcher, which neither restarts nor reloads them. The tasks are ORM updates, divided equally
+between the workers. These rows were measured on a busy machine.
 
 {table}
 """

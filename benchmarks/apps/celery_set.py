@@ -2,8 +2,8 @@
 
 usage: python -m benchmarks.apps.celery_set {separate,forked} --only NAME,...
 
-``separate`` runs each as a program of its own, as supervisord would. ``forked`` imports the project once and forks them,
-which is the least memory that Celery can do with.
+``separate`` runs each as a program of its own, as supervisord would. ``forked`` imports the project once and forks
+them, so that they share it.
 """
 
 from __future__ import annotations
