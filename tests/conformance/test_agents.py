@@ -45,10 +45,10 @@ RUNS = {"proj.fetch": 1, "proj.meet": AT_ONCE + 1, "proj.send": 1, "proj.endless
 NEW_RELIC_LOOKUPS = ("aws", "azure", "azureappservice", "azurefunction", "docker", "gcp", "kubernetes", "pcf")
 
 
-def replace_first_process(worker: Worker) -> None:
-    """Have the first process replaced, so that with preloading only forks are left."""
+def replace_a_process(worker: Worker) -> None:
+    """Have the newest process replaced. With preloading, the oldest is the template."""
     worker.wait_for_line("all 2 worker processes are ready", TIMEOUT)
-    min(psutil.Process(worker.pid).children(), key=psutil.Process.create_time).terminate()
+    max(psutil.Process(worker.pid).children(), key=psutil.Process.create_time).terminate()
     worker.wait_for_line(r"@\S+ ready$", TIMEOUT, count=3)
 
 
@@ -85,7 +85,7 @@ class Project:
         ) as worker:
             if list(arguments[: len(FORKED)]) == FORKED:
                 self.nodes = 2
-                replace_first_process(worker)
+                replace_a_process(worker)
                 can_fork = "DD_TRACE_AGENT_URL" not in environ
                 assert ("Preloaded" if can_fork else "ddtrace, which can deadlock") in worker.output
             yield worker
