@@ -82,11 +82,13 @@ class Preload:
                 "; ".join(breaking),
             )
             return False
-        if breaking or shared:
+        if breaking:
+            logger.warning("Preloading, as [worker] preload insists, although this may break: %s", "; ".join(breaking))
+        if shared:
             logger.info(
                 "As in prefork, the worker processes do not get their own copy of: %s. If tasks need one, create it "
                 "in worker_process_init, or set [worker] preload = no",
-                "; ".join([*breaking, *shared]),
+                "; ".join(shared),
             )
         return True
 

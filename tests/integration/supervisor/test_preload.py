@@ -263,8 +263,9 @@ def test_preload_insists_and_names_what_the_forks_share(project: Project, mode: 
         assert len(project.pids("import")) == 1
         assert project.run_on_each("is_held") == [False] * 3
         (notice,) = re.findall("do not get their own copy.*", worker.output)
-    for each in "a thread in extra.refresh", "a socket on 127.0.0.1:", "a connection to", "asyncio loop", "cache.db":
+    for each in "a thread in extra.refresh", "a socket on 127.0.0.1:", "a connection to", "cache.db":
         assert each in notice
+    assert "this may break: an asyncio loop" in worker.output
 
 
 @pytest.mark.parametrize("mode", quick_only(MODES, "default"))
