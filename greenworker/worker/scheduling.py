@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger("greenworker.pool.paced")  # the released name, by which projects may filter these lines
+
+MAX_CACHED_WEIGHTS = 1_000
 
 
 def make_statistics(worker: WorkController, has_max_running: Callable[[str], bool]) -> Statistics:
@@ -70,8 +72,12 @@ def queue_order(worker: WorkController) -> QueueOrder:
         lowest_first=has_priority_lists,
         across_queues=has_priority_lists and (order == "shared" or worker.app.engine is not None),
         level=partial(_priority_level, worker),
-        weight=lambda queue: worker.queues[queue].weight if queue in worker.queues else 1,
+        weight=lru_cache(MAX_CACHED_WEIGHTS)(partial(_weight, worker)),  # it is asked at each start
     )
+
+
+def _weight(worker: WorkController, queue: str) -> int:
+    return worker.queues[queue].weight if queue in worker.queues else 1
 
 
 def _priority_level(worker: WorkController, queue: str, priority: int) -> int:
