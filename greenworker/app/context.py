@@ -72,6 +72,11 @@ class TaskContext:
         return self
 
     @property
+    def stopwatch(self) -> Any:
+        """For a direct or eager call in a worker: the stopwatch of the run that has made it (``base/stopwatch``)."""
+        return getattr(self.outer, "stopwatch", None)
+
+    @property
     def timelimit(self) -> tuple[float | None, float | None]:
         """The hard and soft time limits in seconds, as Celery's messages carry them."""
         return self.time_limit, self.soft_time_limit

@@ -9,6 +9,7 @@ import operator
 import os
 import threading
 import time
+import zlib
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +23,7 @@ from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import driver_class_for, make_driver
 from greenworker.broker.failed_tasks import FailedStore
+from greenworker.broker.history import HistoryStore
 from greenworker.broker.publisher import Publisher, PublisherOptions
 from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
@@ -374,6 +376,21 @@ def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | Non
         # Any later server may serve several brokers
         options = replace(options, broker=functools.partial(_identity, settings))
     return None
+
+
+def history_store(settings: Settings, *, create: bool = False) -> HistoryStore:
+    """Return the store of the task history: the server that holds the limits, or else a file on this machine."""
+    options = LimitStoreOptions(create, settings.broker.synchronous, settings.broker.file_group)
+    for server in _servers(settings):
+        store = server.history_store(options)
+        if store is not None:
+            return store
+        options = replace(options, broker=functools.partial(_identity, settings))
+    from greenworker.broker.sqlite.history import SqliteHistory  # lazy, like the drivers
+
+    # Workers of several brokers may share the directory. Only the address counts, because passwords change.
+    address = Driver.identity(driver_for(settings), 0.0)
+    return SqliteHistory(state_directory(settings) / f"history-{zlib.crc32(address.encode()):08x}.db", options)
 
 
 def _identity(settings: Settings) -> str:

@@ -24,6 +24,7 @@ from greenworker.app.task import Task
 from greenworker.base.units import format_duration
 from greenworker.errors import SettingsError
 from greenworker.limits.notation import parse_fair
+from greenworker.settings.model import Settings
 from greenworker.settings.named import TaskPatternSettings
 
 TIME_LIMITS = ("time_limit", "soft_time_limit")
@@ -63,6 +64,17 @@ def keep_failed_for(app: App, task: Task) -> float:
     """Return the seconds for which a failure of ``task`` is kept, or 0."""
     own = getattr(_task_section(app, task)[1], "keep_failed", None)
     return app.settings.task.keep_failed if own is None else float(own)
+
+
+def history_for(app: App, task: Task) -> float:
+    """Return the seconds for which a run of ``task`` is kept in the history, or 0."""
+    own = getattr(_task_section(app, task)[1], "history", None)
+    return app.settings.task.history if own is None else float(own)
+
+
+def has_history(settings: Settings) -> bool:
+    """Return whether the history is on for any task."""
+    return bool(settings.task.history or any(section.history for section in settings.tasks.values()))
 
 
 def _task_section(app: App, task: Task) -> tuple[str, TaskPatternSettings | None]:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
     from greenworker.broker.failed_tasks import FailedStore
+    from greenworker.broker.history import HistoryStore
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -200,6 +201,10 @@ class Driver:
 
     def limit_store(self, options: LimitStoreOptions) -> LimitStore | None:
         """Return the store for limits shared between processes, or None if this broker cannot store them."""
+        return None
+
+    def history_store(self, options: LimitStoreOptions) -> HistoryStore | None:
+        """Return the store of the task history, which connects on first use, or None if this broker cannot keep it."""
         return None
 
     def side_queue_index(self) -> SideQueueIndex | None:

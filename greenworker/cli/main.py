@@ -26,6 +26,8 @@ COMMANDS = {
     "status": "greenworker.cli.commands.status",
     "queues": "greenworker.cli.commands.queues",
     "task": "greenworker.cli.commands.task",
+    "history": "greenworker.cli.commands.history",
+    "top": "greenworker.cli.commands.top",
     "doctor": "greenworker.cli.commands.doctor",
     "inspect": "greenworker.cli.commands.inspect",
     "control": "greenworker.cli.commands.control",

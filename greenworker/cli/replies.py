@@ -256,6 +256,15 @@ def _until(eta: Any) -> str:
         return str(eta or "")
 
 
+def format_seconds(seconds: float | None) -> str:
+    """Format a run time or a wait: ``0.4ms``, ``35ms``, ``2.05s``, ``12m 30s``. None is unknown, and stays empty."""
+    if seconds is None:
+        return ""
+    if seconds < 1:
+        return f"{seconds * 1000:.{1 if seconds < 0.01 else 0}f}ms"
+    return f"{seconds:.2f}s" if seconds < 10 else format_elapsed(seconds)
+
+
 def format_elapsed(seconds: float) -> str:
     """Format seconds in one or two units: ``3.2s``, ``12m 30s``, ``2h 05m``, ``3d 4h``."""
     if seconds < 60:

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import greenworker
 from greenworker.app.app import App
 from greenworker.app.remote.purge import Purge
+from greenworker.app.task_sections import has_history
+from greenworker.base.units import format_duration
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
@@ -394,6 +396,9 @@ def banner(controller: WorkController) -> str:
         "failed": describe_keeping(settings),
         "loop": loop,
     }
+    if has_history(settings):
+        extent = f"for {format_duration(settings.task.history)}" if settings.task.history else "for some tasks"
+        rows["history"] = f"runs are kept {extent}, with their arguments ([task] history)"
     if (children := controller.isolation.describe()) is not None:
         rows["children"] = children
     lines = [f"greenworker {greenworker.__version__} {controller.hostname}"]

@@ -1,10 +1,11 @@
-"""Converters for command-line arguments: JSON or text, JSON objects, durations and integers."""
+"""Converters for command-line arguments: JSON or text, JSON objects, durations, times and integers."""
 
 from __future__ import annotations
 
 import argparse
 import json
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn
 
 from greenworker.base import units
@@ -59,3 +60,15 @@ def positive_int(maximum: int) -> Callable[[str], int]:
         return int(text)
 
     return convert
+
+
+def past_time(text: str) -> datetime:
+    """Convert a duration ago, or a local time (an argparse converter)."""
+    try:
+        return datetime.now(UTC) - timedelta(seconds=units.parse_duration(text))
+    except (ValueError, OverflowError):
+        try:
+            return datetime.fromisoformat(text).astimezone(UTC)
+        except (ValueError, OverflowError):
+            expected = "a duration such as 2h, or a local time such as 2031-01-31T14:00"
+            raise argparse.ArgumentTypeError(f"expected {expected}, got {text!r}") from None

@@ -134,6 +134,7 @@ class ConsumerNode:
         self.events = parts.events
         self.ledger = parts.services.ledger
         self.history = parts.history
+        self.costs = parts.costs
         self.key_counts = parts.key_counts
         self.dispatcher = parts.services.dispatcher
         self.scheduler = parts.services.scheduler

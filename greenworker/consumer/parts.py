@@ -20,6 +20,7 @@ from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.base import LoopWaiter
+from greenworker.middleware.costs import TaskCosts
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.task_keys import KeyCounts
 from greenworker.pool.base import Pool
@@ -56,6 +57,8 @@ class WorkerParts:
     services: TaskServices
     results: PendingResults
     history: TaskHistory
+    costs: TaskCosts
+    dropped_from_history: Callable[[], int]
     key_counts: KeyCounts
 
     # State that operators change by remote control

@@ -31,6 +31,7 @@ def facts(node: Node) -> dict[str, Any]:
         "integrations": dict(registry.states),
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
         "tasks": _tasks(node),
+        "costs": node.costs.report(recent=False)["tasks"],
         "failures": [{**group, "traceback": None} for group in node.history.failures()[:MAX_TASKS]],
     }
 

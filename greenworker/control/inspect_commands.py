@@ -38,6 +38,7 @@ from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, 
 from greenworker.execution.request import Request, Stage
 from greenworker.middleware.history import SCHEDULED, PastTask, chord_body, matches
 from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.history import Query
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.scheduling.waits import LOOP
 from greenworker.settings.model import BrokerSettings
@@ -134,12 +135,13 @@ def query_task(node: Node, ids: Annotated[str | list[str], Argument(ID, "task id
 
 
 @commands.inspect
-def task_history(
+def task_history(  # noqa: PLR0917 - all but the last have been released as positional
     node: Node,
     search: Annotated[str, Argument(NAME, "a task id, or part of a task's name")] = "",
     n: Annotated[int, Argument(COUNT, "number of entries (default: 20)")] = 20,
     state: Annotated[str | None, Argument(NAME, "only this state, such as FAILURE")] = None,
     exact: bool = False,  # ``search`` is an id, perhaps of a chord's body
+    where: dict[str, Any] | None = None,  # the fields of a protocol/history.Query
 ) -> Any:
     """List the tasks that are here now or ended recently, latest first.
 
@@ -157,6 +159,9 @@ def task_history(
         bodies = [chord_body(each) for each in node.ledger.at(*HELD_STAGES) if each.message.chord]
         candidates = (*found, *node.history.chord_bodies(search), *bodies)
         found = (task for task in dict.fromkeys(candidates) if task and task.id == search)
+    if where:
+        query = Query(**where)
+        found = (task for task in found if query.matches(task.as_json()))
     return [task.as_json() for task in heapq.nlargest(min(n, MAX_HISTORY), found, key=lambda task: task.at)]
 
 
@@ -166,7 +171,9 @@ def _held(node: Node, request: Request, now: float) -> PastTask:
     eta = request.message.eta
     due = eta.timestamp() if eta and state == SCHEDULED else None
     task = PastTask(request.id, request.name, request.delivery.queue, state, request.message.retries + 1, at, due=due)
-    return task._replace(waits_for=_waits_for(node, request))
+    return task._replace(
+        keys=node.history.keys_of(request), parent=request.message.parent_id, waits_for=_waits_for(node, request)
+    )
 
 
 def _waits_for(node: Node, request: Request) -> str | None:
@@ -174,6 +181,15 @@ def _waits_for(node: Node, request: Request) -> str | None:
         return "the quiet time of its debounce"
     wait = node.scheduler.waits_for(request)
     return None if wait is None else wait.text
+
+
+@commands.inspect
+def task_costs(node: Node, recent: bool = False) -> Any:
+    """Show the totals from which greenworker top computes its table.
+
+    They cover the runs since the node's start. Celery nodes do not support this command.
+    """
+    return node.costs.report(recent=recent)
 
 
 @commands.inspect

@@ -17,6 +17,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
+from greenworker.middleware.costs import TaskCosts
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.task_keys import KeyCounts
 from greenworker.pool.base import Pool
@@ -93,6 +94,7 @@ class Node(Protocol):
     events: EventDispatcher
     ledger: Ledger
     history: TaskHistory
+    costs: TaskCosts
     key_counts: KeyCounts
     dispatcher: Dispatcher
     scheduler: Scheduler

@@ -23,6 +23,7 @@ from greenworker.protocol.redelivery import RETURNED, mark_returned
 if TYPE_CHECKING:
     from greenworker.app.task import Task
     from greenworker.base.clock import TimerEntry
+    from greenworker.base.stopwatch import Breakdown, Stopwatch
     from greenworker.execution.inflight import InflightEntry
     from greenworker.execution.outcome import Outcome
     from greenworker.pool.base import Run
@@ -137,8 +138,8 @@ class Request:
     * Immutable: ``message``, ``identity`` (see ``identity_of``), ``task``, ``received_at``, ``acks_late``.
     * Written by the loop: ``delivery`` (a redelivery replaces it), ``returned`` (the message was redelivered, on this
       queue or an earlier one), and ``timer``. The scheduler writes ``run``, ``line`` and ``number``.
-    * Written by its slot: ``started_at``, ``hostname``, ``limits``, ``child``, and ``runtime`` (seconds) once there is
-      an outcome.
+    * Written by its slot: ``started_at``, ``hostname``, ``limits``, ``child``, ``stopwatch``, and once there is an
+      outcome, ``runtime`` (seconds) and ``breakdown``.
     * ``stopping`` is written by whatever interrupts the body (time limit, shutdown, revoke) or drops the request before
       it runs. The slot reads it.
     * ``stage`` is written by ``move``.
@@ -149,6 +150,7 @@ class Request:
     __slots__ = (
         "_context",
         "acks_late",
+        "breakdown",
         "child",
         "delivery",
         "finalizers",
@@ -166,6 +168,7 @@ class Request:
         "stage",
         "started_at",
         "stopping",
+        "stopwatch",
         "subprocesses",
         "task",
         "timer",
@@ -187,6 +190,8 @@ class Request:
         self.acks_late = acks_late
         self.started_at = 0.0
         self.runtime = 0.0
+        self.stopwatch: Stopwatch | None = None  # while it runs in this process
+        self.breakdown: Breakdown | None = None  # of its runtime
         self.stage = _RECEIVED
         self.line: Any = None  # the line in which it waits: see scheduling/queue
         self.number = 0  # decides its position in that line

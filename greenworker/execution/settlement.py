@@ -60,6 +60,7 @@ from greenworker.protocol.debounce import DEBOUNCED
 from greenworker.protocol.message import TaskMessage, as_sent
 from greenworker.protocol.redelivery import as_first_delivery
 from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
+from greenworker.protocol.waiting import mark_waiting
 from greenworker.results.record import unstorable
 from greenworker.results.store import BufferedResults, ResultStore, is_final
 
@@ -538,13 +539,13 @@ class Settler:
         done(fate)
 
     def move(self, delivery: Delivery, queue: QueueSpec, mover: Replacer, done: Callable[[Fate], None]) -> None:
-        """Move a message to ``queue`` unchanged, without decoding it. ``done`` is as in ``move_request``."""
+        """Move a message to the side queue ``queue``, without decoding it. ``done`` is as in ``move_request``."""
         _run(self._move(delivery, queue, mover, done))
 
     def _move(self, delivery: Delivery, queue: QueueSpec, mover: Replacer, done: Callable[[Fate], None]) -> Steps[None]:
         envelope = delivery.envelope
         self._ledger.move(delivery, envelope.headers)
-        outgoing = Outgoing(as_sent(envelope), queue.name, queue=queue)
+        outgoing = Outgoing(mark_waiting(as_sent(envelope), self._clock.utcnow().timestamp()), queue.name, queue=queue)
         self._notify_moved(outgoing)
         replacement = Replacement(delivery, outgoing, moves=True, parks=True)
         fate = yield partial(mover.put, replacement)

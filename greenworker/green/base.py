@@ -134,6 +134,13 @@ class Backend:
         """Schedule ``function``, which must not block, in this thread's hub. With native threads, call it at once."""
         function()
 
+    def after_each_poll(self, function: Callable[[], None]) -> Callable[[], None] | None:
+        """Have this thread's hub call ``function`` whenever it has polled its sockets, before it acts on them.
+
+        Return a function that ends this, or None if the hub cannot do it.
+        """
+        return None
+
     def allow_nested_greenlets(self) -> None:
         """Make a nested greenlet return to its parent even after it has waited in the hub.
 

@@ -219,6 +219,20 @@ class EventletBackend(Backend):
     def run_soon(self, function: Callable[[], object]) -> None:
         eventlet.hubs.get_hub().schedule_call_global(0, function)
 
+    def after_each_poll(self, function: Callable[[], None]) -> Callable[[], None] | None:
+        hub = eventlet.hubs.get_hub()
+        poll = getattr(hub, "do_poll", None)  # the epoll and poll hubs have it
+        if poll is None:
+            return None
+
+        def do_poll(seconds: float | None) -> Any:
+            events = poll(seconds)
+            function()
+            return events
+
+        hub.do_poll = do_poll
+        return lambda: setattr(hub, "do_poll", poll)
+
     def allow_nested_greenlets(self) -> None:
         hub_class = eventlet.hubs.hub.BaseHub
         hub_class.switch = _nesting_switch(hub_class.switch)

@@ -211,6 +211,13 @@ class GeventBackend(Backend):
     def run_soon(self, function: Callable[[], object]) -> None:
         get_hub().loop.run_callback(function)
 
+    def after_each_poll(self, function: Callable[[], None]) -> Callable[[], None]:
+        loop = get_hub().loop
+        watcher = loop.check(ref=False, priority=loop.MAXPRI)
+        watcher.start(function)
+        close: Callable[[], None] = watcher.close
+        return close
+
     def install_context_inheritance(self) -> None:
         # gevent stores spawn callbacks in a set, so this is idempotent. gevent.spawn_raw does not call them.
         gevent.Greenlet.add_spawn_callback(inherit_context)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.stopwatch import timed_connection_wait
 
 
 def green_run() -> CurrentRun | None:
@@ -33,6 +34,7 @@ def reported_wait() -> Iterator[None]:
     report = getattr(None if run is None or run.ended else run, "on_pool_wait", lambda change: None)
     report(1)
     try:
-        yield
+        with timed_connection_wait():
+            yield
     finally:
         report(-1)

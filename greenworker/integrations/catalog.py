@@ -11,6 +11,7 @@ class Kind(Enum):
 
     GREEN = auto()  # in green pools, when its module is imported; the installer gets a DriverThreads
     OBSERVER = auto()  # likewise, but not before the project has loaded, so that it wraps the hooks of APM agents
+    TIMER = auto()  # like an observer, but in all pools, and only with [worker] time_breakdown
     WIRED = auto()  # by the step of startup that has its arguments
 
 
@@ -39,6 +40,7 @@ class Integration(NamedTuple):
 
 BLOCKS = "Its waits block all tasks: give those that use it isolation = process"
 UNOBSERVED = "Refusals that tasks catch do not lower their concurrency: set max_running if the service has a limit"
+UNTIMED = "The time of its queries counts as other time"
 
 _ROWS = (
     Integration(
@@ -262,6 +264,26 @@ _ROWS = (
         installer="calls.logs:install",
         change="The errors that a task logs are observed.",
         loss="A task that logs an error and returns counts as a success",
+        in_children=True,
+    ),
+    Integration(
+        name="django_queries",
+        module="django.db.backends.base.base",
+        kind=Kind.TIMER,
+        installer="queries:install_django",
+        change="Queries, commits and connecting are timed.",
+        loss=UNTIMED,
+        tested=Versions("django", "4.2", "5.2"),
+        in_children=True,
+    ),
+    Integration(
+        name="sqlalchemy_queries",
+        module="sqlalchemy",
+        kind=Kind.TIMER,
+        installer="queries:install_sqlalchemy",
+        change="Queries, commits and connecting are timed.",
+        loss=UNTIMED,
+        tested=Versions("sqlalchemy", "2.0", "2.1"),
         in_children=True,
     ),
     Integration(

@@ -32,7 +32,8 @@ class Registry:
 
     def __init__(self) -> None:
         self.states: dict[str, str] = {}
-        self._is_observing = False
+        self.is_observing = False
+        self._is_timing = False
         self._is_quiet = False
 
     def disable(self, names: Iterable[str]) -> None:
@@ -48,11 +49,19 @@ class Registry:
 
     def observe_calls(self) -> None:
         """Install the hooks of each client once it is imported. Idempotent."""
-        if self._is_observing:
-            return
-        self._is_observing = True
+        if not self.is_observing:
+            self.is_observing = True
+            self._install_when_imported(Kind.OBSERVER)
+
+    def time_queries(self) -> None:
+        """Install the hooks of each database library once it is imported. Idempotent."""
+        if not self._is_timing:
+            self._is_timing = True
+            self._install_when_imported(Kind.TIMER)
+
+    def _install_when_imported(self, kind: Kind) -> None:
         self._is_quiet = unpatching.is_undone()  # the worker warns of the libraries that a child has inherited
-        for row in self._rows(Kind.OBSERVER):
+        for row in self._rows(kind):
             call_when_imported(row.module, partial(self.install, row.name))
         self._is_quiet = False
 

@@ -20,6 +20,7 @@ from dataclasses import fields
 from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn
 
+from greenworker.base.stopwatch import Breakdown
 from greenworker.execution.outcome import Outcome
 from greenworker.protocol.display import bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
@@ -81,14 +82,17 @@ class JobResult(NamedTuple):
     state: Any
     usage: Usage
     retire: bool
+    breakdown: Breakdown | None = None
 
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""
-        return self.outcome, self.state, tuple(self.usage), self.retire
+        return self.outcome, self.state, tuple(self.usage), self.retire, self.breakdown and tuple(self.breakdown)
 
     @classmethod
-    def unflatten(cls, outcome: Outcome, state: Any, usage: tuple[float, float, float], retire: bool) -> JobResult:
-        return cls(outcome, state, Usage(*usage), retire)
+    def unflatten(
+        cls, outcome: Outcome, state: Any, usage: tuple[float, float, float], retire: bool, breakdown: Any
+    ) -> JobResult:
+        return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown))
 
 
 def frame(data: bytes) -> bytes:

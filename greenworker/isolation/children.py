@@ -102,7 +102,7 @@ class ChildProcess:
             before_run(request)
         handoff, state, after = self._services.handoff, None, hooks.after_run
         try:
-            outcome, state, self.usage, retire = self._run(request)
+            outcome, state, self.usage, retire, request.breakdown = self._run(request)
             self.retired, after = self.retired or retire, hooks.after_child
         except (EOFError, OSError):
             reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."

@@ -2,7 +2,7 @@
 
 Rules:
 
-* It keeps no arguments, no exceptions and no large results alive: only short strings and numbers.
+* It keeps no arguments, no exceptions and no large results alive: only short strings, such as keys, and numbers.
 * A success costs one tuple and one append. Everything else is computed when somebody asks.
 """
 
@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from itertools import takewhile
 from typing import Any, NamedTuple
 
+from greenworker.app.task import Task
+from greenworker.app.task_keys import label_of, named_keys
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
@@ -51,6 +53,8 @@ class PastTask(NamedTuple):
     at: float
     runtime: float | None = None
     result: Any = None
+    keys: tuple[str, ...] = ()  # of its limits, as NAME=VALUE
+    parent: str | None = None
     due: float | None = None
     exception: str | None = None
     error: str | None = None
@@ -71,7 +75,8 @@ class PastTask(NamedTuple):
 class TaskHistory(Middleware):
     """The latest tasks in each state, oldest first. Any thread may use it: appends and copies are atomic."""
 
-    def __init__(self) -> None:
+    def __init__(self, tasks: Iterable[Task] = ()) -> None:
+        self._keys = {task.name: keys for task in tasks if (keys := named_keys(task))}
         self._successes: deque[tuple[Any, ...]] = deque(maxlen=MAX_SUCCESSES)  # the first fields of PastTask
         self._others: dict[str, deque[PastTask]] = {}
         self._bodies: deque[PastTask] = deque(maxlen=MAX_OTHERS)
@@ -85,7 +90,7 @@ class TaskHistory(Middleware):
                 if not is_recorded:
                     self._bodies.append(body)
         if type(outcome) is not Succeeded:
-            self._add(_unsuccessful(request, outcome))
+            self._add(unsuccessful(request, outcome)._replace(keys=self.keys_of(request)))
             return
         value = outcome.value
         kind = type(value)
@@ -98,9 +103,15 @@ class TaskHistory(Middleware):
             value = kind
         name = request.task.name
         queue = request.delivery.queue
+        keys = self.keys_of(request) if self._keys else ()
+        attempt = message.retries + 1
         self._successes.append(
-            (message.id, name, queue, SUCCESS, message.retries + 1, time.time(), request.runtime, value)
+            (message.id, name, queue, SUCCESS, attempt, time.time(), request.runtime, value, keys, message.parent_id)
         )
+
+    def keys_of(self, request: Request) -> tuple[str, ...]:
+        """Return the keys of a task's limits, such as ``customer=acme``."""
+        return tuple(label_of(key, request.message) for key in self._keys.get(request.name, ()))
 
     def on_moved(self, outgoing: Outgoing) -> None:
         headers = outgoing.envelope.headers
@@ -184,7 +195,8 @@ def chord_body(part: Request) -> PastTask | None:
     return PastTask(task_id, name, "", WAITING, 1, 0.0, group=part.message.group)
 
 
-def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
+def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = MAX_TRACEBACK_CHARS) -> PastTask:
+    """Return the entry for any outcome but success."""
     error = outcome.error
     now = time.time()
     due = None
@@ -204,7 +216,7 @@ def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
         error_text = shorten(safe_str(error), MAX_ERROR_CHARS)
     traceback = None
     if outcome.traceback:
-        traceback = _end_of(outcome.traceback)
+        traceback = _end_of(outcome.traceback, max_traceback_chars)
     return PastTask(
         request.id,
         request.task.name,
@@ -213,6 +225,7 @@ def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
         request.message.retries + 1,
         now,
         runtime,
+        parent=request.message.parent_id,
         due=due,
         exception=error_name,
         error=error_text,
@@ -220,7 +233,7 @@ def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
     )
 
 
-def _end_of(traceback: str) -> str:
-    if len(traceback) <= MAX_TRACEBACK_CHARS:
+def _end_of(traceback: str, max_chars: int) -> str:
+    if len(traceback) <= max_chars:
         return traceback
-    return "..." + traceback[-MAX_TRACEBACK_CHARS:]
+    return "..." + traceback[-max_chars:]

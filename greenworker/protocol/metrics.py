@@ -1,14 +1,13 @@
 """The layout of a task's metrics: one flat list of numbers, which workers send and the supervisor sums.
 
 The list holds a histogram of run times, a histogram of wait times, their sums, and a counter for each of OUTCOMES.
-Workers send deltas, so the totals never decrease, even when a worker dies or restarts.
+Workers send deltas, so the totals never decrease, even when a worker dies or restarts. The histograms are
+for Prometheus: the percentiles that greenworker shows come from the finer ones of ``costs``.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate
 
 from greenworker.base.records import record
 
@@ -18,7 +17,6 @@ BOUNDS = (
     *(1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1_000.0),
 )
 SIZE = len(BOUNDS) + 1
-_EDGES = (0.0, *BOUNDS, BOUNDS[-1])  # bucket edges; the last bucket has no known upper edge
 UNFINISHED = ("revoked", "put_back")  # not counted in the histograms
 OUTCOMES = ("failed", "retried", "rejected", "ignored", *UNFINISHED)  # every other run succeeded
 
@@ -58,26 +56,3 @@ class TaskNumbers:
 def sum_metrics(tasks: Iterable[Sequence[float]]) -> Sequence[float]:
     """Return the element-wise sum of several tasks' metrics."""
     return [sum(each) for each in zip([0] * LENGTH, *tasks, strict=True)]
-
-
-def quantiles(histogram: Sequence[float], fractions: Iterable[float]) -> list[float] | None:
-    """Return the time at each quantile in ``fractions`` (0 < fraction <= 1), or None if the histogram is empty.
-
-    Times are interpolated linearly within a bucket.
-    """
-    below = [0.0, *accumulate(histogram)]
-    if below[-1] <= 0:
-        return None
-    times = []
-    for fraction in fractions:
-        rank = fraction * below[-1]
-        bucket = bisect_left(below, rank) - 1
-        low, high = _EDGES[bucket], _EDGES[bucket + 1]
-        times.append(low + (high - low) * (rank - below[bucket]) / histogram[bucket])
-    return times
-
-
-def quantile(histogram: Sequence[float], fraction: float) -> float | None:
-    """Like ``quantiles``, for a single quantile."""
-    times = quantiles(histogram, (fraction,))
-    return None if times is None else times[0]

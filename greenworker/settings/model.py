@@ -127,6 +127,18 @@ class TaskSettings:
         "How long a task that has failed is kept on the broker with its arguments, so that greenworker failed can "
         "list it and send it again. With no, it is not kept.",
     )
+    history: float = setting(
+        0.0,
+        KEEP_FAILED,
+        "How long each finished run is kept in the history, with a short form of its arguments and its result, so "
+        "that greenworker history and the dashboard can find it. With no, it is not kept.",
+    )
+    history_size: int = setting(
+        64 * 1024**2,
+        Size(1024**2, 1024**3),
+        "The most space that the history of all workers may take. Beyond that, the oldest runs are deleted. In Redis, "
+        "it also takes no more than 5 % of maxmemory.",
+    )
     ignore_result: bool = setting(False, Boolean(), "Do not store results.")
     track_started: bool = setting(False, Boolean(), "Store the STARTED state when a task starts.")
     default_queue: str = setting(

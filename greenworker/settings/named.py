@@ -209,6 +209,9 @@ class TaskPatternSettings:
     keep_failed: float | None = optional(
         KEEP_FAILED, "How long these tasks are kept after a failure.", default_note="[task] keep_failed"
     )
+    history: float | None = optional(
+        KEEP_FAILED, "How long the runs of these tasks are kept in the history.", default_note="[task] history"
+    )
 
 
 _SCOPE = Choice(("worker", "cluster"))

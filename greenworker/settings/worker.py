@@ -41,9 +41,9 @@ _CLASSES = Names(
 )
 # The rows of ``integrations/catalog``, which is in a higher layer. A test compares them.
 INTEGRATION_NAMES = (
-    "aiohttp", "asgiref", "certificates", "ddtrace", "django", "django_cache", "grpc", "http", "httpx", "httpx2",
-    "logging", "mysql", "newrelic", "opentelemetry", "psycopg", "psycopg2", "pycurl", "redis", "scoped_session",
-    "smtp", "sqlalchemy", "sqlite", "trio", "urllib3", "uvloop",
+    "aiohttp", "asgiref", "certificates", "ddtrace", "django", "django_cache", "django_queries", "grpc", "http",
+    "httpx", "httpx2", "logging", "mysql", "newrelic", "opentelemetry", "psycopg", "psycopg2", "pycurl", "redis",
+    "scoped_session", "smtp", "sqlalchemy", "sqlalchemy_queries", "sqlite", "trio", "urllib3", "uvloop",
 )  # fmt: skip
 _INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))
 _RELEASES = Names(
@@ -128,6 +128,12 @@ class WorkerSettings:
         "an overloaded service, and greenworker inspect services shows it. With no, the worker does not notice a "
         "refused call if the task catches the error, and does not limit how many tasks use a mail server at once. "
         "Requires the gevent or eventlet pool.",
+    )
+    time_breakdown: bool = setting(
+        True,
+        Boolean(),
+        "Split each run's time into CPU time, queries, calls and waits, for greenworker top, the dashboard and the "
+        "metrics. It costs a few microseconds for each run, query and wait.",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),

@@ -28,6 +28,7 @@ from typing import Any
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Observation
 from greenworker.base.resources import resident_bytes
+from greenworker.base.stopwatch import Stopwatch
 from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import resolve
 from greenworker.errors import StopTask
@@ -149,6 +150,8 @@ class ChildWorker:
             registry.install("django_cache")
         if backend.green and settings.worker.observe_calls:
             registry.observe_calls()
+        if settings.worker.time_breakdown:
+            registry.time_queries()
         worker.isolation.watch_gevent_use(self._on_gevent_use)
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
@@ -187,7 +190,10 @@ class ChildWorker:
         hooks = self._middleware.new
         began, cpu = request.started_at, time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
+        if self._app.settings.worker.time_breakdown:
+            request.stopwatch = Stopwatch(time.process_time)
         outcome = self._executor.execute(request, run, hooks)
+        breakdown = None if request.stopwatch is None else request.stopwatch.stop()
         for on_release in hooks.on_release:
             on_release(request)
         self._current = None
@@ -204,7 +210,8 @@ class ChildWorker:
             outcome = with_verdict(request, outcome)
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
-        result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
+        retire = run.interrupted is not None or self._is_worn_out(job.number + 1)
+        result = JobResult(outcome, state, usage, retire, breakdown)
         self.send(ReportKind.DONE, result.flatten(), plain=type(outcome) is Succeeded)
 
     def _on_gevent_use(self) -> None:

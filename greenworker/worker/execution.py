@@ -16,7 +16,7 @@ from kombu.clocks import LamportClock
 
 from greenworker.app.limits import limits_of
 from greenworker.app.services import failed_store, open_broadcasts, start_log
-from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
+from greenworker.app.task_sections import fixed_time_limits, has_history, prepare_tasks
 from greenworker.base.resources import available_bytes
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
@@ -34,11 +34,13 @@ from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState, attribute_jobs_to_submitters
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.switch_timer import SwitchTimer
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.profiles import SHARED_STATE
 from greenworker.isolation.run_output import RunOutput
 from greenworker.isolation.task_attributes import TaskAttributes
+from greenworker.middleware.costs import TaskCosts
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.middleware.project import ProjectMiddleware, project_middleware
@@ -73,6 +75,7 @@ from greenworker.worker.state_db import StateDB
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
     from greenworker.worker.controller import WorkController
+    from greenworker.worker.history_writer import HistoryWriter
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +112,9 @@ class Execution:
         )
 
         self._has_max_running: dict[str, bool] = {}  # by task name, without remote control
-        self.history = TaskHistory()
+        self.history = TaskHistory(app.tasks.values())
+        self.costs = _task_costs(worker)
+        self.history_writer = self._make_history_writer()
         self.key_counts = KeyCounts(app, worker.clock)
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self.replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
@@ -139,13 +144,7 @@ class Execution:
             on_deaths=self._refresh_prefetch,
         )
         self._statistics = make_statistics(worker, self._is_limited)
-        self.database_gate: DatabaseGate | None = None
-        if worker.capabilities.green:
-            is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
-            takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
-            self.database_gate = DatabaseGate(
-                self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns
-            )
+        self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(
             engine=worker.engine,
             pool=worker.pool,
@@ -257,10 +256,28 @@ class Execution:
             yield self._statistics
         yield TaskEvents(self.events)
         yield self.history
+        if self.history_writer is not None:
+            yield self.history_writer
+        yield self.costs  # inside the writer, so that it has stopped the stopwatch by then
         yield self.key_counts
         if worker.measures is not None:
             yield worker.measures
         yield StartedResults(app.tasks, app.result_store, worker.hostname)
+
+    def _make_database_gate(self) -> DatabaseGate | None:
+        worker = self._worker
+        if not worker.capabilities.green:
+            return None
+        is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
+        takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
+        return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_history_writer(self) -> HistoryWriter | None:
+        if not has_history(self._worker.settings):
+            return None
+        from greenworker.worker.history_writer import HistoryWriter  # it is off by default
+
+        return HistoryWriter(self.app, self.history, self.costs, self._worker.hostname)
 
     def _make_settler(self, dead_letters: DeadLetters) -> Settler:
         worker, engine = self._worker, self._worker.engine
@@ -420,6 +437,8 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
         track_subprocesses()
     if worker.capabilities.green and worker.settings.worker.observe_calls:
         registry.observe_calls()
+    if worker.settings.worker.time_breakdown:
+        registry.time_queries()
     if uses_django():
         registry.install("django_cache")
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
@@ -429,6 +448,11 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
             "cannot share a connection or session. Create it in the task, or set isolation = process",
             ", ".join(withheld),
         )
+
+
+def _task_costs(worker: WorkController) -> TaskCosts:
+    switch_timer = SwitchTimer(worker.backend) if worker.settings.worker.time_breakdown else None
+    return TaskCosts(switch_timer, worker.timer)
 
 
 def _learned_limits(worker: WorkController, statistics: Statistics) -> LearnedLimits | None:

@@ -53,11 +53,29 @@ class FailedTasksStep(StartStopStep[Execution]):
         """Do nothing."""
 
 
+class CostsStep(StartStopStep[Execution]):
+    """Times the switches between tasks."""
+
+    name = "costs"
+
+    def create(self, parent: Execution) -> object:
+        return parent.costs
+
+
+class HistoryStep(StartStopStep[Execution]):
+    """Stores the finished runs, with ``[task] history``."""
+
+    name = "history"
+
+    def create(self, parent: Execution) -> object:
+        return parent.history_writer
+
+
 class ResultsStep(StartStopStep[Execution]):
     """The result writer. A stored result lets its task's settlement go on."""
 
     name = "results"
-    requires = (AppStep, CrashRecordsStep, EventsStep, FailedTasksStep)
+    requires = (AppStep, CrashRecordsStep, EventsStep, FailedTasksStep, HistoryStep)
 
     def create(self, parent: Execution) -> object:
         return parent.results
@@ -122,10 +140,10 @@ class LearnedLimitsStep(Step[Execution]):
 
 
 class ChildrenStep(StartStopStep[Execution]):
-    """The child processes. The tasks of those that it kills are settled."""
+    """The child processes. The tasks of those that it kills are settled. It starts the block timer: see SwitchTimer."""
 
     name = "children"
-    requires = (ReplacerStep, LearnedLimitsStep)
+    requires = (ReplacerStep, LearnedLimitsStep, CostsStep)
 
     def create(self, parent: Execution) -> object:
         return parent.children
@@ -136,6 +154,8 @@ SERVICE_STEPS = (
     CrashRecordsStep,
     EventsStep,
     FailedTasksStep,
+    CostsStep,
+    HistoryStep,
     ResultsStep,
     LimitsStep,
     ReplacerStep,

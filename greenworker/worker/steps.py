@@ -268,6 +268,8 @@ def _worker_parts(worker: WorkController, state: StateDB, execution: Execution) 
         services=execution.tasks,
         results=execution.results,
         history=execution.history,
+        costs=execution.costs,
+        dropped_from_history=lambda: execution.history_writer.dropped if execution.history_writer else 0,
         key_counts=execution.key_counts,
         revocations=state.revocations,
         paused_queues=state.paused_queues,

@@ -53,6 +53,13 @@ class InspectMethods:
         """
         return self.ask("task_history", search=search, n=n, state=state)
 
+    def task_costs(self) -> Any:
+        """Show the totals from which greenworker top computes its table.
+
+        They cover the runs since the node's start. Celery nodes do not support this command.
+        """
+        return self.ask("task_costs")
+
     def task_failures(self, n: int = 20) -> Any:
         """List the recent failures and retries, grouped by task and exception.
 
@@ -424,7 +431,7 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 
 _NAMES = """
-active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
+active reserved scheduled query_task task_history task_costs task_failures revoked slow stacks ping stats active_queues
 queue_overview key_counts registered conf report clock hub isolation concurrency services deployment_facts vitals
 memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task
 max_running unrevoke rate_limit time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume

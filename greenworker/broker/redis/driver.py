@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from greenworker.broker.delivery import Delivery, Envelope
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth, StrayQueue
+    from greenworker.broker.history import HistoryStore
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -140,6 +141,11 @@ class RedisDriver(Driver):
         from greenworker.broker.redis.limits import RedisLimits
 
         return RedisLimits(self.urls[0], self.connecting, options.broker)
+
+    def history_store(self, options: LimitStoreOptions) -> HistoryStore:
+        from greenworker.broker.redis.history import RedisHistory
+
+        return RedisHistory(self.urls, self.connecting, options.broker)
 
     def result_store(self, options: ResultsOptions) -> ResultStore:
         from greenworker.broker.redis.results import RedisResults

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from greenworker.broker.delivery import Delivery, Envelope
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
+    from greenworker.broker.history import HistoryStore
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
     from greenworker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.results.store import ResultsOptions, ResultStore
 
-LIMITS_FILE = "limits.db"  # beside the queue file
+LIMITS_FILE = "limits.db"  # beside the queue file, like the next
+HISTORY_FILE = "history.db"
 
 
 class SqliteDriver(Driver):
@@ -108,6 +110,11 @@ class SqliteDriver(Driver):
         from greenworker.broker.sqlite.limits import SqliteLimits
 
         return SqliteLimits(database_path(self.urls[0]).with_name(LIMITS_FILE), options)
+
+    def history_store(self, options: LimitStoreOptions) -> HistoryStore:
+        from greenworker.broker.sqlite.history import SqliteHistory
+
+        return SqliteHistory(database_path(self.urls[0]).with_name(HISTORY_FILE), options)
 
     def result_store(self, options: ResultsOptions) -> ResultStore:
         from greenworker.broker.sqlite.results import SqliteResults

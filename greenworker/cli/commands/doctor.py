@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import heapq
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
@@ -25,11 +27,13 @@ from greenworker.cli.output import escape_control_chars
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import make_console, make_table
+from greenworker.diagnosis.costs import explain
 from greenworker.diagnosis.errors import check_room
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.diagnosis.rules import check_deployment
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
+from greenworker.protocol.costs import describe_tasks, sum_by_name
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.urls import broker_of
 
@@ -37,6 +41,7 @@ SUMMARY = "Check the broker, the result backend and the workers, and suggest fix
 EXIT_PROBLEM = 1
 PROBE_ID = "greenworker-doctor"  # a task id that has no result
 MAX_TASKS = 30  # rows
+MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
 ALL_CLEAR = {
     "stuck": "No hanging tasks keep others from starting",
@@ -48,7 +53,8 @@ ON_SCHEDULE = {"schedule": "No periodic task is overdue"}
 
 DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
-list which tasks mostly wait and which block, and the isolation that suits each. This changes nothing."""
+list which tasks mostly wait and which block, the isolation that suits each, and where their time goes. This changes
+nothing."""
 
 EPILOG = """\
 exit codes:
@@ -82,11 +88,21 @@ def run(namespace: argparse.Namespace) -> int:
     results += _check_backend(app, namespace.timeout)
     results.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = findings.task_profiles(facts)
+    _add_costs(tasks, facts)
     if namespace.json:
         print_json({"findings": [asdict(finding) for finding in results], "tasks": tasks})
     else:
         _print(results, tasks)
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
+
+
+def _add_costs(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
+    """Give each task its ``costs``, and a sentence on what it is ``limited_by``. Either may be None."""
+    rows = describe_tasks(sum_by_name(node.get("costs", {}) for node in facts.values()))  # 0.6.0 has none
+    by_name = {row["name"]: row for row in rows}
+    for name, task in tasks.items():
+        task["costs"] = by_name.get(name)
+        task["limited_by"] = task["costs"] and explain(task["costs"], rows)
 
 
 def _ask_workers(app: App, found: Survey, timeout: float) -> Facts:
@@ -173,6 +189,15 @@ def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -
             average = "" if task["runtime"] is None else f"{task['runtime']:.3f}s"
             table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], task["suits"])
         console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")
+    explained = [name for name, task in tasks.items() if task["limited_by"]]
+    if explained:
+        console.print("Where the most time goes (see greenworker top):")
+        for name in heapq.nlargest(MAX_EXPLAINED, explained, key=lambda name: tasks[name]["costs"]["seconds"]):
+            line = Text.assemble(
+                (escape_control_chars(name), "bold"), ": ", escape_control_chars(tasks[name]["limited_by"])
+            )
+            console.print(Padding(line, (0, 0, 0, 2), expand=False))
+        console.print()
     grid = Table.grid(padding=(0, 2))
     for no_wrap in (True, True, False):
         grid.add_column(no_wrap=no_wrap, overflow="fold")

@@ -8,17 +8,16 @@ import heapq
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime, timedelta
 
 from greenworker.app.app import App
 from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed
 from greenworker.app.remote.survey import queues_to_search
 from greenworker.app.services import failed_store, revoke_store
-from greenworker.base.units import parse_duration
 from greenworker.cli.commands import dead
 from greenworker.cli.output import confirm, confirm_delete, escape_control_chars, print_stderr
 from greenworker.cli.project import client_app
 from greenworker.cli.replies import make_console
+from greenworker.cli.values import past_time
 from greenworker.errors import EXIT_OK
 from greenworker.execution.revocations import STORE_TIMEOUT, Revocations
 from greenworker.settings.secrets import mask
@@ -61,22 +60,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--since",
         metavar="TIME",
-        type=_since,
+        type=past_time,
         help="select failures of the last 30m, 2h, ..., or since 2031-01-31T14:00",
     )
     parser.add_argument("--match", metavar="TEXT", help="select by part of the arguments")
     dead.add_flags(parser, reason="select by part of the error message", asking="retry, drop")
-
-
-def _since(text: str) -> datetime:
-    try:
-        return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
-    except (ValueError, OverflowError):
-        try:
-            return datetime.fromisoformat(text).astimezone(UTC)
-        except (ValueError, OverflowError):
-            expected = "a duration such as 2h, or a local time such as 2031-01-31T14:00"
-            raise argparse.ArgumentTypeError(f"expected {expected}, got {text!r}") from None
 
 
 def run(namespace: argparse.Namespace) -> int:

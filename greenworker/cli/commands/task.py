@@ -6,28 +6,32 @@ import argparse
 import contextlib
 import itertools
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.remote.dead_letters import find_dead_letters
-from greenworker.app.remote.history import find_tasks
+from greenworker.app.remote.history import find_tasks, merge_entries
+from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.app.remote.survey import Survey, reply_timeout
-from greenworker.app.services import driver_for, publisher_options
+from greenworker.app.services import driver_for, history_store, publisher_options
+from greenworker.app.task_sections import has_history
 from greenworker.broker.drivers import driver_class_for
 from greenworker.cli import deployment
 from greenworker.cli.commands.queues import queue_table
 from greenworker.cli.output import escape_control_chars, warn
 from greenworker.cli.project import chord_progress, client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_elapsed, make_console
+from greenworker.cli.replies import format_elapsed, format_seconds, make_console
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
-from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, ResultsError, UsageError
+from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, GreenworkerError, ResultsError, UsageError
 from greenworker.limits.store import paused_queue
 from greenworker.middleware.history import SCHEDULED, WAITING
+from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
+from greenworker.protocol.history import Query
 from greenworker.protocol.results import (
     IGNORED,
     READY_STATES,
@@ -47,6 +51,8 @@ UNKNOWN = "UNKNOWN"
 MAX_SCANNED = 2_000  # dead letters, and messages that are delayed on the broker
 MAX_SIDE_QUEUES = 100  # each takes a connection
 FOLLOW_INTERVAL = 0.5  # seconds between two looks, which take another second each
+MAX_STORED = 100  # attempts, and runs of its children
+MAX_LISTED = 20  # of each
 BAR_WIDTH = 20  # characters
 FIELDS = (
     "name",
@@ -61,13 +67,19 @@ FIELDS = (
     "error",
     "traceback",
     "waits_for",
+    "keys",
+    "parent",
+    "root",
+    "arguments",
+    "waited",
+    "breakdown",
 )
 
 DESCRIPTION = """\
 Show a task's state, progress, worker, attempts, last error and result. This asks the workers, which remember their
-recent tasks, and the result backend, and looks at the first 2,000 delayed messages and dead letters. It does not search
-the queues, so a task that no worker has received yet is UNKNOWN. For the id of a chain, group or chord, it also draws
-the workflow's tasks as a tree."""
+recent tasks, the history ([task] history) and the result backend, and looks at the first 2,000 delayed messages and
+dead letters. It does not search the queues, so a task that no worker has received yet is UNKNOWN. For the id of a
+chain, group or chord, it also draws the workflow's tasks as a tree."""
 
 EPILOG = """\
 exit codes:
@@ -133,6 +145,9 @@ class TaskSearch:
                 history = find_tasks(control, found.nodes, self._id, exact=True, timeout=reply_timeout(timeout))
         else:
             self._warn(deployment.no_workers(app, found, timeout))
+        family = self._stored_family() if has_history(app.settings) or not history else []
+        history = merge_entries([entry for entry in family if entry["id"] == self._id], history)
+        children = {entry["id"]: entry for entry in reversed(family) if entry["id"] != self._id}
         task: dict[str, Any] = {
             "id": self._id,
             "state": UNKNOWN,
@@ -159,7 +174,18 @@ class TaskSearch:
             task["state"] = overall_state(tree)
         task["ended"] = task["state"] in {*READY_STATES, IGNORED} or task["dead_letter"] is not None
         task["backlog"] = {queue.name: queue.depth for queue in found.queues if queue.depth}
-        return {**task, "history": history}, found
+        return {**task, "history": history, "children": list(children.values())}, found
+
+    def _stored_family(self) -> list[dict[str, Any]]:
+        """Return the latest stored runs of this task, and of its children."""
+        try:
+            with contextlib.closing(history_store(self._app.settings)) as store:
+                own = HistoryReader(store).search(Query(id=self._id), MAX_STORED)
+                family = HistoryReader(store).search(Query(family=self._id), MAX_STORED)
+        except GreenworkerError as exc:
+            self._warn(f"The history cannot be read: {exc}")
+            return []
+        return [*own, *(entry for entry in family if entry["id"] != self._id)]
 
     def _read(self, call: Callable[[], Any]) -> Any:
         try:
@@ -239,7 +265,9 @@ def _from_history(history: list[dict[str, Any]]) -> dict[str, Any]:
     if not history:
         return {}
     failed = next((entry for entry in history if entry["exception"]), history[0])
-    latest = {**history[0], **{key: failed[key] for key in ("exception", "error", "traceback")}}
+    stored = next((entry for entry in history if entry["arguments"] is not None), history[0])
+    latest = {**history[0], "arguments": stored["arguments"], "root": stored["root"]}
+    latest |= {key: failed[key] for key in ("exception", "error", "traceback")}
     return {key: latest[key] for key in ("state", *FIELDS)}
 
 
@@ -286,14 +314,51 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
 def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield from (("Task", task["name"]), ("Id", task["id"]), ("State", _summary(task)), ("Queue", task["queue"]))
     yield "Attempt", None if task["chord"] else task["attempt"]
+    yield "Keys", " ".join(task["keys"] or ()) or None
+    yield "Arguments", task["arguments"] or None
     yield "Progress", _progress_text(task["progress"])
     yield "Result", task["result"]
+    yield "Time", task["breakdown"] and _time_text(task["waited"], task["breakdown"])
+    attempts = [entry for entry in task["history"] if entry["runtime"] is not None]
+    yield "Attempts", _lines(attempts[::-1], _attempt_text) if len(attempts) > 1 else None
+    yield "Parent", task["parent"]
+    yield "Children", _lines(task["children"], _child_text) or None
     yield "Workflow", task["workflow"] and "\n".join(draw(task["workflow"]))
     if death := task["dead_letter"]:
         yield "Dead letter", f"{death['kind']}: {death['reason']}"
         yield "", f"To send it again: greenworker dead retry -Q {death['queue']} {task['id']}"
     yield "Last error", task["exception"] and f"{task['exception']}: {task['error']}"
     yield "", task["traceback"]
+
+
+def _time_text(waited: float, breakdown: Mapping[str, Any]) -> str:
+    """Describe where the time of a run went, leaving out the parts that took none."""
+    labels = {**PARTS, REST: REST}
+    texts = [f"waited {format_seconds(waited)} to start"]
+    for part, seconds in breakdown["parts"].items():
+        if seconds is None:
+            texts.append(f"{labels[part]} unknown")
+        elif part == "calls":
+            texts += (f"{host} {format_seconds(each)}" for host, each in breakdown["hosts"].items())
+        elif seconds >= 0.0001:
+            count = f" (queries: {breakdown['queries']:,})" if part == "database" else ""
+            texts.append(f"{labels[part]} {format_seconds(seconds)}{count}")
+    return ", ".join(texts)
+
+
+def _lines(entries: Sequence[Mapping[str, Any]], describe: Callable[[Mapping[str, Any]], str]) -> str:
+    more = ["... (greenworker history ID lists the earlier ones)"] if len(entries) > MAX_LISTED else []
+    return "\n".join([*more, *map(describe, entries[-MAX_LISTED:])])
+
+
+def _attempt_text(entry: Mapping[str, Any]) -> str:
+    ended = f"{datetime.fromtimestamp(entry['at']):%Y-%m-%d %H:%M:%S}"
+    took = f"{entry['state']} after {format_seconds(entry['runtime'])} on {entry['node']}"
+    return f"{entry['attempt']}  {ended}  {took}  {entry['exception'] or ''}".rstrip()
+
+
+def _child_text(entry: Mapping[str, Any]) -> str:
+    return f"{entry['id']}  {entry['state']}  {entry['name']}"
 
 
 def _progress_text(reported: Progress | None) -> str | None:

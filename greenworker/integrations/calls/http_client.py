@@ -9,6 +9,7 @@ from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OPEN_CALL,
+    CallTiming,
     OpenCall,
     begin_call,
     guarded,
@@ -63,11 +64,20 @@ def _send(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> An
 
 def _connect(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     """urllib3 opens an HTTPS connection before it begins the request."""
+    timing = _time_call(connection)
     try:
         return original(connection, *args, **kwargs)
     except Exception as exc:
         report_end(_take_call(connection) or begin_call(_connection_host, connection), exc)
         raise
+    finally:
+        if timing is not None:
+            timing.end()
+
+
+@guarded
+def _time_call(connection: Any) -> CallTiming:
+    return CallTiming(_connection_host(connection))
 
 
 def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:

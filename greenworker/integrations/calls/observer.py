@@ -25,6 +25,7 @@ from greenworker.base.observations import (
     current_report,
 )
 from greenworker.base.retry_after import parse_retry_after
+from greenworker.base.stopwatch import current_stopwatch
 
 logger = logging.getLogger("greenworker.execution.observer")  # the released name
 
@@ -45,10 +46,25 @@ next_number = itertools.count().__next__
 class OpenCall:
     """A call in progress. ``account`` is set once its headers are known."""
 
-    def __init__(self, report: Report, number: int) -> None:
+    def __init__(self, report: Report, number: int, host: str) -> None:
         self.report = report
         self.number = number
         self.account = 0
+        self.timing = CallTiming(host)
+
+
+class CallTiming:
+    """Counts the time until ``end`` as the current run's call to ``host``."""
+
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self._stopwatch = current_stopwatch()
+        self._since = 0.0 if self._stopwatch is None else self._stopwatch.mark()
+
+    def end(self) -> None:
+        stopwatch, self._stopwatch = self._stopwatch, None
+        if stopwatch is not None:
+            stopwatch.add_call(self._since, self._host)
 
 
 def guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, Returned | None]:
@@ -87,8 +103,9 @@ def begin_call(destination: Callable[..., str], /, *args: Any, **kwargs: Any) ->
     report = current_report()
     if report is None:
         return None
-    call = OpenCall(report, next_number())
-    report(CallStarted(call.number, destination(*args, **kwargs)))
+    host = destination(*args, **kwargs)
+    call = OpenCall(report, next_number(), host)
+    report(CallStarted(call.number, host))
     return call
 
 
@@ -96,6 +113,7 @@ def begin_call(destination: Callable[..., str], /, *args: Any, **kwargs: Any) ->
 def report_answer(call: OpenCall | None, response: Any) -> None:
     if call is None:
         return
+    call.timing.end()
     status = getattr(response, "status_code", None) or response.status
     headers = getattr(response, "headers", None) or {}
     if status in REFUSING_STATUSES or (status == 403 and _shows_rate_limit(headers)):
@@ -120,6 +138,7 @@ def _shows_rate_limit(headers: Any) -> bool:
 def report_end(call: OpenCall | None, error: BaseException | None = None) -> None:
     if call is None:
         return
+    call.timing.end()
     call.report(CallEnded(call.number, refusal_in(error), account=call.account))
     if any(map(_may_be_overload, itertools.islice(_causes(error), MAX_CAUSES))):
         call.report(Swallowed(is_retry=False))

@@ -17,6 +17,7 @@ from greenworker.base.observations import (
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OPEN_CALL,
+    CallTiming,
     guarded,
     host_name,
     next_number,
@@ -55,6 +56,7 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
         _report_mail(report, CallStarted(number, server))
     refusals: list[str] = []  # ``_smtp_getreply`` adds to it
     began = time.monotonic()
+    timing = CallTiming(server)
     try:
         setattr(smtp, OPEN_CALL, refusals)
         return original(smtp, *args, **kwargs)
@@ -62,6 +64,7 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
         refusals.append(refusal_in(exc))
         raise
     finally:
+        timing.end()
         vars(smtp).pop(OPEN_CALL, None)
         _report_mail(report, MailTime(server, time.monotonic() - began))
         refusal = refusals[0] if refusals else ""

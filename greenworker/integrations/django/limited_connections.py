@@ -13,6 +13,7 @@ import time
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any
 
+from greenworker.base.stopwatch import timed_connection_wait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
 from greenworker.integrations.django.database_pool import DatabasePool, Permit, in_logging_handler
 from greenworker.integrations.django.database_servers import Headroom, is_behind_pooler
@@ -48,7 +49,8 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         server = self.vendor, settings["HOST"], str(settings["PORT"])
         deadline = time.monotonic() + pool.timeout
         while True:
-            pool.acquire(self._permit)
+            with timed_connection_wait():
+                pool.acquire(self._permit)
             self._permit.holders[self] = server
             try:
                 self.headroom.on_borrowed()

@@ -16,6 +16,7 @@ Rules:
 from __future__ import annotations
 
 import functools
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
@@ -32,6 +33,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
 from greenworker.limits.store import SideQueue
+from greenworker.protocol.waiting import mark_waiting
 from greenworker.settings.model import Settings
 
 BACKGROUND_BUDGET = 0.05  # seconds per loop iteration for low-priority work
@@ -102,7 +104,8 @@ class SideQueues:
         ``on_put`` is called, in any thread, once it can be fetched.
         """
         queue = self._spec(side)
-        outgoing = Outgoing(request.moved(), queue.name, queue=queue)
+        received_at = time.time() - (self._now() - request.received_at)
+        outgoing = Outgoing(mark_waiting(request.moved(), received_at), queue.name, queue=queue)
         self._settler.move_request(request, outgoing, self.mover, self._on_end(request, side, on_put))
         self._review_soon()
 

@@ -10,7 +10,7 @@ from greenworker.protocol.metrics import MAX_SERIES
 
 SILENT_TIMEOUT = 40.0  # seconds for which a node that no longer replies is still listed: it may only be busy
 MAX_IDS = 10
-MESSAGE_TEXTS = ("result", "error", "traceback")  # may contain anything, so they need the token
+MESSAGE_TEXTS = ("result", "error", "traceback", "keys", "arguments")  # may contain anything, so they need the token
 
 
 class Fleet:

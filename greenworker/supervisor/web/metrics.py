@@ -24,6 +24,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 import greenworker
 from greenworker.base.records import record
 from greenworker.diagnosis.model import UNKNOWN
+from greenworker.protocol.costs import HOST, PARTS
 from greenworker.protocol.metrics import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_SUM, TaskNumbers
 from greenworker.supervisor.child import Child
 from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
@@ -104,6 +105,24 @@ def _outcomes(overview: Overview) -> Values:
         for outcome, count in TaskNumbers(numbers).outcomes.items():
             if count or outcome in {"succeeded", "failed"}:  # other outcomes are rare: avoid many empty series
                 yield (task, outcome), count
+
+
+def _parts(overview: Overview) -> Values:
+    for task, costs in list(overview.totals.costs.items()):
+        for part in PARTS:
+            if part in costs:
+                yield (task, part), costs[part]
+
+
+def _queries(overview: Overview) -> Values:
+    return [((task,), costs["queries"]) for task, costs in list(overview.totals.costs.items()) if "queries" in costs]
+
+
+def _calls(overview: Overview) -> Values:
+    for task, costs in list(overview.totals.costs.items()):
+        for key, seconds in costs.items():
+            if key.startswith(HOST):
+                yield (task, key.removeprefix(HOST)), seconds
 
 
 def _failures(overview: Overview) -> Values:
@@ -208,6 +227,29 @@ METRICS = (
         "Failed runs, by exception class.",
         ("task", "exception"),
         _failures,
+    ),
+    MetricRow(
+        "greenworker_task_part_seconds_total",
+        "counter",
+        "Run time by part: cpu, database, calls, connection (waiting for one) or loop (waiting for the event loop). A "
+        "part that is unknown has no series. What they leave of greenworker_task_run_seconds_sum is not measured.",
+        ("task", "part"),
+        _parts,
+    ),
+    MetricRow("greenworker_task_queries_total", "counter", "Queries of Django and SQLAlchemy.", ("task",), _queries),
+    MetricRow(
+        "greenworker_task_call_seconds_total",
+        "counter",
+        "Run time in HTTP and SMTP calls, for the first 20 hosts of each task name and for all others together.",
+        ("task", "host"),
+        _calls,
+    ),
+    MetricRow(
+        "greenworker_history_dropped_total",
+        "counter",
+        "Runs that are missing from the history, because its store was slow, full or unavailable.",
+        (),
+        _total("history_dropped"),
     ),
     MetricRow("greenworker_tasks_running", "gauge", "Running tasks.", ("task",), _running),
     MetricRow("greenworker_slots_free", "gauge", "Slots without a running task.", (), _free_slots),

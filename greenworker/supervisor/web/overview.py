@@ -10,10 +10,10 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from operator import add, itemgetter, sub
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import greenworker
 from greenworker.base.records import record
@@ -21,7 +21,8 @@ from greenworker.diagnosis.model import Deployment
 from greenworker.diagnosis.queues import age_of
 from greenworker.diagnosis.rules import worst_first
 from greenworker.diagnosis.schedule import timetable
-from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, quantile, quantiles, sum_metrics
+from greenworker.protocol.costs import RUN, WAIT, Costs, CostsByName, costs_since, percentiles, plus, sum_costs
+from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, sum_metrics
 from greenworker.protocol.results import FAILURE
 from greenworker.service.ipc import REPORT_INTERVAL
 from greenworker.supervisor.web.fleet import Fleet, reason_for, visible
@@ -77,22 +78,25 @@ class History:
         self.points: deque[Point] = deque(maxlen=int(span / interval))
         self._due_at = time.monotonic() + interval
         self._at_last_point = sum_metrics(())
+        self._costs_at_last_point: CostsByName = {}
 
-    def record(self, tasks: Iterable[Sequence[float]], running: int, depths: Mapping[str, int] | None) -> None:
-        """Add a point if one is due. ``tasks`` has the totals of each task."""
+    def record(self, totals: Totals, running: int, depths: Mapping[str, int] | None) -> None:
+        """Add a point if one is due."""
         if time.monotonic() < self._due_at:
             return
         self._due_at = time.monotonic() + self.interval
-        now = sum_metrics(tasks)
+        now = sum_metrics(totals.tasks.values())
         new, self._at_last_point = TaskNumbers(list(map(sub, now, self._at_last_point))), now
+        costs = sum_costs(costs_since(totals.costs, self._costs_at_last_point).values())
+        self._costs_at_last_point = dict(totals.costs)
         fullest = heapq.nlargest(MAX_RECORDED_QUEUES, (depths or {}).items(), key=itemgetter(1))
         point = Point(
             time=time.time(),
             ended=int(sum(new.run)),
             failed=new.outcomes["failed"],
             retried=new.outcomes["retried"],
-            run_p95=quantile(new.run, 0.95),
-            wait_p95=quantile(new.wait, 0.95),
+            run_p95=percentiles(costs, RUN, [0.95])[0],
+            wait_p95=percentiles(costs, WAIT, [0.95])[0],
             running=running,
             waiting=sum(depths.values()) if depths else None,
             depths={name: depth for name, depth in fullest if depth},
@@ -100,19 +104,28 @@ class History:
         self.points.append(point)
 
 
+class Snapshot(NamedTuple):
+    """The totals at a monotonic time."""
+
+    time: float
+    tasks: Mapping[str, Sequence[float]]
+    costs: CostsByName
+
+
 class Totals:
     """Metrics summed over all workers since the supervisor started, including workers that have exited.
 
-    ``tasks`` is described in protocol/metrics. ``failures`` is keyed by exception and task. ``counts`` has the workers'
-    counters, such as ``reconnects``.
+    ``tasks`` is described in protocol/metrics, and ``costs`` in protocol/costs. ``failures`` is keyed by exception and
+    task. ``counts`` has the workers' counters, such as ``reconnects``.
     """
 
     def __init__(self) -> None:
         self.tasks: dict[str, tuple[float, ...]] = {}
+        self.costs: dict[str, Costs] = {}
         self.failures: dict[tuple[str, str], Failures] = {}
         self.counts: Counter[str] = Counter()
         self.minutes, self.hours = History(POINT_INTERVAL, HISTORY), History(LONG_POINT_INTERVAL, LONG_HISTORY)
-        self._snapshots: deque[tuple[float, dict[str, tuple[float, ...]]]] = deque([(time.monotonic(), {})])
+        self._snapshots: deque[Snapshot] = deque([Snapshot(time.monotonic(), {}, {})])
 
     def add(self, metrics: Mapping[str, Any]) -> None:
         """Add a worker's metrics (``WorkerInspector.measures``)."""
@@ -121,6 +134,9 @@ class Totals:
                 continue  # after an upgrade and a reload, the worker is newer than this process
             task = self._bounded_key(self.tasks, name, OTHER)
             self.tasks[task] = tuple(map(add, self.tasks.get(task, (0,) * LENGTH), numbers))
+        for name, added in metrics.get("costs", {}).items():  # after a rollback and a reload, the worker has none
+            task = self._bounded_key(self.costs, name, OTHER)
+            self.costs[task] = plus(self.costs.get(task, {}), added)
         for exception, name, count, last_at, text in metrics["failures"]:
             pair = self._bounded_key(self.failures, (exception, name), (OTHER, OTHER))
             before = self.failures.get(pair)
@@ -131,22 +147,26 @@ class Totals:
     def record_point(self, running: int, depths: Mapping[str, int] | None = None) -> None:
         """Add a point to each history for which one is due. Call at least every POINT_INTERVAL."""
         for history in self.minutes, self.hours:
-            history.record(self.tasks.values(), running, depths)
+            history.record(self, running, depths)
 
     def recent(self) -> dict[str, TaskNumbers]:
         """Return the numbers of the tasks that finished in about the last minute."""
-        before = self._snapshots[0][1]
+        before = self._snapshots[0].tasks
         return {
             name: TaskNumbers(tuple(map(sub, numbers, before.get(name, (0,) * LENGTH))))
             for name, numbers in list(self.tasks.items())
             if numbers is not before.get(name)
         }
 
+    def recent_costs(self) -> CostsByName:
+        """Return the costs of the same tasks as ``recent``."""
+        return costs_since(self.costs.copy(), self._snapshots[0].costs)
+
     def _snapshot(self) -> None:
         now = time.monotonic()
-        if now - self._snapshots[-1][0] >= SNAPSHOT_INTERVAL:
-            self._snapshots.append((now, dict(self.tasks)))
-        while len(self._snapshots) > 1 and now - self._snapshots[1][0] > RECENT_WINDOW:
+        if now - self._snapshots[-1].time >= SNAPSHOT_INTERVAL:
+            self._snapshots.append(Snapshot(now, dict(self.tasks), dict(self.costs)))
+        while len(self._snapshots) > 1 and now - self._snapshots[1].time > RECENT_WINDOW:
             self._snapshots.popleft()
 
     @staticmethod
@@ -360,13 +380,14 @@ class Overview:
         """Return the statistics of each task, with the timings of the last minute, and their totals."""
         all_time = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
         last_minute = self.totals.recent()
+        costs = self.totals.recent_costs()
         tasks = [
             _task(name, all_time.get(name, NO_RUNS), last_minute.get(name, NO_RUNS), running.get(name, 0))
+            | _timings(costs.get(name, {}))
             for name in {**all_time, **running}
         ]
-        recent = TaskNumbers(sum_metrics(each.numbers for each in last_minute.values()))
         sums = {key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")}
-        return tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
+        return tasks, {**sums, **_timings(sum_costs(costs.values()))}
 
     def queues(self) -> list[dict[str, Any]]:
         """Return all known queues, starting with those of this supervisor's workers.
@@ -453,8 +474,6 @@ def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -
         "retried": outcomes["retried"],
         "running": running,
         "lately": {"ended": int(sum(recent.run)), **{key: recent.outcomes[key] for key in ("failed", "retried")}},
-        "run": _quantiles(recent.run),
-        "wait": _quantiles(recent.wait),
     }
 
 
@@ -494,8 +513,9 @@ def _readiness_problem(child: Child) -> str:
     return str(child.metrics.get("idle_because", ""))
 
 
-def _quantiles(histogram: Sequence[float]) -> dict[str, float | None]:
-    times = quantiles(histogram, QUANTILES.values())
-    if times is None:
-        return dict.fromkeys(QUANTILES)
-    return {name: round(seconds, 4) for name, seconds in zip(QUANTILES, times, strict=True)}
+def _timings(costs: Costs) -> dict[str, Any]:
+    """Return the QUANTILES of the run times and of the waits."""
+    return {
+        "run": dict(zip(QUANTILES, percentiles(costs, RUN, QUANTILES.values()), strict=True)),
+        "wait": dict(zip(QUANTILES, percentiles(costs, WAIT, QUANTILES.values()), strict=True)),
+    }

@@ -12,12 +12,14 @@ import hashlib
 import json
 import logging
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 from greenworker.errors import SettingsError
+from greenworker.protocol.history import LONG_PERIOD, SHORT_PERIOD
 from greenworker.protocol.results import STARTED
 from greenworker.settings.credentials import resolve_secret
 from greenworker.settings.model import HttpSettings
@@ -40,6 +42,7 @@ MIN_TOKEN_LENGTH = 16
 MAX_RUNNING = 1_000
 MAX_DEAD_LETTERS = 500
 MAX_TASKS = 100  # from the nodes' history
+MAX_SEARCH_SECONDS = 365 * 24 * 3600
 SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -96,6 +99,8 @@ class HttpRoutes:
             "/history": self._history,
             "/fleet": self._fleet,
             "/tasks": self._tasks,
+            "/search": self._search,
+            "/performance": self._performance,
             "/delayed": self._delayed,
             "/keys": self._keys,
             "/traceback": self._traceback,
@@ -170,6 +175,25 @@ class HttpRoutes:
     async def _tasks(self, request: HttpRequest, trusted: bool) -> Any:
         search, state = request.query.get("search", ""), request.query.get("state")
         return await self._list_tasks(trusted, "tasks", search=search, state=state)
+
+    async def _search(self, request: HttpRequest, trusted: bool) -> Any:
+        self._require_token(trusted)
+        given = request.query
+        where: dict[str, Any] = {name: given.get(name, "") for name in ("id", "family", "task", "state", "search")}
+        if given.get("key"):
+            where["keys"] = [given["key"]]
+        if given.get("seconds"):
+            where["since"] = time.time() - _number(given["seconds"], MAX_SEARCH_SECONDS, "seconds")
+        answer = await self._ask_one("search", where=where, limit=MAX_TASKS)
+        await self._add_progress([task for task in answer["tasks"] if task["state"] == STARTED])
+        return answer
+
+    async def _performance(self, request: HttpRequest, trusted: bool) -> Any:
+        interval = LONG_PERIOD if request.query.get("span") == "day" else SHORT_PERIOD
+        try:
+            return await self._ask_one("performance", interval=interval, task=request.query.get("task", ""))
+        except BadRequestError as exc:
+            raise BadRequestError(exc.status, f"it cannot be read: {reason_for(trusted, str(exc))}") from None
 
     async def _delayed(self, request: HttpRequest, trusted: bool) -> Any:
         return await self._list_tasks(trusted, "delayed")
@@ -426,9 +450,9 @@ def _counted(count: int, what: str) -> Any:
     return {"ok": f"{count} {'message' if count == 1 else 'messages'} {what}"}
 
 
-def _number(text: str, maximum: int) -> int:
+def _number(text: str, maximum: int, name: str = "limit") -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text):
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"limit: expected an integer up to {maximum}, got {text:.50}")
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"{name}: expected an integer up to {maximum}, got {text:.50}")
     return min(int(text), maximum)
 
 

@@ -27,6 +27,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import format_stack, thread_stack
+from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
@@ -34,6 +35,7 @@ from greenworker.results.progress import progress_of
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 from greenworker.watchdog.preemption import find_request
 from greenworker.worker.process.failed_tasks import FailedQueries
+from greenworker.worker.process.history import HistoryQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
 
 if TYPE_CHECKING:
@@ -57,6 +59,8 @@ class WorkerInspector:
         self._counted: Counter[str] = Counter({"cpu_seconds": time.process_time()})
         self._progress_lock = threading.Lock()  # so that a backend that hangs holds up only one query
         self._surveyor = Surveyor(worker.consumer)
+        self._new_costs = NewCosts(worker.consumer.parts.costs)
+        self._history = HistoryQueries(worker.app, self._surveyor.nodes)
         self._failed = FailedQueries(worker.app, self._surveyor.all_queues, worker.consumer.parts.revocations)
 
     # --- metrics ----------------------------------------------------------------------------------------------------
@@ -84,6 +88,7 @@ class WorkerInspector:
             "concurrency": dict(limits),
             "services": statistics.services(),
             "added": self._added(),
+            "costs": self._new_costs.take(),
             **self._measures.take(),
         }
 
@@ -91,6 +96,7 @@ class WorkerInspector:
         blocks = self._worker.loop_watch.blocks
         now: Counter[str] = Counter(reconnects=self._worker.consumer.reconnects, blocks=blocks.count)
         now.update({"blocked_seconds": blocks.seconds, "cpu_seconds": time.process_time()})
+        now["history_dropped"] = self._worker.consumer.parts.dropped_from_history()
         added, self._counted = now - self._counted, now
         return dict(added)
 
@@ -131,6 +137,8 @@ class WorkerInspector:
             "backlog": self._surveyor.backlog,
             "fleet": self._surveyor.fleet,
             "tasks": self._surveyor.tasks,
+            "search": self._history.search,
+            "performance": self._history.performance,
             "delayed": self._surveyor.delayed,
             "keys": self._surveyor.keys,
             "purge_key": self._surveyor.purge_key,

@@ -12,6 +12,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.remote.backlog_by_key import ParkingKeys, backlog_by_key
+from greenworker.app.remote.control import Control
 from greenworker.app.remote.history import find_tasks
 from greenworker.app.remote.purge import Purge
 from greenworker.app.remote.survey import GREENWORKER, NodeReport, Survey, ask_nodes, ask_some, survey
@@ -77,12 +78,17 @@ class Surveyor(Backlog):
     def tasks(self, search: str, state: str | None, limit: int) -> dict[str, Any]:
         """Return the latest tasks of all nodes that have this id, or this text in their name."""
         with self._app.control.connected() as control:
-            asked_at, nodes = self._last_nodes
-            if not nodes or time.monotonic() - asked_at > NODES_MAX_AGE:
-                nodes = ask_nodes(control, REPLY_TIMEOUT)
-            if not nodes:
-                raise GreenworkerError("none has replied, not even this one: is [cluster] control off?")
+            nodes = self.nodes(control)
             return {"tasks": find_tasks(control, nodes, search, n=limit, state=state, timeout=KNOWN_NODE_TIMEOUT)}
+
+    def nodes(self, control: Control) -> Mapping[str, NodeReport]:
+        """Return the nodes, from the last poll if that is recent. Raise GreenworkerError if there are none."""
+        asked_at, nodes = self._last_nodes
+        if not nodes or time.monotonic() - asked_at > NODES_MAX_AGE:
+            nodes = ask_nodes(control, REPLY_TIMEOUT)
+        if not nodes:
+            raise GreenworkerError("none has replied, not even this one: is [cluster] control off?")
+        return nodes
 
     def delayed(self, limit: int) -> dict[str, Any]:
         """Return tasks that wait for their ETA, in nodes or on the broker, soonest first."""

@@ -14,7 +14,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.failed_tasks import MAX_BYTES, MAX_TASKS, FailedStore, StoredFailure
 from greenworker.broker.publisher import PublisherOptions
-from greenworker.broker.redis.failed_tasks import BLIND_BYTES
+from greenworker.broker.redis.expiring import BLIND_BYTES
 from greenworker.broker.sqlite.store import QueueStore
 from greenworker.errors import RefusedError
 from greenworker.settings.urls import database_path

@@ -1,0 +1,120 @@
+"""Reads the history that workers have stored: it searches the runs, and adds up the costs over time.
+
+A worker does this for the dashboard, so it yields to the tasks regularly, and gives up at a deadline.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from greenworker.base.threads import Pacer
+from greenworker.broker.history import HistoryStore
+from greenworker.protocol.costs import add_costs, breakdown_of, describe_tasks, summary_of
+from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, Query, term, unpack
+
+logger = logging.getLogger(__name__)
+
+CLOCK_SLACK = 10.0  # seconds by which a worker's clock may be ahead of the store's
+MAX_STARTS = 500
+
+
+class HistoryReader:
+    """One request to the store. ``cut_at`` is the Unix time that it had come back to, if it ran out of time."""
+
+    def __init__(self, store: HistoryStore, timeout: float = math.inf) -> None:
+        self.cut_at: float | None = None
+        self.unreadable = 0  # chunks
+        self._store = store
+        self._deadline = time.monotonic() + timeout
+
+    def search(self, query: Query, limit: int) -> list[dict[str, Any]]:
+        """Return the latest ``limit`` entries that match, latest first."""
+        found: list[dict[str, Any]] = []
+        for stored_at, rows in self._read(RUNS, query.terms(), query.since or 0.0, query.may_match):
+            if len(found) == limit and stored_at < found[-1]["at"]:
+                break
+            entries = (dict(zip(FIELDS, row, strict=False)) for row in rows or ())
+            if matching := list(filter(query.matches, entries)):
+                found = sorted([*found, *matching], key=lambda entry: -entry["at"])[:limit]
+        return list(map(_with_breakdown, found))
+
+    def trends(self, interval: int, task: str) -> dict[str, Any]:
+        """Return each task name's costs over a span, the workers' starts, and a point for each ``interval``.
+
+        The points are of ``task``, or of all task names. The last one ends with the last full minute.
+        """
+        end = time.time() // SHORT_PERIOD * SHORT_PERIOD
+        since = (end - SPANS[interval]) // interval * interval + interval
+        by_name: defaultdict[str, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
+        by_time: defaultdict[int, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
+        starts = set()
+        for start, period in self._periods(interval, since):
+            starts.add((period["started_at"], period["node"]))
+            point = by_time[start]
+            for name, costs in period["tasks"].items():
+                add_costs(by_name[name], costs)
+                if task in ("", name):
+                    add_costs(point, costs)
+        times = range(min(by_time, default=int(end)), int(end), interval)
+        return {
+            "interval": interval,
+            "tasks": describe_tasks(by_name),
+            "points": [{"time": at, "seconds": min(interval, end - at), **summary_of(by_time[at])} for at in times],
+            "starts": [{"time": at, "node": node} for at, node in sorted(starts)[-MAX_STARTS:] if at >= since],
+        }
+
+    def notes(self) -> list[str]:
+        """Return what the reader should know about the answer."""
+        notes = []
+        if self.cut_at is not None:
+            minutes = (time.time() - self.cut_at) / 60
+            notes.append(f"There was only time to read the last {minutes:,.0f} minutes of the history")
+        if self.unreadable:
+            notes.append(f"{self.unreadable:,} part(s) of the history are damaged, or from a newer greenworker")
+        return notes
+
+    def _periods(self, interval: int, since: float) -> Iterator[tuple[int, Any]]:
+        """Yield the periods and their starts. Minutes stand in for a long period that a process has not stored."""
+        stored = set()
+        for length in sorted({interval, SHORT_PERIOD}, reverse=True):
+            for _, period in self._read(PERIODS, [term(str(length))], since):
+                if period is None:
+                    continue
+                start = period["start"] // interval * interval
+                if length == interval:
+                    stored.add((period["process"], start))
+                elif (period["process"], start) in stored:
+                    continue
+                if start >= since:
+                    yield start, period
+
+    def _read(
+        self, series: str, terms: Sequence[bytes], since: float, is_wanted: Callable[[bytes], bool] = bool
+    ) -> Iterator[tuple[float, Any]]:
+        """Like ``HistoryStore.read``, but decode the chunks."""
+        pacer = Pacer()
+        for stored_at, data in self._store.read(series, terms, since - CLOCK_SLACK):
+            pacer.step()
+            if time.monotonic() > self._deadline:
+                self.cut_at = self.cut_at or stored_at
+                return
+            value = None
+            try:
+                if data is not None and is_wanted(text := unpack(data)):
+                    value = json.loads(text)
+            except (ValueError, RecursionError) as exc:  # ``notes`` reports it
+                logger.debug("Cannot read a chunk of the history: %s", exc)
+                self.unreadable += 1
+            yield stored_at, value
+
+
+def _with_breakdown(entry: dict[str, Any]) -> dict[str, Any]:
+    costs = entry.pop("costs")
+    breakdown = breakdown_of({**costs, "seconds": entry["runtime"]}) if costs else None
+    return {**entry, "breakdown": breakdown}

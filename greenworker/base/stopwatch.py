@@ -1,0 +1,112 @@
+"""Splits the time of one run into computing, queries, calls and waits. ``green/switch_timer`` reports its switches.
+
+Rules:
+
+* It only observes. Nothing that decides when or where a task runs may read it.
+* No second counts twice. A query's time leaves out what the run computes, or waits for the event loop, meanwhile. Of
+  calls that overlap, the first to end gets the time that they share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from time import monotonic
+from typing import NamedTuple
+
+from greenworker.base.current import CURRENT
+
+MAX_HOSTS = 10  # for one run
+OTHER_HOSTS = "other hosts"
+
+
+class Breakdown(NamedTuple):
+    """The seconds that a run has spent on each part. The rest of its time is not measured."""
+
+    cpu: float
+    loop: float  # ready to go on, while other tasks had the event loop
+    connection: float  # waiting for a connection pool, or connecting to a database
+    database: float
+    queries: int
+    hosts: Mapping[str, float] | None  # in HTTP and SMTP calls; None if it made none
+
+
+class Stopwatch:
+    """The running totals of one run, which its threads share. It starts in the thread that runs the task."""
+
+    __slots__ = (
+        "_blocked",
+        "_connection",
+        "_cpu_clock",
+        "_database",
+        "_hosts",
+        "_queries",
+        "cpu",
+        "is_computing",
+        "loop",
+        "suspended_at",
+    )
+
+    def __init__(self, cpu_clock: Callable[[], float]) -> None:
+        self._cpu_clock = cpu_clock
+        # The switch timer writes the next four. While the run computes, ``cpu`` is its CPU time less the clock's value.
+        self.is_computing = True
+        self.cpu = -cpu_clock()
+        self.loop = 0.0
+        self.suspended_at = 0.0
+        self._connection = 0.0
+        self._database = 0.0
+        self._queries = 0
+        self._hosts: dict[str, float] | None = None
+        self._blocked = 0.0  # the sum of the three kinds of wait
+
+    def mark(self) -> float:
+        """Return the time on a clock that only runs while no part is counting, as ``since`` for the next methods."""
+        cpu = self.cpu + self._cpu_clock() if self.is_computing else self.cpu
+        return monotonic() - cpu - self.loop - self._blocked
+
+    def add_query(self, since: float, count: int) -> None:
+        self._database += self._take(since)
+        self._queries += count
+
+    def add_connection_wait(self, since: float) -> None:
+        self._connection += self._take(since)
+
+    def add_call(self, since: float, host: str) -> None:
+        if self._hosts is None:
+            self._hosts = {}
+        if host not in self._hosts and len(self._hosts) >= MAX_HOSTS:
+            host = OTHER_HOSTS
+        self._hosts[host] = self._hosts.get(host, 0.0) + self._take(since)
+
+    def _take(self, since: float) -> float:
+        seconds = max(0.0, self.mark() - since)
+        self._blocked += seconds
+        return seconds
+
+    def stop(self) -> Breakdown:
+        """Return the totals. Threads that outlive the run do not change them."""
+        if self.is_computing:
+            self.is_computing = False
+            self.cpu += self._cpu_clock()
+        hosts = self._hosts and self._hosts.copy()
+        return Breakdown(self.cpu, self.loop, self._connection, self._database, self._queries, hosts)
+
+
+def current_stopwatch() -> Stopwatch | None:
+    """Return the stopwatch of the run that the caller works for, if one is being timed."""
+    return getattr(CURRENT.get(), "stopwatch", None)
+
+
+@contextmanager
+def timed_connection_wait() -> Iterator[None]:
+    """Count the block as the current run's wait for a connection."""
+    stopwatch = current_stopwatch()
+    if stopwatch is None:
+        yield
+        return
+    since = stopwatch.mark()
+    try:
+        yield
+    finally:
+        stopwatch.add_connection_wait(since)

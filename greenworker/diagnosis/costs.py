@@ -1,0 +1,55 @@
+"""Says what limits a task name, and what would help, from the parts of its run time (``protocol/costs``)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from greenworker.diagnosis.model import Row
+from greenworker.protocol.costs import PARTS, REST
+
+MIN_RUNS = 5  # a first run also imports and connects
+MIN_RUN_TIME = 0.005  # seconds; in a shorter run, the worker's own overhead matters more than any part
+MIN_SHARE = 0.4  # of the run time; no smaller part is called the limit
+MANY_QUERIES = 20  # in one run
+SLOW_QUERY = 0.01  # seconds
+ADVICE = {
+    "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
+    "database": "It spends {share} in the database: {queries}",
+    "calls": "It spends {share} in calls{whom}. If it has a backlog and the service has room, run more at once.",
+    "connection": (
+        "It spends {share} getting a connection. If it waits for a pool and the server has room, enlarge the pool; if "
+        "it connects for each run, reuse the connection."
+    ),
+    "loop": (
+        "It waits for the event loop for {share}, and {heaviest} uses the most CPU time. If there are idle cores, "
+        "raise --processes."
+    ),
+    REST: "It spends {share} on what is not measured, such as sleeping, locks, Redis, subprocesses or downloads.",
+}
+
+
+def explain(task: Row, tasks: Sequence[Row]) -> str | None:
+    """Return a sentence or two about one of the rows of ``describe_tasks``, or None if no part stands out."""
+    is_measured = any(task["parts"][part] is not None for part in PARTS)
+    if not is_measured or task["runs"] < MIN_RUNS or task["seconds"] < task["runs"] * MIN_RUN_TIME:
+        return None
+    part, seconds = max(task["parts"].items(), key=lambda item: item[1] or 0.0)
+    if seconds < task["seconds"] * MIN_SHARE:
+        return None
+    heaviest = max(tasks, key=lambda each: each["parts"]["cpu"] or 0.0)
+    host, host_seconds = next(iter(task["hosts"].items()), ("", 0.0))
+    return ADVICE[part].format(
+        share=f"{100 * min(1.0, seconds / task['seconds']):.0f} % of its time",
+        heaviest=heaviest["name"],
+        whom=f", mostly to {host}" if host_seconds > seconds / 2 else "",
+        queries=_describe_queries(task) if part == "database" else "",
+    )
+
+
+def _describe_queries(task: Row) -> str:
+    count = task["queries"] / task["runs"]
+    each = task["parts"]["database"] / max(1, task["queries"])
+    text = f"{count:,.1f} queries a run, of {each * 1000:,.1f} ms each."
+    if each >= SLOW_QUERY:
+        return f"{text} Look for missing indexes, locks and a busy server."
+    return f"{text} Fewer, larger queries would help." if count >= MANY_QUERIES else text

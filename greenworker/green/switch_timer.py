@@ -1,0 +1,88 @@
+"""Tells each run's stopwatch when the run has the event loop's thread, and how long it was ready before it got that.
+
+The CPU time is exact. The wait for the loop is an estimate, because the kernel does not say when a socket became ready.
+If the last poll had to wait, that is when it returned. Otherwise it was since the poll before, which is taken to be:
+
+* at once, for a wait that began since then, such as a quick query's;
+* halfway between the two polls, for an older wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from time import monotonic, thread_time
+from typing import Any
+
+from greenlet import gettrace, settrace
+
+from greenworker.base.current import CURRENT
+from greenworker.base.stopwatch import Stopwatch
+from greenworker.green.base import Backend
+
+MIN_POLL_WAIT = 0.0005  # seconds; a poll that returns sooner after the last switch counts as not having waited
+
+
+class SwitchTimer:
+    """Times the greenlets of the thread that starts it. With native threads, it only makes the stopwatches."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._is_started = False
+        self._other: Callable[[str, Any], object] | None = None  # the trace function that was there before
+        self._stop_polls: Callable[[], None] | None = None
+        self._computing: Stopwatch | None = None
+        # All monotonic
+        self._switched_at = 0.0
+        self._polled_at = 0.0
+        self._unseen_since = math.inf  # no poll has found a wait that began after this still waiting
+        self._ready_at = math.inf  # for all earlier waits
+
+    def start(self) -> None:
+        """Start timing. Call this before the block timer starts, which has to be the thread's last trace function."""
+        if self._backend.green and not self._is_started:
+            self._is_started = True
+            self._switched_at = self._polled_at = monotonic()
+            self._other = settrace(self._on_switch)
+            self._stop_polls = self._backend.after_each_poll(self._on_poll)
+
+    def stop(self) -> None:
+        """Stop timing. Idempotent."""
+        self._is_started = False
+        if gettrace() == self._on_switch:  # otherwise a later trace function goes on calling it, which does no harm
+            settrace(self._other)
+        if self._stop_polls is not None:
+            self._stop_polls()
+            self._stop_polls = None
+
+    def start_stopwatch(self) -> Stopwatch:
+        """Return a stopwatch for the run that the caller is about to begin."""
+        stopwatch = Stopwatch(thread_time)
+        if self._is_started:
+            self._computing = stopwatch
+        return stopwatch
+
+    def _on_poll(self) -> None:
+        now = monotonic()
+        has_waited = now - self._switched_at > MIN_POLL_WAIT
+        self._unseen_since = now if has_waited else self._polled_at
+        self._ready_at = (self._unseen_since + now) / 2
+        self._polled_at = now
+
+    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
+        """Runs in the greenlet that was switched to, and so in its context."""
+        now = self._switched_at = monotonic()
+        left = self._computing
+        if left is not None and left.is_computing:
+            left.is_computing = False
+            left.cpu += thread_time()
+            left.suspended_at = now
+        entered = self._computing = getattr(CURRENT.get(), "stopwatch", None)
+        if entered is not None and not entered.is_computing:
+            entered.is_computing = True
+            entered.cpu -= thread_time()
+            ready_at = entered.suspended_at if entered.suspended_at >= self._unseen_since else self._ready_at
+            if now > ready_at:
+                entered.loop += now - ready_at
+        if self._other is not None:
+            self._other(event, greenlets)

@@ -1,0 +1,51 @@
+"""Times the queries and the connections of Django and SQLAlchemy, for the run's stopwatch. It changes none of them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from greenworker.base.stopwatch import current_stopwatch, timed_connection_wait
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
+
+
+def _timed(count: int, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    stopwatch = current_stopwatch()
+    if stopwatch is None:
+        return original(*args, **kwargs)
+    since = stopwatch.mark()
+    try:
+        return original(*args, **kwargs)
+    finally:
+        stopwatch.add_query(since, count)
+
+
+def _connect(original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    with timed_connection_wait():
+        return original(*args, **kwargs)
+
+
+_query = partial(_timed, 1)
+_commit = partial(_timed, 0)
+
+
+def install_django() -> None:
+    """The wait for the worker's own pool is timed in ``django/limited_connections``."""
+    install_hooks(
+        "django.db.backends.utils",
+        *(MethodHook("CursorWrapper", method, _query) for method in ("execute", "executemany", "callproc")),
+    )
+    install_hooks(
+        "django.db.backends.base.base",
+        MethodHook("BaseDatabaseWrapper", "commit", _commit),
+        MethodHook("BaseDatabaseWrapper", "connect", _connect),
+    )
+
+
+def install_sqlalchemy() -> None:
+    install_hooks(
+        "sqlalchemy.engine",
+        *(MethodHook("Connection", method, _query) for method in ("execute", "exec_driver_sql", "scalar")),
+        MethodHook("Transaction", "commit", _commit),
+        MethodHook("Engine", "raw_connection", _connect),
+    )

@@ -1,0 +1,186 @@
+"""Writes the history of finished runs, and each minute's costs, for ``greenworker history`` and the dashboard.
+
+Rules:
+
+* Nothing waits for it. The slot only makes a row of short strings, and a thread stores the rows every few seconds.
+* Rows that the store does not take are dropped and counted, never retried: they must not pile up in a worker.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.app.services import history_store
+from greenworker.app.task_sections import history_for
+from greenworker.base.threads import LoopThread, yield_to_hub
+from greenworker.broker.history import Chunk
+from greenworker.errors import GreenworkerError
+from greenworker.execution.middleware import Middleware
+from greenworker.execution.outcome import Outcome, Succeeded
+from greenworker.execution.request import Request
+from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_of
+from greenworker.middleware.history import TaskHistory, unsuccessful
+from greenworker.protocol.display import bounded_repr, bounded_text
+from greenworker.protocol.history import PERIODS, RUNS, SHORT_PERIOD, SPANS, pack, term, terms_of
+
+logger = logging.getLogger(__name__)
+
+FLUSH_INTERVAL = 5.0  # seconds; each chunk has an overhead of about five entries
+CHUNK_ROWS = 250  # encoding them keeps other tasks waiting for a few milliseconds
+MAX_PENDING = 5_000  # rows; about 4 MB, or 20 MB if all have a traceback
+SHARES = {RUNS: 0.85, PERIODS: 0.15}  # of [task] history_size
+MAX_ARGUMENT_CHARS = 300  # for the positional arguments, and again for the others
+MAX_RESULT_CHARS = 200
+MAX_TRACEBACK_CHARS = 2_000
+WARNING_INTERVAL = 3_600.0
+STOP_TIMEOUT = 2.0
+
+
+class Period:
+    """The period of one length whose costs are being added up. ``start`` is a Unix time."""
+
+    def __init__(self, length: int, costs: TaskCosts) -> None:
+        self.length = length
+        self.costs = NewCosts(costs)
+        self.start = self.start_of(time.time())
+        self.is_first = True  # it is stored even without runs, to mark the worker's start
+
+    def start_of(self, moment: float) -> int:
+        return int(moment // self.length * self.length)
+
+
+class HistoryWriter(Middleware):
+    """``dropped`` counts the runs that could not be stored."""
+
+    def __init__(self, app: App, memory: TaskHistory, costs: TaskCosts, hostname: str) -> None:
+        self.dropped = 0
+        self._lifetimes = {task.name: seconds for task in app.tasks.values() if (seconds := history_for(app, task))}
+        self._max_bytes = app.settings.task.history_size
+        self._store = history_store(app.settings, create=True)
+        self._memory = memory
+        self._hostname = hostname
+        self._process = {"process": os.urandom(4).hex(), "node": hostname, "started_at": time.time()}
+        self._periods = [Period(length, costs) for length in SPANS]
+        self._pending: deque[tuple[float, Sequence[Any]]] = deque()  # with each row's lifetime
+        self._thread = LoopThread("history", self._serve)
+        self._next_warning = 0.0  # monotonic
+
+    @property
+    def enabled(self) -> bool:
+        return bool(self._lifetimes)
+
+    def start(self) -> None:
+        if self.enabled:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Store what is pending, for up to STOP_TIMEOUT."""
+        if self._thread.stop(STOP_TIMEOUT):
+            self._store.close()
+        else:
+            self._drop(len(self._pending), "its store did not answer before the worker stopped")
+
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
+        lifetime = self._lifetimes.get(request.message.task)
+        if lifetime is None:
+            return
+        if len(self._pending) >= MAX_PENDING:
+            self._drop(1, "its store is slower than the tasks")
+            return
+        try:
+            self._pending.append((lifetime, self._row(request, outcome)))
+        except Exception as exc:  # its arguments may be anything, and the message must still be settled
+            self._drop(1, exc)
+        if len(self._pending) == CHUNK_ROWS:
+            self._thread.notify()
+
+    def _row(self, request: Request, outcome: Outcome) -> Sequence[Any]:
+        """Return the values of protocol/history.FIELDS."""
+        message = request.message
+        waited = runtime = costs = None
+        if request.started_at:
+            waited = round(wait_of(request), 4)
+            runtime = round(request.runtime, 6)
+            parts: defaultdict[str, float] = defaultdict(float)
+            add_run_time(parts, request)
+            costs = {key: round(value, 5) for key, value in parts.items() if key != "seconds"}
+        if type(outcome) is Succeeded:
+            ending = bounded_text(request.result_repr(outcome.value), MAX_RESULT_CHARS), None, None, None, None
+        else:
+            past = unsuccessful(request, outcome, MAX_TRACEBACK_CHARS)
+            ending = None, past.exception, past.error, past.traceback, past.due  # type: ignore[assignment]
+        keys = self._memory.keys_of(request)
+        return (
+            *(message.id, message.task, outcome.state, message.parent_id, keys, message.root_id),
+            *(request.delivery.queue, self._hostname, message.retries + 1, round(time.time(), 3), waited, runtime),
+            *(_arguments(request), *ending, costs),
+        )
+
+    # --- in its thread ----------------------------------------------------------------------------------------------
+
+    def _serve(self) -> None:
+        while True:
+            is_last = self._thread.stopping
+            self._write_runs()
+            for period in self._periods:
+                self._write_period(period, is_last=is_last)
+            if is_last:
+                return
+            self._thread.wait(min(FLUSH_INTERVAL, SHORT_PERIOD - time.time() % SHORT_PERIOD))
+
+    def _write_runs(self) -> None:
+        """Store the pending rows. Those that arrive meanwhile wait, unless they fill a chunk."""
+        while self._pending:
+            by_lifetime = defaultdict(list)
+            for _ in range(min(CHUNK_ROWS, len(self._pending))):
+                lifetime, row = self._pending.popleft()
+                by_lifetime[lifetime].append(row)
+            for lifetime, rows in by_lifetime.items():
+                self._add(RUNS, Chunk(terms_of(rows), pack(rows), lifetime), len(rows))
+            is_more_due = len(self._pending) >= CHUNK_ROWS or self._thread.stopping
+            if not is_more_due:
+                return
+            yield_to_hub()
+
+    def _write_period(self, period: Period, *, is_last: bool) -> None:
+        start = period.start_of(time.time())
+        if start == period.start and not is_last:
+            return
+        tasks = period.costs.take()
+        value = {**self._process, "start": period.start, "tasks": tasks}
+        if tasks or period.is_first:
+            lifetime = SPANS[period.length] + period.length
+            self._add(PERIODS, Chunk(term(str(period.length)), pack(value), lifetime), 0)
+        period.start = start
+        period.is_first = False
+
+    def _add(self, series: str, chunk: Chunk, runs: int) -> None:
+        try:
+            self._store.add(series, chunk, self._max_bytes, SHARES[series])
+        except Exception as exc:  # whatever it is, the next chunk may be stored
+            self._drop(runs, exc)
+
+    def _drop(self, runs: int, reason: Exception | str) -> None:
+        self.dropped += runs
+        if time.monotonic() >= self._next_warning:
+            self._next_warning = time.monotonic() + WARNING_INTERVAL
+            logger.warning(
+                "Some runs are missing from the history, but are otherwise handled as usual: %s. To record fewer, set "
+                "[task] history = no for the busiest task names",
+                reason if isinstance(reason, GreenworkerError | str) else repr(reason),
+            )
+
+
+def _arguments(request: Request) -> str:
+    """Return a short form of the arguments. A sender may have given its own, to hide secrets."""
+    message = request.message
+    args = bounded_repr(message.args, MAX_ARGUMENT_CHARS) if message.argsrepr is None else message.argsrepr
+    kwargs = bounded_repr(message.kwargs, MAX_ARGUMENT_CHARS) if message.kwargsrepr is None else message.kwargsrepr
+    texts = (bounded_text(text, MAX_ARGUMENT_CHARS) for text in (args, kwargs) if text not in ("()", "[]", "{}"))
+    return " ".join(texts)
