@@ -11,10 +11,11 @@ import fnmatch
 import json
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from greenworker.base.records import record
 from greenworker.base.units import DAY, HOUR, MINUTE
+from greenworker.protocol.costs import CostsByName
 
 VERSION = b"\x01"
 MAX_CHUNK_BYTES = 16 * 1024 * 1024  # uncompressed
@@ -33,6 +34,16 @@ LONG_PERIOD = int(15 * MINUTE)
 SPANS = {SHORT_PERIOD: 2 * HOUR, LONG_PERIOD: DAY}
 
 Entry = Mapping[str, Any]
+
+
+class PeriodCosts(NamedTuple):
+    """A chunk of PERIODS, which is stored as an object. Its term is the period's length. Times are Unix times."""
+
+    process: str  # a random id
+    node: str
+    started_at: float  # the process
+    start: int  # of the period
+    tasks: CostsByName
 
 
 def term(text: str) -> bytes:

@@ -27,7 +27,7 @@ from greenworker.execution.request import Request
 from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_of
 from greenworker.middleware.history import TaskHistory, unsuccessful
 from greenworker.protocol.display import bounded_repr, bounded_text
-from greenworker.protocol.history import PERIODS, RUNS, SHORT_PERIOD, SPANS, pack, term, terms_of
+from greenworker.protocol.history import PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,8 @@ class HistoryWriter(Middleware):
         self._store = history_store(app.settings, create=True)
         self._memory = memory
         self._hostname = hostname
-        self._process = {"process": os.urandom(4).hex(), "node": hostname, "started_at": time.time()}
+        self._process = os.urandom(4).hex()
+        self._started_at = time.time()
         self._periods = [Period(length, costs) for length in SPANS]
         self._pending: deque[tuple[float, Sequence[Any]]] = deque()  # with each row's lifetime
         self._thread = LoopThread("history", self._serve)
@@ -153,7 +154,7 @@ class HistoryWriter(Middleware):
         if start == period.start and not is_last:
             return
         tasks = period.costs.take()
-        value = {**self._process, "start": period.start, "tasks": tasks}
+        value = PeriodCosts(self._process, self._hostname, self._started_at, period.start, tasks)._asdict()
         if tasks or period.is_first:
             lifetime = SPANS[period.length] + period.length
             self._add(PERIODS, Chunk(term(str(period.length)), pack(value), lifetime), 0)

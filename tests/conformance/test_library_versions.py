@@ -16,10 +16,12 @@ POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_i
 HABITS = "integration/celery_compat/test_prefork_habits.py"
 LOOPS = "unit/green/aio/test_event_loops.py"
 SESSIONS = "integration/integrations/test_database_sessions.py"
+PARTS = "integration/diagnosis/test_time_breakdown.py::test_parts_of_100_tasks_at_once[gevent]"
 TESTS = {
     "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
     "django": [
+        PARTS,
         f"{SESSIONS}::test_threads_do_not_deadlock_with_their_task[psycopg]",
         f"{SESSIONS}::test_a_soft_limit_commits_the_transaction_or_raises[psycopg]",
         f"{SESSIONS}::test_tasks_wait_when_the_server_refuses_connections",
@@ -33,6 +35,7 @@ TESTS = {
     "pycurl": ["integration/integrations/test_pycurl.py"],
     "redis": [POOLS],
     "sqlalchemy": [
+        PARTS,
         POOLS,
         f"{HABITS}::test_no_green_task_fails",
         "unit/green/test_process_globals.py::test_extra_connections_for_nested_sessions_are_bounded[gevent]",

@@ -5,23 +5,28 @@ A worker does this for the dashboard, so it yields to the tasks regularly, and g
 
 from __future__ import annotations
 
+import heapq
 import json
 import logging
 import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from functools import partial
+from operator import itemgetter
+from typing import Any, TypeVar
 
 from greenworker.base.threads import Pacer
 from greenworker.broker.history import HistoryStore
 from greenworker.protocol.costs import add_costs, breakdown_of, describe_tasks, summary_of
-from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, Query, term, unpack
+from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, Query, term, unpack
 
 logger = logging.getLogger(__name__)
 
 CLOCK_SLACK = 10.0  # seconds by which a worker's clock may be ahead of the store's
 MAX_STARTS = 500
+
+Decoded = TypeVar("Decoded")
 
 
 class HistoryReader:
@@ -36,13 +41,16 @@ class HistoryReader:
     def search(self, query: Query, limit: int) -> list[dict[str, Any]]:
         """Return the latest ``limit`` entries that match, latest first."""
         found: list[dict[str, Any]] = []
-        for stored_at, rows in self._read(RUNS, query.terms(), query.since or 0.0, query.may_match):
-            if len(found) == limit and stored_at < found[-1]["at"]:
+        enough_at = -math.inf  # once there are enough, an entry in a chunk from before this time is too old
+        chunks = self._read(RUNS, query.terms(), query.since or 0.0, partial(_matching_entries, query))
+        for stored_at, matching in chunks:
+            if stored_at < enough_at:
                 break
-            entries = (dict(zip(FIELDS, row, strict=False)) for row in rows or ())
-            if matching := list(filter(query.matches, entries)):
-                found = sorted([*found, *matching], key=lambda entry: -entry["at"])[:limit]
-        return list(map(_with_breakdown, found))
+            found += matching or ()
+            if matching and len(found) >= limit:
+                found = heapq.nlargest(limit, found, key=itemgetter("at"))
+                enough_at = found[-1]["at"]
+        return list(map(_with_breakdown, heapq.nlargest(limit, found, key=itemgetter("at"))))
 
     def trends(self, interval: int, task: str) -> dict[str, Any]:
         """Return each task name's costs over a span, the workers' starts, and a point for each ``interval``.
@@ -55,9 +63,9 @@ class HistoryReader:
         by_time: defaultdict[int, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
         starts = set()
         for start, period in self._periods(interval, since):
-            starts.add((period["started_at"], period["node"]))
+            starts.add((period.started_at, period.node))
             point = by_time[start]
-            for name, costs in period["tasks"].items():
+            for name, costs in period.tasks.items():
                 add_costs(by_name[name], costs)
                 if task in ("", name):
                     add_costs(point, costs)
@@ -79,39 +87,50 @@ class HistoryReader:
             notes.append(f"{self.unreadable:,} part(s) of the history are damaged, or from a newer greenworker")
         return notes
 
-    def _periods(self, interval: int, since: float) -> Iterator[tuple[int, Any]]:
+    def _periods(self, interval: int, since: float) -> Iterator[tuple[int, PeriodCosts]]:
         """Yield the periods and their starts. Minutes stand in for a long period that a process has not stored."""
         stored = set()
         for length in sorted({interval, SHORT_PERIOD}, reverse=True):
-            for _, period in self._read(PERIODS, [term(str(length))], since):
+            for _, period in self._read(PERIODS, [term(str(length))], since, _period):
                 if period is None:
                     continue
-                start = period["start"] // interval * interval
+                start = period.start // interval * interval
                 if length == interval:
-                    stored.add((period["process"], start))
-                elif (period["process"], start) in stored:
+                    stored.add((period.process, start))
+                elif (period.process, start) in stored:
                     continue
                 if start >= since:
                     yield start, period
 
     def _read(
-        self, series: str, terms: Sequence[bytes], since: float, is_wanted: Callable[[bytes], bool] = bool
-    ) -> Iterator[tuple[float, Any]]:
-        """Like ``HistoryStore.read``, but decode the chunks."""
+        self, series: str, terms: Sequence[bytes], since: float, decode: Callable[[bytes], Decoded]
+    ) -> Iterator[tuple[float, Decoded | None]]:
+        """Like ``HistoryStore.read``, but pass each chunk's JSON through ``decode``."""
         pacer = Pacer()
         for stored_at, data in self._store.read(series, terms, since - CLOCK_SLACK):
             pacer.step()
             if time.monotonic() > self._deadline:
                 self.cut_at = self.cut_at or stored_at
                 return
-            value = None
             try:
-                if data is not None and is_wanted(text := unpack(data)):
-                    value = json.loads(text)
-            except (ValueError, RecursionError) as exc:  # ``notes`` reports it
-                logger.debug("Cannot read a chunk of the history: %s", exc)
+                value = None if data is None else decode(unpack(data))
+            except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as exc:  # see ``notes``
+                logger.debug("Cannot read a chunk of the history: %r", exc)
                 self.unreadable += 1
-            yield stored_at, value
+            else:
+                yield stored_at, value
+
+
+def _matching_entries(query: Query, chunk: bytes) -> list[dict[str, Any]]:
+    if not query.may_match(chunk):
+        return []
+    entries = (dict(zip(FIELDS, row[: len(FIELDS)], strict=True)) for row in json.loads(chunk))
+    return [{**entry, "at": float(entry["at"])} for entry in entries if query.matches(entry)]
+
+
+def _period(chunk: bytes) -> PeriodCosts:
+    fields = json.loads(chunk)
+    return PeriodCosts(*(fields[name] for name in PeriodCosts._fields))
 
 
 def _with_breakdown(entry: dict[str, Any]) -> dict[str, Any]:

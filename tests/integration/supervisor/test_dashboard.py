@@ -119,7 +119,7 @@ def go(browser: Browser, view: str) -> None:
 
 def wait_for_list(browser: Browser, text: str) -> None:
     """Refresh the list of tasks until it has this text: on a busy machine, the node may reply too late."""
-    refresh = "document.querySelector('#tasks-view .again').click()"
+    refresh = "document.querySelector('#filters button').click()"
     asking = f"{text_of('found-note')}.startsWith('asking')"
     browser.wait_for(f"!{asking} && ({text_of('tasks-view')}.includes({text!r}) || {refresh})", 40.0)
 

@@ -13,8 +13,9 @@ from prometheus_client.openmetrics import parser as openmetrics
 
 from greenworker.errors import Retry
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, Succeeded
+from greenworker.middleware.costs import NewCosts, TaskCosts
 from greenworker.middleware.metrics import TaskMetrics
-from greenworker.protocol.metrics import BOUNDS, MAX_SERIES, quantile
+from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.service.ipc import Report
 from greenworker.supervisor.web.metrics import METRICS, OPENMETRICS, render_metrics
 from greenworker.supervisor.web.overview import HISTORY, POINT_INTERVAL, Overview, Totals
@@ -27,19 +28,21 @@ class Worker:
 
     def __init__(self, totals: Totals) -> None:
         self.measures = TaskMetrics(texts=True)
+        self.costs = TaskCosts(None, timer=None)
+        self._new_costs = NewCosts(self.costs)
         self._totals = totals
 
     def ran(self, task: str, outcome: Outcome = DONE, seconds: float = 0.1) -> None:
         """Record a finished task."""
-        message = SimpleNamespace(task=task, eta=None)
-        self.measures.on_outcome(
-            SimpleNamespace(message=message, received_at=5.0, started_at=5.5, runtime=seconds),  # type: ignore[arg-type]
-            outcome,
-        )
+        message = SimpleNamespace(task=task, eta=None, sent_at=None, headers={})
+        times = {"received_at": 5.0, "started_at": 5.5, "runtime": seconds}
+        request: Any = SimpleNamespace(message=message, stopwatch=None, breakdown=None, **times)
+        self.measures.on_outcome(request, outcome)
+        self.costs.on_outcome(request, outcome)
 
     def tell(self) -> None:
         """Send the metrics to the totals."""
-        self._totals.add({**self.measures.take(), "added": {"reconnects": 1}})
+        self._totals.add({**self.measures.take(), "costs": self._new_costs.take(), "added": {"reconnects": 1}})
 
 
 @pytest.fixture
@@ -164,10 +167,10 @@ def test_percentiles_cover_only_the_last_minute(totals: Totals, monkeypatch: pyt
             now += 10.0
             worker.tell()
     assert overview(totals).status(False)["tasks"][0]["run"] == {"p50": None, "p95": None, "p99": None}
-    worker.ran("add", seconds=3.0)
+    worker.ran("add", seconds=2.05)
     worker.tell()
     shown = overview(totals).status(False)
-    assert shown["tasks"][0]["run"]["p50"] == shown["totals"]["run"]["p50"] == pytest.approx(3.5)
+    assert shown["tasks"][0]["run"]["p50"] == shown["totals"]["run"]["p50"] == pytest.approx(2.05, rel=0.1)
     assert shown["tasks"][0]["lately"] == {"ended": 1, "failed": 0, "retried": 0}
 
 
@@ -189,15 +192,6 @@ def test_history_records_activity_per_interval(totals: Totals, monkeypatch: pyte
     assert {point["failed"] for point in points} == {1} and (points[-1]["running"], points[-1]["waiting"]) == (299, 7)
     hours = overview(totals).history(hours=True)["points"]
     assert len(hours) == 25 and (hours[-1]["failed"], hours[-1]["depths"]) == (12, {"mail": 7})
-
-
-def test_quantile_interpolates_histogram() -> None:
-    histogram = [0.0] * (len(BOUNDS) + 1)
-    assert quantile(histogram, 0.5) is None
-    histogram[BOUNDS.index(1.0)] = 100
-    assert quantile(histogram, 0.5) == 0.75
-    histogram[-1] = 300
-    assert quantile(histogram, 0.99) == BOUNDS[-1]
 
 
 def test_metric_names_and_help_follow_conventions() -> None:

@@ -1,0 +1,129 @@
+"""The stores of the history stay within their bounds, and the reader finds what is in them."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+
+import pytest
+
+from greenworker.app.remote.stored_history import HistoryReader
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.drivers import make_driver
+from greenworker.broker.history import Chunk
+from greenworker.errors import RefusedError
+from greenworker.limits.store import LimitStoreOptions
+from greenworker.protocol.history import FIELDS, LONG_PERIOD, PERIODS, RUNS, SHORT_PERIOD, Query, pack, term, terms_of
+from tests.conftest import new_broker_url
+from tests.support.polling import wait_until
+from tests.support.servers.redis_server import RedisServer, client
+
+SIZE = 1_000_000
+
+
+def store_at(url, broker=None):
+    driver = make_driver([url], ConnectionOptions(global_keyprefix="{shop}:"))
+    return closing(driver.history_store(LimitStoreOptions(create=True, broker=broker)))
+
+
+@pytest.fixture(params=["redis", "sqlite"])
+def store(request, tmp_path):
+    with store_at(new_broker_url(request.param, tmp_path, request)) as opened:
+        yield opened
+
+
+def add(store, task_id, lifetime=60.0, size=64 * SIZE, **fields):
+    entry = {"id": task_id, "name": "shop.mail", "state": "SUCCESS", "keys": [], "at": time.time(), **fields}
+    rows = [[entry.get(field) for field in FIELDS]]
+    store.add(RUNS, Chunk(terms_of(rows), pack(rows), lifetime), size, 1.0)
+
+
+def ids(store, limit=10_000, **filters):
+    return [entry["id"] for entry in HistoryReader(store).search(Query(**filters), limit)]
+
+
+def test_filters(store):
+    assert ids(store) == [] and store.oldest(RUNS) is None
+    now = time.time()
+    add(store, "a", keys=["customer=acme", "region=eu"], arguments="('Zoë \ud83d',)", at=now - 3)
+    add(store, "b", keys=["customer=acme"], state="FAILURE", error='No "route"', parent="a", at=now - 1)
+    add(store, "c", name="crm.sync", keys=["customer=acme2"], at=now - 2)
+    assert ids(store) == ["b", "c", "a"] and ids(store, limit=1) == ["b"]
+    assert ids(store, id="a") == ids(store, keys=["customer=acme", "region=eu"]) == ids(store, search="ZOË") == ["a"]
+    assert ids(store, family="a") == ids(store, keys=["customer=acme"]) == ids(store, task="shop.*") == ["b", "a"]
+    assert ids(store, state="FAILURE") == ids(store, search='no "R') == ["b"]
+    assert ids(store, task="crm.sync") == ids(store, since=now - 2.5, until=now - 1.5) == ["c"]
+    assert store.oldest(RUNS) == pytest.approx(now, abs=30)
+
+
+@pytest.mark.full
+def test_search_reads_past_one_page_and_only_the_chunks_with_its_terms(store):
+    for number in range(2_100):
+        add(store, f"task-{number}")
+    assert ids(store, id="task-0") == ["task-0"]
+    assert sum(data is not None for _, data in store.read(RUNS, [term("task-0")], 0.0)) == 1
+    assert len(ids(store)) == 2_100
+    reader = HistoryReader(store, timeout=-1.0)
+    assert reader.search(Query(), 10) == [] and "only time to read" in reader.notes()[0]
+
+
+def test_oldest_chunks_make_room_and_expired_ones_are_not_read(store):
+    for number in range(100):
+        add(store, str(number), size=SIZE, arguments=os.urandom(20_000).hex())
+    kept = list(map(int, ids(store)))
+    assert kept == list(range(99, 99 - len(kept), -1)) and 25 < len(kept) < 50
+    add(store, "brief", lifetime=0.05)
+    wait_until(lambda: not ids(store, id="brief"))
+    assert len(ids(store)) == len(kept)
+
+
+def test_damaged_and_newer_chunks_are_reported_and_skipped(store):
+    add(store, "good")
+    for data in b"\x02later", b"\x01damaged", pack(7), pack([["short"]]), pack([[None] * len(FIELDS)]):
+        store.add(RUNS, Chunk(term("x"), data, 60.0), SIZE, 1.0)
+        store.add(PERIODS, Chunk(term(str(SHORT_PERIOD)), data, 60.0), SIZE, 1.0)
+    reader = HistoryReader(store)
+    assert [entry["id"] for entry in reader.search(Query(), 10)] == ["good"]
+    assert reader.trends(SHORT_PERIOD, "")["tasks"] == []
+    assert reader.unreadable == 10 and "damaged" in reader.notes()[0]
+
+
+def test_minutes_stand_in_for_a_long_period_that_is_not_stored(store):
+    earlier = int(time.time()) // LONG_PERIOD * LONG_PERIOD - 2 * LONG_PERIOD
+
+    def add_period(process, length, start, runs):
+        tasks = {"mail": {"runs": runs, "run:70": runs}, "other": {"runs": 100}}
+        value = {"process": process, "node": process, "started_at": earlier + 1, "start": start, "tasks": tasks}
+        store.add(PERIODS, Chunk(term(str(length)), pack(value), 60.0), SIZE, 1.0)
+
+    for process in "complete", "crashed":
+        add_period(process, SHORT_PERIOD, earlier, 1)
+        add_period(process, SHORT_PERIOD, earlier + SHORT_PERIOD, 2)
+    add_period("complete", LONG_PERIOD, earlier, 3)
+    day = HistoryReader(store).trends(LONG_PERIOD, "mail")
+    assert [point["runs"] for point in day["points"][:2]] == [6, 0]
+    assert [start["node"] for start in day["starts"]] == ["complete", "crashed"]
+    hours = HistoryReader(store).trends(SHORT_PERIOD, "")
+    assert [point["runs"] for point in hours["points"][:3]] == [202, 204, 0]
+
+
+@pytest.mark.full
+def test_history_takes_a_twentieth_of_redis_and_nothing_of_a_full_one(redis_url, tmp_path):
+    with RedisServer(tmp_path, options={"maxmemory": "20000000"}) as server, store_at(server.url()) as store:
+        redis = client(server.url())
+        for number in range(1_500):
+            add(store, str(number), arguments=os.urandom(500).hex())
+        assert 500_000 < sum(redis.memory_usage(key, samples=0) for key in redis.scan_iter()) < 1_000_000
+        assert all(redis.ttl(key) > 0 for key in redis.scan_iter())
+        for number in range(15):
+            redis.set(f"theirs{number}", b"x" * 1_000_000)
+        with pytest.raises(RefusedError, match="maxmemory"):
+            add(store, "one more")
+
+
+def test_brokers_that_share_a_redis_have_separate_histories(redis_url):
+    with store_at(redis_url, lambda: "one") as one, store_at(redis_url, lambda: "two") as two:
+        add(one, "a")
+        add(two, "b")
+        assert (ids(one), ids(two)) == (["a"], ["b"])

@@ -1,0 +1,133 @@
+"""The parts of a run's time are measured within a tenth, and ``top``, ``doctor`` and the metrics show them."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.request import urlopen
+
+import pytest
+
+from greenworker.protocol.costs import describe_tasks
+from tests.conftest import skip_or_fail
+from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
+from tests.support.programs import load_program
+from tests.support.servers import postgres
+from tests.support.tiers import quick_only
+
+COUNTS = {"django": 45, "sqlalchemy": 20, "threads": 10, "compute": 20, "coroutine": 5}
+KNOWN = {
+    "django": {"database": 1.0, "calls": 2.0, "other": 0.7},
+    "sqlalchemy": {"connection": 1.0, "database": 2.0},
+    "threads": {"calls": 2.0},  # four at once
+    "compute": {"cpu": 0.04, "other": 2.0},
+}
+
+
+class SlowHandler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        time.sleep(float(self.path[1:]))
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *args):
+        pass
+
+
+class SlowServer(ThreadingHTTPServer):
+    request_queue_size = 200
+
+
+@pytest.fixture
+def port():
+    with SlowServer(("127.0.0.1", 0), SlowHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server.server_port
+        server.shutdown()
+
+
+@pytest.fixture
+def shop(request, open_scene, port):
+    skip_or_fail(request, postgres.missing())
+    with postgres.Postgres(connections=150) as server:
+        shop = Shop(open_scene("redis"), "celery")
+        (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/known_parts"))
+        shop.environ |= {"DATABASE": server.url(), "PORT": str(port)}
+        yield shop
+
+
+def measure(shop, counts):
+    """Run that many of each task at once, and return the row of each name."""
+    for name, count in counts.items():
+        for _ in range(count):
+            shop.send(name)
+
+    def rows():
+        reply = shop.scene.client.control.inspect(NODE, 20.0).task_costs()
+        found = {row["name"].removeprefix("shop."): row for row in describe_tasks(reply["tasks"])}
+        return found if {name: row["runs"] for name, row in found.items()} == counts else None
+
+    return wait_for_value(rows)
+
+
+def check_parts(rows, port):
+    assert not any(row["failed"] for row in rows.values())
+    for name, known in KNOWN.items():
+        measured = {part: rows[name]["parts"][part] / rows[name]["runs"] for part in known}
+        assert measured == pytest.approx(known, rel=0.1), name
+    row = rows["django"]
+    hosts = {host: seconds / row["runs"] for host, seconds in row["hosts"].items()}
+    assert hosts == pytest.approx({f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, rel=0.1)
+    assert row["queries"] == 2 * row["runs"]
+    assert rows["sqlalchemy"]["queries"] == rows["sqlalchemy"]["runs"]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet"], "gevent"))
+def test_parts_of_100_tasks_at_once(shop, port, pool):
+    settings = {"concurrency": 100, "database_connections": 50, "pool": pool}
+    worker = shop.start(worker=settings, http={"listen": "127.0.0.1:0"})
+    rows = measure(shop, COUNTS)
+    check_parts(rows, port)
+    assert rows["coroutine"]["parts"]["cpu"] is None
+
+    url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0]
+
+    def metrics():
+        with urlopen(f"{url}/metrics", timeout=20) as response:
+            text = response.read().decode()
+        return text if 'greenworker_task_queries_total{task="shop.django"} 90' in text else None
+
+    text = wait_for_value(metrics)
+    [seconds] = re.findall(r'part_seconds_total\{part="calls",task="shop.django"\} (\S+)', text)
+    assert float(seconds) == pytest.approx(rows["django"]["parts"]["calls"], rel=0.001)
+    assert f'greenworker_task_call_seconds_total{{host="localhost:{port}",task="shop.django"}}' in text
+    assert 'part="cpu",task="shop.coroutine"' not in text
+
+
+@pytest.mark.full
+@pytest.mark.timing
+def test_parts_in_children_and_commands(shop, port):
+    shop.start(worker={"concurrency": 24}, task={"isolation": "process"})
+    rows = measure(shop, dict.fromkeys(KNOWN, 6))
+    check_parts(rows, port)
+    assert {row["parts"]["loop"] for row in rows.values()} == {0}
+
+    top = shop.run_with_workers("top", "--timeout", "3s").stdout
+    lines = [line for line in top.splitlines() if line.startswith("shop.")]
+    assert [line.split()[0] for line in lines[:2]] == ["shop.django", "shop.sqlalchemy"]
+    assert re.search(r"={5,6}~{10,11}\+?\.{3,4}", lines[0]), top
+    tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
+    assert f"in calls, mostly to 127.0.0.1:{port}" in tasks["shop.django"]["limited_by"]
+    assert "missing indexes" in tasks["shop.sqlalchemy"]["limited_by"]
+
+
+@pytest.mark.full
+def test_without_breakdown_the_parts_are_unknown(shop):
+    shop.start(worker={"time_breakdown": "no"})
+    row = measure(shop, {"compute": 1})["compute"]
+    assert [part for part, seconds in row["parts"].items() if seconds is not None] == ["other"]
+    assert row["run_p50"] == pytest.approx(row["seconds"], rel=0.1)
