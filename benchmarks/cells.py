@@ -571,7 +571,7 @@ CELLS = {
         "Empty tasks of an unchanged Celery project: `isolation = auto` compared with `green`",
         rates.auto_beside_green,
         (PROJECT,),
-        (Goal(rates.AUTO_COST, read(PROJECT, rates.AUTO_COST), most=5),),
+        (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=5),),
         note="Both workers run at once on the same processors, so each needs more CPU time than it would alone.",
     ),
     "child-noop": Cell(
@@ -614,6 +614,18 @@ CELLS = {
         "Empty tasks on RabbitMQ, with OpenTelemetry's spans",
         rates.empty_tasks,
         (TRACED, OURS),
+    ),
+    "breakdown": Cell(
+        "A task of 3 ms with five waits, with `time_breakdown` and without",
+        partial(rates.cost_of_setting, flag="--worker-time-breakdown", on="yes"),
+        (OURS,),
+        (Goal(rates.EXTRA_COST, own(rates.EXTRA_COST), most=2),),
+    ),
+    "history": Cell(
+        "The same, with `history` in Redis and without",
+        partial(rates.cost_of_setting, flag="--task-history", on="24h"),
+        (OURS,),
+        (Goal(rates.EXTRA_COST, own(rates.EXTRA_COST), most=5),),
     ),
     "metrics": Cell(
         "`/metrics` scraped each second, with 200 task names in use",

@@ -21,13 +21,15 @@ BACKLOG_SECONDS = 10.0  # longer, since small differences count there, and the m
 EMPTYING_INTERVAL = 0.2
 SLEEPERS, SLEEP_SECONDS = 5_000, 0.5
 SLOTS_TIMEOUT = 180.0
-COMPARED, COMPARED_WARMUP = 50_000, 2_000  # tasks of each of two workers that run at once
+COMPARED, COMPARED_TYPICAL = 50_000, 3_000  # tasks of each of two workers that run at once
+COMPARED_WARMUP = 0.04  # of those
 COMPUTED, COMPUTED_SECONDS = 15_000, 0.001
 
 TASKS = "tasks/s"
 CPU = "CPU µs a task"
 OVER_IDEAL = "times the ideal"
-AUTO_COST, CPU_AUTO, CPU_GREEN = "% more CPU time", "µs with auto", "µs with green"
+EXTRA_COST, CPU_AUTO, CPU_GREEN = "% more CPU time", "µs with auto", "µs with green"
+CPU_WITH, CPU_WITHOUT = "µs with it", "µs without"
 
 
 def empty_tasks(
@@ -47,25 +49,37 @@ def tasks_with_events(trial: Trial) -> Figures:
 
 
 def auto_beside_green(trial: Trial) -> Figures:
-    """CPU time of an empty task with ``isolation = auto`` and with ``green``.
+    """CPU time of an empty task with ``isolation = auto`` and with ``green``."""
+    flags = ("--isolation", "auto"), ("--isolation", "green")
+    with_auto, with_green = _side_by_side(trial, "rabbitmq", flags, COMPARED, "noop")
+    return {EXTRA_COST: 100 * (with_auto / with_green - 1), CPU_AUTO: with_auto, CPU_GREEN: with_green}
+
+
+def cost_of_setting(trial: Trial, *, flag: str, on: str) -> Figures:
+    """CPU time of a task that computes for 3 ms and waits five times, with a setting ``on`` and with it off."""
+    with_it, without = _side_by_side(trial, "redis", ((flag, on), (flag, "no")), COMPARED_TYPICAL, "typical")
+    return {EXTRA_COST: 100 * (with_it / without - 1), CPU_WITH: with_it, CPU_WITHOUT: without}
+
+
+def _side_by_side(trial: Trial, broker: str, flags: Sequence[Sequence[str]], count: int, task: str) -> list[float]:
+    """CPU time of a task in each of two workers with these flags.
 
     Two runs differ by more than the few percent that are looked for. So both workers run at once on the same
     processors, and are measured until the first has finished: what disturbs one disturbs the other.
     """
-    with trial.stand() as auto, trial.stand() as green:
-        tallies = auto.tally, green.tally
-        for stand in (auto, green):
-            stand.send("noop", count=COMPARED)
-        auto.settle()
-        with auto.worker("--isolation", "auto") as first, green.worker("--isolation", "green") as second:
-            both = (first, auto.tally), (second, green.tally)
-            first.expect("its first tasks to end", lambda: auto.tally.ended > COMPARED_WARMUP)
-            second.expect("its first tasks to end", lambda: green.tally.ended > COMPARED_WARMUP)
+    warmup = count * COMPARED_WARMUP
+    with trial.stand(broker) as one, trial.stand(broker) as other:
+        for stand in (one, other):
+            stand.send(task, count=count)
+        one.settle()
+        with one.worker(*flags[0]) as first, other.worker(*flags[1]) as second:
+            both = (first, one.tally), (second, other.tally)
+            first.expect("its first tasks to end", lambda: one.tally.ended > warmup)
+            second.expect("its first tasks to end", lambda: other.tally.ended > warmup)
             before = [Sample.take(*each) for each in both]
-            first.wait(lambda: any(tally.ended >= COMPARED for tally in tallies), PATIENCE)
+            first.wait(lambda: any(tally.ended >= count for _, tally in both), PATIENCE)
             after = [Sample.take(*each) for each in both]
-    with_auto, with_green = (earlier.until(later)[CPU] for earlier, later in zip(before, after, strict=True))
-    return {AUTO_COST: 100 * (with_auto / with_green - 1), CPU_AUTO: with_auto, CPU_GREEN: with_green}
+    return [earlier.until(later)[CPU] for earlier, later in zip(before, after, strict=True)]
 
 
 def worked_off(

@@ -35,6 +35,16 @@ def compute(seconds: float) -> None:
     tally.end()
 
 
+def typical() -> None:
+    """Compute for 3 ms in all, between five waits."""
+    for _ in range(5):
+        until = time.thread_time() + 0.0006
+        while time.thread_time() < until:
+            pass
+        time.sleep(0.002)
+    tally.end()
+
+
 def stamp(sent_at: float | str) -> None:
     """``sent_at`` is of the monotonic clock, which all processes of a machine share."""
     tally.note(time.monotonic() - float(sent_at))

@@ -72,9 +72,8 @@ def test_history_covers_all_workers_and_outlives_them(open_scene, kind, broker):
     assert failed["parent"] == failed["root"] == orders[BROKEN]
     shown = shop.run("task", failed["id"])
     assert shown.returncode == 0 and "\x1b" not in shown.stdout
-    assert re.search(
-        r"Attempts +1 .* RETRY .*\n +2 .* FAILURE .* ConnectionError\nParent +" + failed["parent"], shown.stdout
-    )
+    assert re.search(r"Attempts +1 .* RETRY .*\n +2 .* FAILURE .* ConnectionError\n", shown.stdout)
+    assert f"Parent       {failed['parent']}" in shown.stdout
 
 
 @pytest.mark.full
