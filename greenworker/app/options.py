@@ -107,6 +107,8 @@ class SendOptions(MessageOptions, total=False):
     group_id: str | None
     group_index: int | None
     shadow: str | None
+    argsrepr: str | None
+    kwargsrepr: str | None
     replaced_task_nesting: int
 
 

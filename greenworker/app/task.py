@@ -106,6 +106,11 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         task.given = {}  # set here, because a subclass's __init__ may assign options without calling super()
         return task
 
+    @property
+    def runs_on_asyncio(self) -> bool:
+        """Whether its body is a coroutine, whoever awaits that."""
+        return self.is_coroutine
+
     def define(self, app: Client, name: str, options: TaskOptions, function: Callable[..., Any] | None) -> None:
         """Initialize this as a task of ``app`` that runs ``function``, or its class's own ``run``.
 

@@ -7,6 +7,7 @@ duplicating that logic. Only the ack stays with greenworker: Celery's Request as
 
 from __future__ import annotations
 
+import functools
 import inspect
 import json
 import signal
@@ -55,6 +56,10 @@ class CeleryTask(Task):
     def declared_function(self) -> Callable[..., Any]:
         function: Callable[..., Any] = self.celery.run
         return function
+
+    @functools.cached_property
+    def runs_on_asyncio(self) -> bool:
+        return inspect.iscoroutinefunction(inspect.unwrap(self.celery.run))
 
     def use_retry_policy(self, options: Mapping[str, Any]) -> None:
         """See Task. Celery reads the options once, when it wraps the body, so have it wrap the body again."""

@@ -116,10 +116,10 @@ _ROWS = (
         module="psycopg",
         kind=Kind.GREEN,
         installer="psycopg:install",
-        change="Tasks that use one connection stay out of each other's transactions.",
+        change="Queries yield under eventlet too, and tasks stay out of each other's transactions.",
         loss="Tasks that use one connection share its transaction: give them isolation = process",
         tested=Versions("psycopg[binary]", "3.1", "3.3"),
-        optional_names=("psycopg:Connection.lock",),
+        optional_names=("psycopg:Connection.lock", "psycopg.waiting:wait_c"),
     ),
     Integration(
         name="psycopg2",

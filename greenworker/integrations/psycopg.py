@@ -1,4 +1,4 @@
-"""Keeps tasks that use one of psycopg 3's connections out of each other's transactions."""
+"""Makes psycopg 3 wait in the hub, and keeps tasks that use one connection out of each other's transactions."""
 
 from __future__ import annotations
 
@@ -28,10 +28,19 @@ class PsycopgLock:
         return getattr(self._lock, name)
 
 
+def _wait_in_hub(waiting: Any) -> None:
+    """Replace the waits in C. psycopg avoids them by itself only under gevent, and only since 3.1.14."""
+    if waiting.wait is getattr(waiting, "wait_c", None):
+        waiting.wait = waiting.wait_select
+        if hasattr(waiting, "wait_connect_c"):
+            waiting.wait_connect = waiting.wait_connect_gen
+
+
 def install(threads: Any) -> None:
     """Give each of psycopg 3's synchronous connections an owner."""
     import psycopg
 
+    _wait_in_hub(psycopg.waiting)
     connection_class: Any = psycopg.Connection
     original = connection_class.__init__
 

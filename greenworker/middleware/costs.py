@@ -130,7 +130,7 @@ def add_run_time(costs: defaultdict[str, float], request: Request) -> None:
     if breakdown is None:
         return
     cpu, loop, connection, database, queries, hosts = breakdown
-    shares_a_thread = request.task.is_coroutine and request.child is None  # with the other coroutines
+    shares_a_thread = request.task.runs_on_asyncio and request.child is None  # with the other coroutines
     if not shares_a_thread:
         costs["cpu"] += min(max(0.0, cpu), request.runtime)  # the thread that ends an overdue run has another clock
         costs["loop"] += loop

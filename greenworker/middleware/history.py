@@ -111,7 +111,7 @@ class TaskHistory(Middleware):
 
     def keys_of(self, request: Request) -> tuple[str, ...]:
         """Return the keys of a task's limits, such as ``customer=acme``."""
-        return tuple(label_of(key, request.message) for key in self._keys.get(request.name, ()))
+        return tuple(label_of(key, request.message) for key in self._keys.get(request.task.name, ()))
 
     def on_moved(self, outgoing: Outgoing) -> None:
         headers = outgoing.envelope.headers

@@ -191,6 +191,11 @@ class Execution:
 
     def prepare_project(self) -> None:
         """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
+        # These two also if only children run tasks: they tell which parts of a run's time are known.
+        if self._worker.capabilities.green and self._worker.settings.worker.observe_calls:
+            registry.observe_calls()
+        if self._worker.settings.worker.time_breakdown:
+            registry.time_queries()
         if self._worker.isolation.in_worker:
             _prepare_project(self._worker, self.start_context, SharedState(self._on_shared_state))
             self._middleware.refresh()
@@ -435,10 +440,6 @@ def _prepare_project(worker: WorkController, context: StartContext, shared_state
     shared_state.watch()
     if worker.capabilities.terminate:
         track_subprocesses()
-    if worker.capabilities.green and worker.settings.worker.observe_calls:
-        registry.observe_calls()
-    if worker.settings.worker.time_breakdown:
-        registry.time_queries()
     if uses_django():
         registry.install("django_cache")
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")

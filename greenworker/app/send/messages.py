@@ -62,6 +62,8 @@ _FIELDS: Mapping[str, tuple[str, Callable[[Any, str], object]]] = {
     "group_index": ("group_index", fields.integer),
     "replaced_task_nesting": ("replaced_task_nesting", fields.integer),
     "shadow": ("shadow", fields.text),
+    "argsrepr": ("argsrepr", fields.text),
+    "kwargsrepr": ("kwargsrepr", fields.text),
     "chord": ("chord", fields.mapping),
     "time_limit": ("time_limit", _as_given),
     "soft_time_limit": ("soft_time_limit", _as_given),
@@ -333,6 +335,7 @@ class MessageTemplate:
         self._headers = {**outgoing.envelope.headers, "argsrepr": "", "kwargsrepr": ""}
         self._properties = dict(outgoing.envelope.properties)
         self._time_limits = message.time_limit, message.soft_time_limit
+        self._argsrepr, self._kwargsrepr = message.argsrepr, message.kwargsrepr
         self._embed = embed(message)
         self._limits = Limits.of(settings.worker)
         self._serializer = options.get("serializer") or settings.task.serializer
@@ -356,8 +359,8 @@ class MessageTemplate:
             "timelimit": [*self._time_limits],  # a new list, because before_task_publish receivers may mutate it
             "root_id": message.root_id or message.id,
             "parent_id": message.parent_id,
-            "argsrepr": bounded_repr(args),
-            "kwargsrepr": bounded_repr(kwargs),
+            "argsrepr": bounded_repr(args) if self._argsrepr is None else self._argsrepr,
+            "kwargsrepr": bounded_repr(kwargs) if self._kwargsrepr is None else self._kwargsrepr,
             "origin": message.origin,
         }
         properties = {

@@ -17,6 +17,7 @@ replica or with stale data. Deliveries are replaced on the server they came from
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import time
@@ -49,9 +50,11 @@ from greenworker.broker.redis.message import pack
 from greenworker.broker.redis.routing import Router, list_ttl
 from greenworker.broker.redis.scripts import PUBLISH, Argument
 from greenworker.errors import BrokerError, PublishError, RefusedError
+from greenworker.protocol.waiting import WAITING_SINCE
 
 logger = logging.getLogger(__name__)
 
+MOVED = b"+"  # see scripts.PUBLISH
 CHUNK = 500  # messages per script call
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 MIN_ATTEMPT_TIMEOUT = 0.1  # seconds that an attempt gets even if the deadline has passed
@@ -63,7 +66,7 @@ RECEIPT_TTL = 60  # seconds that a batch's receipt outlives its deadline
 class _BatchEntry:
     """A message, its encoded text, and the delivery that it replaces, if any.
 
-    ``text`` is empty if the delivery's message is moved unchanged: the script then takes it from ``unacked``.
+    ``text`` starts with MOVED if the delivery's message only moves: the script then takes it from ``unacked``.
     """
 
     outgoing: Outgoing
@@ -147,7 +150,7 @@ class RedisPublisher:
         """
         self._publish(
             [
-                _BatchEntry(each.outgoing, b"" if _only_moves(each) else _pack(each.outgoing), each.delivery)
+                _BatchEntry(each.outgoing, _moved(each) if _only_moves(each) else _pack(each.outgoing), each.delivery)
                 for each in replacements
             ],
             self._timeout if timeout is None else timeout,
@@ -305,6 +308,12 @@ def _only_moves(replacement: Replacement) -> bool:
     )
 
 
+def _moved(replacement: Replacement) -> bytes:
+    """Return the text of a message that only moves. It may gain one header."""
+    since = replacement.outgoing.envelope.headers.get(WAITING_SINCE)
+    return MOVED + f'"{WAITING_SINCE}":{json.dumps(since)},'.encode() if isinstance(since, str) else MOVED
+
+
 def _settle(entry: _BatchEntry, done: bool) -> None:
     """Settle the delivery that ``entry`` replaces, if any. ``done`` is whether the script replaced it."""
     delivery = entry.delivery
@@ -361,6 +370,6 @@ def _replaced(entry: _BatchEntry) -> tuple[str, str]:
     delivery = entry.delivery
     if delivery is None or not isinstance(delivery.channel, RedisSource):
         return "", ""
-    if entry.text and delivery.settled is Settlement.ACK:
+    if not entry.text.startswith(MOVED) and delivery.settled is Settlement.ACK:
         return "", ""  # already acked when its task started
     return delivery.channel.held_key, str(delivery.tag)

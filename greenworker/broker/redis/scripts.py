@@ -399,8 +399,8 @@ return {restored, problem}
 
 # KEYS: published, parked, unacked, unacked_index, then the target lists of each message in turn.
 # ARGV: TTL of published (s); whether it only parks deliveries (1); then for each message: held key and tag of the
-# delivery that it replaces ('': none); how long to park it (ms); TTL of its lists (ms, 0: none); its text ('': that of
-# the replaced delivery); its number of lists.
+# delivery that it replaces ('': none); how long to park it (ms); TTL of its lists (ms, 0: none); its text, or else
+# '+' and any JSON to insert into the headers of the replaced delivery's text; its number of lists.
 # Publishes all messages and returns one digit for each: 1, or 0 if it was skipped because the delivery it replaces is
 # no longer ours. Idempotent: the result is stored in published, and a repeated call only returns it. Publishes nothing
 # if any target key is not a list.
@@ -426,7 +426,12 @@ end
 for index = 3, #ARGV, 6 do
   local held, tag, lists = ARGV[index], ARGV[index + 1], tonumber(ARGV[index + 5])
   local message = ARGV[index + 4]
-  if message == '' then message = string.match(redis.call('HGET', KEYS[3], tag) or '', '^%[(.*), "", "') end
+  if string.sub(message, 1, 1) == '+' then
+    local header = string.sub(message, 2)
+    message = string.match(redis.call('HGET', KEYS[3], tag) or '', '^%[(.*), "", "')
+    local at = message and not string.find(message, header, 1, true) and string.match(message, '"headers": ?{()"')
+    if at then message = string.sub(message, 1, at - 1) .. header .. string.sub(message, at) end
+  end
   local ours = tag == '' or redis.call('HDEL', KEYS[3], tag) == 1
   if ours and tag ~= '' then
     redis.call('ZREM', KEYS[4], tag)

@@ -98,9 +98,14 @@ def _is_own_error(error: Exception) -> bool:
     return type(error).__module__ == "builtins" and type(error) not in (Exception, TimeoutError)
 
 
+def report_for_call() -> Report | None:
+    """Like ``current_report``, but a run that is only timed gets one that does nothing."""
+    return current_report() or (None if current_stopwatch() is None else lambda observation: None)
+
+
 @guarded
 def begin_call(destination: Callable[..., str], /, *args: Any, **kwargs: Any) -> OpenCall | None:
-    report = current_report()
+    report = report_for_call()
     if report is None:
         return None
     host = destination(*args, **kwargs)

@@ -12,7 +12,6 @@ from greenworker.base.observations import (
     MailTime,
     Observation,
     Report,
-    current_report,
 )
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
@@ -22,6 +21,7 @@ from greenworker.integrations.calls.observer import (
     host_name,
     next_number,
     refusal_in,
+    report_for_call,
 )
 
 MAIL_SERVER = "_greenworker_server"  # an attribute of an SMTP connection
@@ -47,7 +47,7 @@ def _smtp_connect(original: Method, smtp: Any, /, *args: Any, **kwargs: Any) -> 
 
 def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Time the outermost command. Connecting and sending are calls; any other command is one only if it is refused."""
-    report = current_report()
+    report = report_for_call()
     if report is None or OPEN_CALL in vars(smtp):
         return original(smtp, *args, **kwargs)
     server = vars(smtp).get(MAIL_SERVER, "smtp")  # it may have connected before the hooks were installed

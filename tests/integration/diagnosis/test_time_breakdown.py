@@ -14,13 +14,14 @@ import pytest
 from greenworker.protocol.costs import describe_tasks
 from tests.conftest import skip_or_fail
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers import postgres
 from tests.support.tiers import quick_only
 
 COUNTS = {"django": 45, "sqlalchemy": 20, "threads": 10, "compute": 20, "coroutine": 5}
 KNOWN = {
-    "django": {"database": 1.0, "calls": 2.0, "other": 0.7},
+    "django": {"database": 1.0, "calls": 2.0, "other": 1.5},
     "sqlalchemy": {"connection": 1.0, "database": 2.0},
     "threads": {"calls": 2.0},  # four at once
     "compute": {"cpu": 0.04, "other": 2.0},
@@ -65,24 +66,28 @@ def measure(shop, counts):
         for _ in range(count):
             shop.send(name)
 
+    found = {}
+
     def rows():
         reply = shop.scene.client.control.inspect(NODE, 20.0).task_costs()
-        found = {row["name"].removeprefix("shop."): row for row in describe_tasks(reply["tasks"])}
-        return found if {name: row["runs"] for name, row in found.items()} == counts else None
+        found.update({row["name"].removeprefix("shop."): row for row in describe_tasks(reply["tasks"])})
+        return {name: row["runs"] for name, row in found.items()}
 
-    return wait_for_value(rows)
+    wait_until(lambda: rows() == counts, 30.0, state=lambda: (rows(), shop.scene.workers[0].output[-3000:]))
+    return found
 
 
 def check_parts(rows, port):
     assert not any(row["failed"] for row in rows.values())
     for name, known in KNOWN.items():
+        assert None not in [rows[name]["parts"][part] for part in known], rows[name]
         measured = {part: rows[name]["parts"][part] / rows[name]["runs"] for part in known}
         assert measured == pytest.approx(known, rel=0.1), name
     row = rows["django"]
     hosts = {host: seconds / row["runs"] for host, seconds in row["hosts"].items()}
     assert hosts == pytest.approx({f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, rel=0.1)
     assert row["queries"] == 2 * row["runs"]
-    assert rows["sqlalchemy"]["queries"] == rows["sqlalchemy"]["runs"]
+    assert 0 <= rows["sqlalchemy"]["queries"] - rows["sqlalchemy"]["runs"] <= 5  # it asks about the server at first
 
 
 @pytest.mark.timing
@@ -119,7 +124,7 @@ def test_parts_in_children_and_commands(shop, port):
     top = shop.run_with_workers("top", "--timeout", "3s").stdout
     lines = [line for line in top.splitlines() if line.startswith("shop.")]
     assert [line.split()[0] for line in lines[:2]] == ["shop.django", "shop.sqlalchemy"]
-    assert re.search(r"={5,6}~{10,11}\+?\.{3,4}", lines[0]), top
+    assert re.search(r"={4,5}~{8,9}\+?\.{6,7}", lines[0]), top
     tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
     assert f"in calls, mostly to 127.0.0.1:{port}" in tasks["shop.django"]["limited_by"]
     assert "missing indexes" in tasks["shop.sqlalchemy"]["limited_by"]

@@ -233,7 +233,7 @@ def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Bro
         browser.press("Escape")
         go(browser, "tasks")
         browser.wait_for(f"{text_of('found-note')}.includes('no worker can answer now')")
-        assert re.search(r"status of 503 .*/tasks\?", browser.errors.pop()), "the only request that may fail"
+        assert re.search(r"status of 503 .*/search\?", browser.errors.pop()), "the only request that may fail"
     finally:
         gate.write_text("")
     go(browser, "overview")
@@ -332,7 +332,7 @@ def test_progress_is_drawn_names_stay_whole_and_errors_add_up(browser: Browser, 
             "status": {**status, "detailed": True},
             "fleet": {"measured_at": status["time"], "nodes": [{"name": "other@there"}], "errors": [error]},
             "running": {"total": 2, "running": running, "silent": []},
-            "tasks": {"tasks": [*running, error]},
+            "search": {"tasks": [*running, error]},
             "failed": {"groups": [{**error, "count": 7, "at": "2026-01-01T00:00:00Z"}]},
             "history": {"interval": 5, "points": []},
         }

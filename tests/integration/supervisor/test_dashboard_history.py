@@ -46,7 +46,7 @@ def test_search_by_key_leads_to_attempts_parent_and_children(browser):
     reload(browser, TOKEN)
     browser.evaluate(f"document.getElementById('search-text').value = {f'customer={CUSTOMER}'!r}")
     browser.evaluate("document.getElementById('search').requestSubmit()")
-    wait_for_list(browser, "Retried")
+    wait_for_list(browser, "2 listed")
     assert browser.evaluate("document.querySelectorAll('#found tbody tr').length") == 2
     browser.evaluate("document.querySelector('#found td.id button').click()")
     browser.wait_for(f"{text_of('attempts')}.includes('Attempt 2')")
@@ -58,7 +58,7 @@ def test_search_by_key_leads_to_attempts_parent_and_children(browser):
 
     click(browser, "Forget token")
     browser.wait_for(f"{text_of('task-note')}.includes('Enter the token')")
-    assert "onerror" not in browser.evaluate("document.body.textContent")
+    browser.wait_for("!document.querySelector('main').textContent.includes('onerror')")
     assert browser.evaluate("fetch('search?search=acme').then(answer => answer.status)") == 401
 
 

@@ -50,7 +50,7 @@ def with_django():
             cursor.execute("SELECT pg_sleep(0.5)")
     get("127.0.0.1", 1.2)
     get("localhost", 0.8)
-    time.sleep(0.7)
+    time.sleep(1.5)
 
 
 @app.task(name="shop.sqlalchemy")

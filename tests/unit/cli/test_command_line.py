@@ -25,7 +25,8 @@ SHOWN = {
         ("failed", "dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}
     ),
     **dict.fromkeys(
-        ("queues", "task", "doctor"), BROKER | {STATE, "--worker-app", "--broker-accept", "--worker-queues"}
+        ("queues", "task", "doctor", "history", "top"),
+        BROKER | {STATE, "--worker-app", "--broker-accept", "--worker-queues"},
     ),
     "beat": BROKER
     | {STATE, "--worker-app", "--beat-timezone", "--beat-lease-timeout", "--log-level", "--log-format"}

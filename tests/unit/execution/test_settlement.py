@@ -28,6 +28,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Move, Stage
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
+from greenworker.protocol.waiting import WAITING_SINCE
 from greenworker.protocol.redelivery import RETURNED
 from tests.support.execution.fakes import RecordingSource, make_delivery, make_request
 from tests.support.execution.settling import SettlerBench
@@ -151,7 +152,8 @@ def test_moved_message_is_stripped_of_broker_headers(bench: SettlerBench) -> Non
     came = replace(sent, headers={**sent.headers, "x-death": [{}], "x-delivery-count": 3, "CC": ["elsewhere"]})
     bench.settler.move(make_delivery(came, bench.source), QueueSpec("side"), bench.replacer, lambda fate: None)
     (replacement,) = bench.replacer.replacements
-    assert replacement.outgoing.envelope == sent
+    moved = replacement.outgoing.envelope
+    assert moved == replace(sent, headers={**sent.headers, WAITING_SINCE: moved.headers[WAITING_SINCE]})
 
 
 @pytest.mark.parametrize("ignore", [True, False])
