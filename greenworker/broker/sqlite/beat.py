@@ -13,7 +13,8 @@ from uuid import uuid4
 from greenworker.base.clock import boot_id
 from greenworker.broker.beat import BeatOptions, LeaseExpiredError, Progress, Tick
 from greenworker.broker.publisher import PublisherOptions
-from greenworker.broker.sqlite.publisher import put_messages
+from greenworker.broker.sql.content import publication_of
+from greenworker.broker.sqlite.queues import put_publications
 from greenworker.broker.sqlite.store import QueueStore, Transaction
 from greenworker.broker.sqlite.wakeup import WakeupNotifier, open_notifier
 from greenworker.errors import BrokerError, GreenworkerError, PublishError
@@ -101,7 +102,7 @@ class SqliteBeatStore:
             with store.transaction(self._publishing.timeout) as tx:
                 if not self._is_leader(tx):
                     return False
-                put_messages(store, tx, messages)
+                put_publications(store, tx, [publication_of(message) for message in messages])
                 for tick in ticks:
                     self._write(tx, tick.name, tick.progress)
         except PublishError as exc:

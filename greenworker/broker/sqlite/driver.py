@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from greenworker.broker.connection import ConnectionOptions, open_kombu
-from greenworker.broker.driver import Driver, KombuAddress
+from greenworker.broker.sql.driver import SqlDriver
 from greenworker.settings.urls import database_path
 
 if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
-    from greenworker.broker.dead_letters import DeadQueue
-    from greenworker.broker.delivery import Delivery, Envelope
+    from greenworker.broker.delivery import Delivery
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.history import HistoryStore
-    from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
-    from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
+    from greenworker.broker.sql.store import SqlStore
     from greenworker.broker.task_stores import RevokeStore
     from greenworker.green.base import LoopWaiter
     from greenworker.limits.store import LimitStore, LimitStoreOptions
@@ -30,25 +27,19 @@ LIMITS_FILE = "limits.db"  # beside the queue file, like the next
 HISTORY_FILE = "history.db"
 
 
-class SqliteDriver(Driver):
+class SqliteDriver(SqlDriver):
     """Implements Driver for a SQLite file."""
 
     is_file = True
-    can_release = True
-    has_reply_queues = False
 
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:
         return open_kombu(url, lambda: connecting.make_kombu(url, connect_timeout=connecting.connect_timeout))
 
-    def for_kombu(self) -> KombuAddress:
-        return KombuAddress(self.urls)
+    def open_store(self) -> SqlStore:
+        from greenworker.broker.sqlite.queues import SqliteQueues
 
-    @staticmethod
-    def listening(connection: Any) -> ListeningConnection:
-        from greenworker.broker.sqlite.transport import SqliteListening
-
-        return SqliteListening(connection)
+        return SqliteQueues(database_path(self.urls[0]))
 
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
         from greenworker.broker.sqlite.source import SqliteSource
@@ -59,22 +50,6 @@ class SqliteDriver(Driver):
         from greenworker.broker.sqlite.publisher import SqlitePublisher
 
         return SqlitePublisher(database_path(self.urls[0]), options)
-
-    def purger(self, options: PublisherOptions) -> Purger:
-        from greenworker.broker.sqlite.admin import SqlitePurger
-
-        return SqlitePurger(database_path(self.urls[0]))
-
-    def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
-        from greenworker.broker.sqlite.admin import SqlitePurger
-
-        with closing(SqlitePurger(database_path(self.urls[0]))) as purger:
-            yield from purger.read_parked(queues)
-
-    def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
-        from greenworker.broker.sqlite.admin import SqliteDeadQueue
-
-        return SqliteDeadQueue(database_path(self.urls[0]), name)
 
     def health(self) -> ServerHealth:
         from greenworker.broker.sqlite.health import read_health

@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from greenworker.broker.failed_tasks import MAX_BYTES, MAX_TASKS, StoredFailure
-from greenworker.broker.sqlite.admin import SqliteDeadQueue
+from greenworker.broker.sql.admin import SqlDeadQueue
+from greenworker.broker.sqlite.queues import SqliteQueues
 from greenworker.broker.sqlite.store import READY, MessageRow, QueueStore, Transaction
 
 PREFIX = "greenworker.failed."
@@ -35,8 +36,8 @@ class SqliteFailedStore:
             self._store.put(tx, rows)
             _delete_oldest(tx)
 
-    def open(self, queues: Sequence[str]) -> Iterator[SqliteDeadQueue]:
-        return (SqliteDeadQueue(self._path, PREFIX + queue) for queue in queues)
+    def open(self, queues: Sequence[str]) -> Iterator[SqlDeadQueue]:
+        return (SqlDeadQueue(SqliteQueues(self._path), PREFIX + queue) for queue in queues)
 
     def close(self) -> None:
         store, self._store = self._store, None

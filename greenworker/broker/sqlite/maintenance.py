@@ -34,9 +34,7 @@ MAINTENANCE_INTERVAL = 1.0  # seconds; also the longest delay that a lost wakeup
 class Maintenance:
     """A consumer's session, wakeup socket and periodic jobs. Only its loop may use it, except for ``keep_alive``."""
 
-    def __init__(
-        self, store: QueueStore, lease_timeout: float, redeclare: Callable[[Transaction, Sequence[str]], None]
-    ) -> None:
+    def __init__(self, store: QueueStore, lease_timeout: float, redeclare: Callable[[Sequence[str]], None]) -> None:
         """Start a session. ``redeclare`` recreates consumed queues that were deleted.
 
         Raise OSError, StateFolderError or BrokerError if that fails.
@@ -111,9 +109,9 @@ class Maintenance:
         if stale:
             with self._store.transaction() as tx:
                 deleted = self._store.refresh_queues(tx, stale)
-                if deleted:
-                    logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(deleted))
-                    self._redeclare(tx, deleted)
+            if deleted:
+                logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(deleted))
+                self._redeclare(deleted)
         if has_dead_sessions(self._store):
             self._release_dead()
         if self._store.has_expired():

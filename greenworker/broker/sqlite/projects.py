@@ -28,8 +28,9 @@ from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.base.threads import yield_to_hub
 from greenworker.broker.source import ProjectInfo
+from greenworker.broker.sql.store import ClaimedMessage
 from greenworker.broker.sqlite.database import CHUNK
-from greenworker.broker.sqlite.store import AFTER_SIDE, SIDE, ClaimedMessage, QueueStore, Transaction, side_queue
+from greenworker.broker.sqlite.store import AFTER_SIDE, SIDE, QueueStore, Transaction, side_queue
 from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim, read_claim
 
 logger = logging.getLogger(__name__)

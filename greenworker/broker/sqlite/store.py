@@ -11,29 +11,32 @@ their own transaction.
 * AUTOINCREMENT never reuses an id, so a delivery tag ``id.attempt`` identifies exactly one delivery.
 * The lease belongs to a session (maintenance.py), not to a message. A consumer renews one row however many messages it
   holds, and one lease expires when its process is killed.
-* Priorities follow RabbitMQ: a higher number is delivered first. kombu's Redis transport does the opposite.
 """
 
 from __future__ import annotations
 
-import functools
 import json
-import re
 import sqlite3
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from greenworker.base.records import record
 from greenworker.base.threads import yield_to_hub
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.sql.store import (
+    CLAIM_BYTES,
+    ClaimedMessage,
+    QueueDeclaration,
+    parse_declaration,
+    parse_tag,
+    topic_matches,
+)
 from greenworker.broker.sqlite.database import CHUNK, LOCK_TIMEOUT, Database, DatabaseOptions, Schema
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import BROKER_FILE
-
-CLAIM_BYTES = 2 * 1024 * 1024  # a batch is full once its bodies exceed this
 
 SIDE, AFTER_SIDE = "\x1f", "\x20"  # the separator between a queue's and a project's name, and the next character
 
@@ -89,20 +92,6 @@ QUEUE_SCHEMA = Schema(
 
 
 @record
-class QueueDeclaration:
-    """A queue's declaration. The queue is deleted after ``expires_after`` seconds without a consumer, if that is set.
-
-    With ``expires_unused``, this time counts from the declaration; otherwise from the first consumer. ``message_ttl``
-    is the seconds after which its messages expire.
-    """
-
-    name: str
-    expires_after: float | None = None
-    message_ttl: float | None = None
-    expires_unused: bool = True
-
-
-@record
 class MessageRow:
     """A message for ``QueueStore.put``.
 
@@ -115,22 +104,6 @@ class MessageRow:
     body: str | bytes
     delay: float = 0.0
     time_to_live: float | None = None
-
-
-@record
-class ClaimedMessage:
-    """A message that has been claimed from its queue, for the ``attempt``-th time."""
-
-    id: int
-    attempt: int
-    queue: str
-    head: str
-    body: str | bytes
-
-    @property
-    def tag(self) -> str:
-        """The delivery tag, valid only for this delivery of the message."""
-        return f"{self.id}.{self.attempt}"
 
 
 @record
@@ -148,12 +121,6 @@ def side_queue(queue: str, project: str) -> str:
     The names of a queue's side queues form one range, so an index finds them all.
     """
     return f"{queue}{SIDE}{project}"
-
-
-def parse_tag(tag: str | int) -> tuple[int, int]:
-    """Return the message id and the attempt of a delivery tag."""
-    row, _, attempt = str(tag).partition(".")
-    return int(row), int(attempt)
 
 
 class QueueStore(Database):
@@ -248,10 +215,6 @@ class QueueStore(Database):
         tx.execute(
             "DELETE FROM bindings WHERE exchange = ? AND routing_key = ? AND queue = ?", (exchange, routing_key, queue)
         )
-
-    def bindings(self, exchange: str) -> list[tuple[str, str]]:
-        """Return ``(routing_key, queue)`` for each binding of ``exchange``."""
-        return self.read("SELECT routing_key, queue FROM bindings WHERE exchange = ?", (exchange,))
 
     def route(self, tx: Transaction, exchange: str, routing_key: str) -> list[str]:
         """Return the existing, unexpired queues that a message is routed to."""
@@ -487,25 +450,3 @@ def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:
     if spec.exchange:
         store.declare_exchange(tx, spec.exchange, spec.exchange_type)
         store.bind(tx, spec.name, spec.exchange, spec.routing_key or spec.name)
-
-
-def parse_declaration(name: str, arguments: Mapping[str, Any]) -> QueueDeclaration:
-    """Return a declaration from RabbitMQ's queue ``arguments``. Only ``x-expires`` and ``x-message-ttl`` apply."""
-    return QueueDeclaration(name, _seconds(arguments, "x-expires"), _seconds(arguments, "x-message-ttl"))
-
-
-def _seconds(arguments: Mapping[str, Any], name: str) -> float | None:
-    value = arguments.get(name)
-    return None if value is None else float(value) / 1000
-
-
-def topic_matches(pattern: str, routing_key: str) -> bool:
-    """Return whether a topic binding with ``pattern`` matches ``routing_key``."""
-    return _compiled(pattern).fullmatch("." + routing_key) is not None
-
-
-@functools.lru_cache(maxsize=1000)
-def _compiled(pattern: str) -> re.Pattern[str]:
-    # Each word is matched with the dot before it, so that "#" can match zero words.
-    parts = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*?"}
-    return re.compile("".join(parts.get(word, r"\." + re.escape(word)) for word in pattern.split(".")), re.DOTALL)

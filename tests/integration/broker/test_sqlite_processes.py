@@ -15,8 +15,9 @@ import pytest
 from kombu.pidbox import Mailbox
 
 import greenworker.broker.sqlite  # noqa: F401 - registers the transport
+from greenworker.broker.sql.store import QueueDeclaration
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
+from greenworker.broker.sqlite.store import MessageRow, QueueStore
 from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.polling import wait_until
 from tests.support.programs import load_program

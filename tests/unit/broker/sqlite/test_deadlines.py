@@ -10,8 +10,9 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
+from greenworker.broker.sql.store import QueueDeclaration
 from greenworker.broker.sqlite.maintenance import SqliteSession, has_dead_sessions, release_dead_sessions
-from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
+from greenworker.broker.sqlite.store import MessageRow, QueueStore
 from tests.support.broker.queue_file import QUEUE, Consumer, count, outgoing, publish
 from tests.support.polling import wait_until
 
@@ -169,7 +170,7 @@ def test_unconsumed_queue_expires_with_its_messages_and_bindings(path: Path, con
         store.put(tx, [MessageRow("reply", 0, "{}", "x")] * 250)
     consumer.pump_until(lambda: not store.has_queue("reply"))
     assert count(path, "queue = 'reply'") == 0
-    assert store.bindings("replies") == []
+    assert store.read("SELECT * FROM bindings") == []
     store.close()
 
 

@@ -156,7 +156,7 @@ def test_full_disk_is_reported_and_loses_nothing(path: Path) -> None:
     consumer = Consumer(path, prefetch=10)
     publisher = SqlitePublisher(path)
     publisher.publish([outgoing("kept")] * 5)
-    store = publisher._open()[0]
+    store = publisher._open().file
     pages = store.read("PRAGMA page_count")[0][0]
     store.read(f"PRAGMA max_page_count = {pages}")
     with pytest.raises(PublishError, match="no space left"):
@@ -365,5 +365,5 @@ def test_worker_outside_file_group_reports_missing_membership(open_path: Path) -
 def test_publisher_applies_synchronous_option(path: Path) -> None:
     create(path).close()
     publisher = SqlitePublisher(path, PublisherOptions(synchronous="full"))
-    assert publisher._open()[0].read("PRAGMA synchronous") == [(2,)]
+    assert publisher._open().file.read("PRAGMA synchronous") == [(2,)]
     publisher.close()

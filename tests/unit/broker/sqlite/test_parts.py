@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
-from greenworker.broker.sqlite.source import QueueOrder, SqliteStoredMessage
-from greenworker.broker.sqlite.store import parse_tag, topic_matches
+from greenworker.broker.sql.content import pack_envelope, priority_of, time_to_live_of
+from greenworker.broker.sql.source import QueueOrder, SqlStoredMessage
+from greenworker.broker.sql.store import parse_tag, topic_matches
 from greenworker.broker.sqlite.wakeup import WakeupNotifier, WakeupSocket
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of
 from greenworker.errors import EncodeError
@@ -174,5 +174,5 @@ def test_notify_removes_socket_of_dead_process(tmp_path: Path) -> None:
 @pytest.mark.parametrize("argsrepr", ["(1,)", "('a1',)", "", None, "\x00", "\x01", ":"])
 def test_a_held_message_returns_its_head_unchanged(task_id: object, argsrepr: object) -> None:
     head = encode_message({"headers": {"id": task_id, "root_id": task_id, "argsrepr": argsrepr}, "properties": {}})
-    held = SqliteStoredMessage(envelope_of(decode_message(head), b"body"), head, b"body")
+    held = SqlStoredMessage(envelope_of(decode_message(head), b"body"), head, b"body")
     assert held.raw == (head, b"body")

@@ -11,7 +11,8 @@ import pytest
 
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.source import SourceOptions
-from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
+from greenworker.broker.sql.store import QueueDeclaration
+from greenworker.broker.sqlite.store import MessageRow, QueueStore
 from tests.support.broker.queue_file import QUEUE, Consumer, count, outgoing, publish
 
 # --- deliveries and settlements -----------------------------------------------------------------------------------

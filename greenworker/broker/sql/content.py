@@ -1,7 +1,7 @@
-"""The encoding of messages in the queue file: kombu's virtual message format, with the body stored separately.
+"""The encoding of messages in a SQL database: kombu's virtual message format, with the body stored separately.
 
 ``head`` is kombu's message dictionary as JSON, without ``body``: content-type, content-encoding, headers and
-properties. The body has its own column, TEXT or BLOB as given, so it needs no JSON escaping or base64. The source, the
+properties. The body has its own column, text or bytes as given, so it needs no JSON escaping or base64. The source, the
 publisher and the kombu transport all use the same rows.
 """
 
@@ -10,10 +10,29 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from greenworker.broker.publisher import Outgoing
+from greenworker.broker.sql.store import Publication
 from greenworker.broker.virtual import encode_message, message_properties
 from greenworker.protocol.message import Envelope
 
 MAX_PRIORITY = 255
+
+
+def publication_of(message: Outgoing) -> Publication:
+    """Encode a message. Raise EncodeError if its headers or properties are not JSON-serializable."""
+    envelope = message.envelope
+    return Publication(
+        pack_envelope(envelope, message.exchange, message.routing_key),
+        envelope.body,
+        message.routing_key,
+        message.exchange,
+        message.queue,
+        message.exchange_type,
+        message.mandatory,
+        priority_of(envelope.properties),
+        message.delay,
+        time_to_live_of(envelope.properties),
+    )
 
 
 def pack_envelope(envelope: Envelope, exchange: str, routing_key: str) -> str:
