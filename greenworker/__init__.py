@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from greenworker.app import Signature as signature  # noqa: N813 - Celery's name
     from greenworker.app.middleware import TaskCall, TaskMiddleware, TaskOutcome
     from greenworker.app.signature import chain, chord, chunks, group
+    from greenworker.broker.transactions import in_transaction
     from greenworker.errors import (
         BulkError,
         ChordError,
@@ -49,6 +50,7 @@ __all__ = [
     "chunks",
     "crontab",
     "group",
+    "in_transaction",
     "shared_task",
     "signature",
 ]
@@ -75,6 +77,7 @@ _LAZY_IMPORTS = {
     "Reject": "greenworker.errors",
     "Retry": "greenworker.errors",
     "SoftTimeLimitExceeded": "greenworker.errors",
+    "in_transaction": "greenworker.broker.transactions",
     "crontab": "greenworker.schedules",
 }
 

@@ -23,6 +23,7 @@ from tests.support.tiers import apply_quick_cases
 
 if TYPE_CHECKING:
     from tests.support.scene import OpenScene, Scene
+    from tests.support.servers.postgres import Postgres
 
 # Examples share two cores with real brokers, so a deadline would only measure the load from other processes.
 hypothesis.settings.register_profile("quick", deadline=None, max_examples=25)
@@ -45,6 +46,8 @@ NOT_FAST = (
     "worker/process/test_signals",
     *("app/test_types", "integrations/test_catalog", "test_public_api"),  # these need more than the extra test-fast
 )
+
+QUICK_ON_POSTGRESQL = ("_contract", "_store", "_stores")  # how the names of these files end
 
 # Slow tests that share no worker with the rest of their file, and so need not run in the same process
 INDEPENDENT = ("/test_reliability.py::", "/test_manual.py::test_examples_on_page_run", "/test_fuzz.py::test_atheris")
@@ -75,12 +78,13 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the slowest file first, mark the fast tier, and move eventlet integration and fault tests to the full tier.
 
-    In the quick tier, ``test_worker_matrix`` and the unit tests cover eventlet.
+    In the quick tier, ``test_worker_matrix`` and the unit tests cover eventlet. Likewise, most cases on PostgreSQL are
+    left to the full tier: the quick one has those of its own folder, the contract and the stores.
     """
     for item in items:
         unit = item.nodeid.partition("tests/unit/")[2]
         needs_server = {"redis_session", "rabbitmq_session"} & {*getattr(item, "fixturenames", ())}
-        if unit and not unit.startswith(NOT_FAST) and not needs_server:
+        if unit and not unit.startswith(NOT_FAST) and not needs_server and "[postgresql" not in unit:
             item.add_marker(pytest.mark.fast)
         pool = (
             item.callspec.params.get("pool")
@@ -89,7 +93,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         )
         if pool == "eventlet" and {"integration", "fault"} & {*item.path.parts} and "matrix" not in item.path.stem:
             item.add_marker(pytest.mark.full)
+        if _is_on_postgresql(item) and not item.path.stem.endswith(QUICK_ON_POSTGRESQL):
+            item.add_marker(pytest.mark.full)
     items.sort(key=lambda item: "systemd" not in item.path.parts)
+
+
+def _is_on_postgresql(item: pytest.Item) -> bool:
+    is_a_case = "postgresql" in getattr(getattr(item, "callspec", None), "id", "").split("-")
+    return is_a_case and bool({"integration", "fault"} & {*item.path.parts})
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -209,8 +220,26 @@ def redis_module_url(request: pytest.FixtureRequest, redis_session: RedisServer 
     return redis_session.new_database()
 
 
+@pytest.fixture(scope="session")
+def postgresql_session(request: pytest.FixtureRequest) -> Iterator[Postgres]:
+    """A private PostgreSQL for the whole run, started on first use."""
+    from tests.support.servers import postgres  # needs more than the extra test-fast
+
+    skip_or_fail(request, postgres.missing())
+    with postgres.Postgres(connections=300) as server:
+        yield server
+
+
+@pytest.fixture
+def postgresql_url(postgresql_session: Postgres) -> str:
+    """The URL of a schema that no other test uses."""
+    return postgresql_session.new_broker()
+
+
 def new_broker_url(kind: str, folder: Path, request: pytest.FixtureRequest) -> str:
-    """Return the URL of an empty broker. ``kind`` is sqlite, redis, or for RabbitMQ: rabbitmq, classic or quorum."""
+    """Return the URL of an empty broker: sqlite, redis, postgresql, or for RabbitMQ: rabbitmq, classic or quorum."""
+    if kind == "postgresql":
+        return str(request.getfixturevalue("postgresql_session").new_broker())
     if kind == "sqlite":
         return f"sqlite:////{str(folder).lstrip('/')}/state/broker.db"
     if kind == "redis":
@@ -232,6 +261,9 @@ def _scenes(folder: Path, request: pytest.FixtureRequest) -> Iterator[OpenScene]
             here.mkdir(exist_ok=True)
             if kind in {"classic", "quorum"}:
                 options = {**options, "queue celery": {"type": kind}}
+            if kind == "postgresql" and options.get("results") is True:
+                url = url or new_broker_url(kind, here, request)
+                options = {**options, "results": url}
             if options.get("results") in {"redis", "rpc"}:
                 results_url = "rpc://" if options["results"] == "rpc" else new_broker_url("redis", here, request)
                 options = {**options, "results": results_url}

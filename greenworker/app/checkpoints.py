@@ -93,7 +93,7 @@ class Checkpoints:
         if store is None:
             raise AppError(
                 f"task {context.task}: checkpoints need a result store that the next worker can read, but [results] "
-                f"url is {mask(self._app.settings.results.url or NO_RESULTS)}: use redis:// or sqlite://"
+                f"url is {mask(self._app.settings.results.url or NO_RESULTS)}: use redis://, postgresql:// or sqlite://"
             )
         return store
 

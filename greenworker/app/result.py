@@ -477,7 +477,9 @@ def stored_value(result: Result) -> Any:
 def _groups(app: HasResults) -> GroupStore:
     groups = app.results.groups
     if groups is None:
-        raise ResultsError("this result store cannot hold groups: set [results] url to redis:// or sqlite://")
+        raise ResultsError(
+            "this result store cannot hold groups: set [results] url to redis://, postgresql:// or sqlite://"
+        )
     return groups
 
 

@@ -248,9 +248,12 @@ def connect(settings: Settings, **overrides: Any) -> Any:
     return make_driver(settings.broker.url, options).connect(time.monotonic() + options.connect_timeout)
 
 
-def _servers(settings: Settings) -> Iterator[Driver]:
-    """Yield the drivers that all workers can reach: the broker, and the result store if it is a server."""
+def servers(settings: Settings) -> Iterator[Driver]:
+    """Yield the drivers that all workers can reach: the broker, and the other stores that are servers."""
     yield driver_for(settings)
+    if settings.cluster.store_url:
+        options = replace(connection_options(settings), section="cluster", global_keyprefix="")
+        yield make_driver((settings.cluster.store_url,), options)
     results = settings.results.url
     if results and not driver_class_for(results).is_file:
         yield make_driver((results,), _results_connection_options(settings))
@@ -290,10 +293,10 @@ def _publisher(settings: Settings, connections: int) -> Publisher:
 def start_log(settings: Settings) -> StartLog:
     """Return the store that counts the starts of redelivered tasks.
 
-    It is in Redis if that is the broker or result store, else in the embedded broker's directory, else in the state
+    It is in the first of ``servers`` that can hold it, else in the embedded broker's directory, else in the state
     directory.
     """
-    for server in _servers(settings):
+    for server in servers(settings):
         log = server.start_log()
         if log is not None:
             return log
@@ -350,9 +353,7 @@ def results_store(settings: Settings, publisher: Callable[[], Publisher], *, cre
     if is_rpc(url):
         broker = driver_for(settings)
         if not broker.has_reply_queues:
-            raise SettingsError(
-                ["[results] url: rpc:// needs RabbitMQ or Redis; with the embedded broker, leave it unset"]
-            )
+            raise SettingsError(["[results] url: rpc:// needs RabbitMQ or Redis; with this broker, leave it unset"])
         from greenworker.broker.rpc import RpcResults
 
         return RpcResults(broker, publisher, options)
@@ -369,7 +370,7 @@ def open_results(settings: Settings, publisher: Callable[[], Publisher]) -> Resu
 def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | None:
     """Return the store of shared limits, or None if neither the broker nor the result store can hold them."""
     options = LimitStoreOptions(create, settings.broker.synchronous, settings.broker.file_group)
-    for server in _servers(settings):
+    for server in servers(settings):
         store = server.limit_store(options)
         if store is not None:
             return store
@@ -381,7 +382,7 @@ def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | Non
 def history_store(settings: Settings, *, create: bool = False) -> HistoryStore:
     """Return the store of the task history: the server that holds the limits, or else a file on this machine."""
     options = LimitStoreOptions(create, settings.broker.synchronous, settings.broker.file_group)
-    for server in _servers(settings):
+    for server in servers(settings):
         store = server.history_store(options)
         if store is not None:
             return store
@@ -418,5 +419,5 @@ def no_limit_store(settings: Settings) -> AppError:
         "debounce, unique, max_running, pause_after and rates per key need a store that all processes can reach, "
         "but neither "
         f"[broker] url ({broker}) nor [results] url ({results}) provides one: set [results] url to a Redis server, "
-        "such as redis://host:6379/0, or use Redis or the embedded broker"
+        "such as redis://host:6379/0, or [cluster] store_url to PostgreSQL or Redis"
     )

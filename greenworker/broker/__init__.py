@@ -1,1 +1,1 @@
-"""Receiving, settling and publishing messages over RabbitMQ, Redis, SQLite and kombu's other transports."""
+"""Receiving, settling and publishing messages over RabbitMQ, Redis, PostgreSQL, SQLite and kombu's other transports."""

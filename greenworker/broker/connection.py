@@ -153,7 +153,7 @@ def _describe_url_error(exc: Exception) -> str:
         return "invalid URL: expected scheme://user:password@host:port/vhost"
     if isinstance(exc, ImportError):
         return f"its transport needs a package that is not installed: {exc.name or exc}"
-    return "kombu has no such transport; greenworker is built for amqp://, redis:// and sqlite://"
+    return "kombu has no such transport; greenworker is built for amqp://, redis://, postgresql:// and sqlite://"
 
 
 def describe_connect_error(exc: Exception, section: str = "broker") -> str:

@@ -138,7 +138,7 @@ class Driver:
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         """Connect and return the dead-letter queue ``name``."""
         raise UsageError(
-            "dead letters can only be read from RabbitMQ, Redis or the embedded broker, "
+            "dead letters can only be read from RabbitMQ, Redis, PostgreSQL or the embedded broker, "
             f"not from {mask_url(self.urls[0])}"
         )
 
@@ -180,7 +180,7 @@ class Driver:
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         """Return the store for beat's lease and progress."""
         scheme = scheme_of(self.urls[0])
-        raise BrokerError(f"beat needs RabbitMQ, Redis or the embedded broker; [broker] url is {scheme}://")
+        raise BrokerError(f"beat needs RabbitMQ, Redis, PostgreSQL or the embedded broker; [broker] url is {scheme}://")
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         """Return the store in which revokes persist for workers that start later.

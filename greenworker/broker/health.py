@@ -17,7 +17,8 @@ class ServerHealth:
 
     ``alarms`` lists the resources for lack of which it refuses messages. If it is ``blocked``, a sender would wait
     until the alarm ends. ``clock_offset`` is the number of seconds by which its clock is ahead of ours. Unless it
-    ``has_broadcasts``, workers cannot be asked anything.
+    ``has_broadcasts``, workers cannot be asked anything. ``old_snapshot`` names what keeps PostgreSQL from removing
+    deleted rows.
     """
 
     product: str
@@ -30,6 +31,7 @@ class ServerHealth:
     memory_bytes: int | None = None
     memory_limit_bytes: int | None = None  # 0: no limit
     has_broadcasts: bool = True
+    old_snapshot: str | None = None
 
 
 @record

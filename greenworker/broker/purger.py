@@ -69,10 +69,10 @@ class KombuPurger:
             raise BrokerError(f"queue {queue!r}: {exc}") from exc
 
     def purge_matching(self, queue: str, matches: Matches) -> int:
-        raise UsageError("single tasks can only be purged from RabbitMQ, Redis or the embedded broker")
+        raise UsageError("single tasks can only be purged from RabbitMQ, Redis, PostgreSQL or the embedded broker")
 
     def move(self, side: str, origin: QueueSpec) -> Iterator[int]:
-        raise UsageError("tasks can only be paused on RabbitMQ, Redis or the embedded broker")
+        raise UsageError("tasks can only be paused on RabbitMQ, Redis, PostgreSQL or the embedded broker")
 
     def purge_delayed(self, queues: Sequence[QueueSpec], matches: Matches | None = None) -> Counter[str]:
         return Counter()

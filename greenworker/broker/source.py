@@ -62,13 +62,15 @@ class SourceOptions:
     # before it redelivers them.
     on_deliveries_requeued: Callable[[], None] = lambda: None
 
-    # Redis only: called in the consumer loop after the source has reconnected by itself, before it fetches again.
+    # Redis and PostgreSQL: called in the consumer loop after the source has reconnected by itself, before it fetches.
     on_reconnect: Callable[[], None] = lambda: None
+
+    # Redis only
     visibility_timeout: float = 3_600.0
     by_priority: bool = False  # whether a higher priority in any queue comes before the order of the queues
     for_celery: bool = False  # whether the worker serves a Celery project
 
-    # Redis and the embedded broker
+    # All but RabbitMQ
     lease_timeout: float = 60.0
     room: Callable[[], int] | None = None  # returns the most messages to take right now, whatever the prefetch allows
 

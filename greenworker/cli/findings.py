@@ -42,7 +42,10 @@ _EXHAUSTED = {
 def check_server(role: str, url: str, health: ServerHealth) -> Iterator[Finding]:
     """Check the broker or the result backend, as ``role`` says."""
     yield Finding(OK, role, f"{health.product} {health.version or '(version unknown)'} at {url}")
-    if health.alarms is None:
+    if health.product == "PostgreSQL":  # which has no alarms
+        if health.old_snapshot is None:
+            yield Finding(OK, "vacuum", f"No old transaction keeps dead rows in the {role}")
+    elif health.alarms is None:
         yield Finding(UNKNOWN, "alarms", f"The {role} does not tell whether it is short of memory or disk space")
     elif not health.alarms:
         yield Finding(OK, "alarms", f"The {role} has no memory or disk alarm")

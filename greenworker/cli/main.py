@@ -37,12 +37,13 @@ COMMANDS = {
     "dead": "greenworker.cli.commands.dead",
     "purge": "greenworker.cli.commands.purge",
     "unpark": "greenworker.cli.commands.unpark",
+    "migrate": "greenworker.cli.commands.migrate",
     "beat": "greenworker.cli.commands.beat",
     "check-config": "greenworker.cli.commands.check_config",
     "print-config": "greenworker.cli.commands.print_config",
 }
 # Celery's commands that have no counterpart here, and work beside greenworker's workers.
-CELERY_COMMANDS = ("amqp", "flower", "graph", "list", "logtool", "migrate", "report", "result", "shell", "upgrade")
+CELERY_COMMANDS = ("amqp", "flower", "graph", "list", "logtool", "report", "result", "shell", "upgrade")
 
 
 class Parser(argparse.ArgumentParser):

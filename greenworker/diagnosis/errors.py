@@ -1,4 +1,4 @@
-"""Finds tasks that fail or keep retrying, open circuit breakers, and a Redis or RabbitMQ that is short of room."""
+"""Finds tasks that fail or keep retrying, open circuit breakers, and a server that is short of room."""
 
 from __future__ import annotations
 
@@ -29,6 +29,10 @@ def check_room(role: str, health: Row, now: float) -> Iterator[Finding]:
         fix = _ALARM_FIXES.get((product, alarm), f"free {alarm} space on its machine")
         text = f"The {role} has a {alarm} alarm, and may accept nothing new"
         yield Finding(PROBLEM, "alarms", text, fix, "alarm", alarm)
+    if holder := health.get("old_snapshot"):
+        text = f"An old snapshot keeps dead rows in the {role}, which slows every claim. It belongs to {holder}"
+        fix = "end that transaction, or drop that slot; idle_in_transaction_session_timeout ends forgotten ones"
+        yield Finding(WARNING, "vacuum", text, fix, "old_snapshot")
     is_recent = now - (health.get("evicted_at") or -RECENT) < RECENT
     if health.get("evicted_keys") and (is_recent or health.get("eviction_policy") != "noeviction"):
         text = f"The {role} has evicted {health['evicted_keys']:,} key(s) since it started, so data may have been lost"

@@ -15,10 +15,11 @@ from django.conf import settings as django_settings
 from greenworker.app.app import DJANGO_SETTINGS, App
 from greenworker.broker.drivers import driver_class_for
 from greenworker.django import api
+from greenworker.django.database import broker_url_of, check_database
 from greenworker.django.embedded import create_embedded_files
 from greenworker.django.task import DjangoTask, body_of
 from greenworker.settings.model import Settings
-from greenworker.settings.urls import broker_of, is_embedded
+from greenworker.settings.urls import broker_of, is_embedded, is_postgresql
 
 logger = logging.getLogger(__name__)
 
@@ -28,8 +29,11 @@ URGENT = 50  # the lowest of Django's priorities that gets a server's highest
 class DjangoApp(App):
     """Serves all aliases in ``TASKS`` that have greenworker's backend. They share one broker."""
 
-    def __init__(self, queues: frozenset[str], **options: Any) -> None:
-        """``queues`` are those that the aliases list, and ``options`` their ``OPTIONS``."""
+    def __init__(self, queues: frozenset[str], database: str | None = None, **options: Any) -> None:
+        """``queues`` are those that the aliases list. The other arguments are their ``OPTIONS``."""
+        self._database = database
+        if database is not None:
+            check_database(database, options)
         package = os.environ.get(DJANGO_SETTINGS, "django").partition(".")[0]
         super().__init__(package, router=self._route, set_as_current=False, **options)
         self._defining_file = getattr(sys.modules.get(package), "__file__", None)  # see app/project.py
@@ -54,6 +58,8 @@ class DjangoApp(App):
 
     def _completed(self, settings: Settings) -> Settings:
         """Consume the project's queues, and keep results in a broker that can, unless the settings say otherwise."""
+        if self._database is not None:
+            self._broker = broker_url_of(self._database)
         settings = super()._completed(settings)
         if settings.origin("worker", "queues").is_default:
             queues = self._queues.union(task.queue for task in self.tasks.values() if task.queue)
@@ -62,6 +68,10 @@ class DjangoApp(App):
         if is_unset and settings.results.url is None and broker_of(url).stores_results:
             settings = replace(settings, results=replace(settings.results, url=url))
         return settings
+
+    def joined_database(self) -> str | None:
+        """Return the alias of the database that is the broker, unless the operator has set another broker."""
+        return self._database if self.settings.origin("broker", "url").is_default else None
 
     def add(self, definition: Any) -> None:
         """Register one of Django's tasks, unless it is a variant (``using``) of a known one."""
@@ -87,9 +97,9 @@ class DjangoApp(App):
         return {"priority": self.priority_of(task.definition)} if isinstance(task, DjangoTask) else None
 
     def priority_of(self, definition: Any) -> int:
-        """Return the broker's priority for a task. Django's go from -100 to 100; servers get four levels."""
+        """Return the broker's priority for a task. Django's go from -100 to 100; others get four levels."""
         priority, urls = int(definition.priority), self.settings.broker.url
-        if is_embedded(urls):
+        if is_embedded(urls) or is_postgresql(urls[0]):
             return priority - int(api.base.TASK_MIN_PRIORITY)
         level = 3 * sum(priority >= least for least in (0, 1, URGENT))
         if driver_class_for(urls[0]).has_priority_lists(urls[0]):

@@ -6,15 +6,17 @@ import functools
 import threading
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from greenworker.app.send import on_commit
 from greenworker.app.send.overrides import SendCall
+from greenworker.broker.transactions import Caller, joining
 from greenworker.django import api, records
 from greenworker.django.app import DjangoApp
 from greenworker.django.task import DjangoTask, keeps_results
@@ -22,7 +24,10 @@ from greenworker.errors import GreenworkerError, ResultsAwayError
 from greenworker.protocol.results import ResultMeta
 from greenworker.results.store import is_final
 
-APP_OPTIONS = ("broker", "results", "config")  # as the arguments of App
+if TYPE_CHECKING:
+    from greenworker.broker.postgresql.results import PostgresResults
+
+APP_OPTIONS = ("broker", "results", "config", "database")  # as the arguments of DjangoApp
 ON_COMMIT = "enqueue_on_commit"  # may differ between aliases
 OPTIONS = (*APP_OPTIONS, ON_COMMIT)
 
@@ -50,7 +55,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         self.app.add(task)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Send a task, or inside a transaction have its commit send it. Return its TaskResult.
+        """Send a task, and return its TaskResult. Inside a transaction, it is sent only if that commits.
 
         Raises the same errors as ``Task.apply_async``, and ResultsError if the result store is unavailable. Inside a
         transaction, the commit raises those of the broker and the result store.
@@ -67,9 +72,34 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             "headers": {records.HEADER: records.call_of(result)},
         }
         call = SendCall(task.module_path, records.escape(result.args), records.escape(result.kwargs), options)
-        send = functools.partial(self._send, result, on_commit.PreparedCall(self.app, call))
-        on_commit.send_on_commit(self._awaited_transactions(), send, task.module_path, result.id)
+        prepared, awaited = on_commit.PreparedCall(self.app, call), self._awaited_transactions()
+        connection = self._broker_connection()
+        if connection is not None and not prepared.is_unique and all(each is connection for each in awaited):
+            self._send_joined(result, prepared, connection)
+        else:
+            on_commit.send_on_commit(
+                awaited, functools.partial(self._send, result, prepared), task.module_path, result.id
+            )
         return result
+
+    def _broker_connection(self) -> Any:
+        """Return this thread's connection to the database that is the broker, or None if tasks do not use it."""
+        alias = self.app.joined_database()
+        is_wanted = self.options.get(ON_COMMIT, True) and not self.app.settings.task.always_eager
+        return connections[alias] if alias is not None and is_wanted else None
+
+    def _has_results_in_broker(self) -> bool:
+        return self.app.settings.results.url == self.app.settings.broker.url[0]
+
+    def _send_joined(self, result: Any, call: on_commit.PreparedCall, connection: Any) -> None:
+        """Write a task and its record in the caller's transaction, or in one of their own."""
+        with joining(Caller(connection, is_broker=True)), transaction.atomic(connection.alias, savepoint=False):
+            if self._has_results_in_broker():
+                cast("PostgresResults", self.app.result_store).store_joined(records.record_of(result))
+            elif self.supports_get_result:
+                self._store(records.record_of(result), None)
+            call.send(None)
+        api.signals.task_enqueued.send(type(self), task_result=result)
 
     def _awaited_transactions(self) -> list[Any]:
         if not self.options.get(ON_COMMIT, True):
@@ -118,13 +148,13 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             )
         self.app.ensure_files()
         on_commit.send_early(str(result_id))
-        outcome = self.app.results.get(str(result_id))  # first, so that the record is at least as recent
-        record = self.app.results.get(records.record_id(result_id))
+        outcome = self._read(str(result_id))  # first, so that the record is at least as recent
+        record = self._read(records.record_id(result_id))
         if record is None:
             raise api.exceptions.TaskResultDoesNotExist(result_id)
         if original_id := record.result.get("duplicate_of"):
-            outcome = self.app.results.get(original_id)
-            record = self.app.results.get(records.record_id(original_id)) or record  # beat's tasks begin without one
+            outcome = self._read(original_id)
+            record = self._read(records.record_id(original_id)) or record  # beat's tasks begin without one
         name = record.result["task"]
         if name not in self.app.tasks:
             self.app.import_tasks()
@@ -135,6 +165,13 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         if outcome is not None and is_final(outcome):
             records.finish(result, outcome, record.result)
         return result
+
+    def _read(self, task_id: str) -> ResultMeta | None:
+        connection = self._broker_connection()
+        if connection is None or not self._has_results_in_broker():
+            return self.app.results.get(task_id)
+        with joining(Caller(connection, is_broker=True)):
+            return cast("PostgresResults", self.app.result_store).get_joined(task_id)
 
 
 def project_app(options: Mapping[str, Any]) -> DjangoApp:

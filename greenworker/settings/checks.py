@@ -117,8 +117,9 @@ def _tls(settings: Settings) -> Iterator[Violation]:
             yield Violation((("broker", key),), f"[broker] {key}: file {path!r} does not exist")
         elif not os.access(path, os.R_OK):
             yield Violation((("broker", key),), f"[broker] {key}: file {path!r} is not readable by this user")
-        servers = (*broker.url, *([settings.results.url] if settings.results.url else ()))
-        if broker.url and not any(map(urls.is_encrypted, servers)):
+        servers = (*broker.url, *filter(None, (settings.results.url, settings.cluster.store_url)))
+        # For PostgreSQL, these settings turn on TLS.
+        if broker.url and not any(urls.is_encrypted(url) or urls.is_postgresql(url) for url in servers):
             text = (
                 f"[broker] {key} is set, but no [broker] url is encrypted; "
                 "expected a URL that starts with amqps:// or rediss://"

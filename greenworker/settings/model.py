@@ -39,7 +39,7 @@ from greenworker.settings.named import (
     TaskPatternSettings,
     TimeZone,
 )
-from greenworker.settings.urls import BROKER_URLS, RESULTS_URL
+from greenworker.settings.urls import BROKER_URLS, RESULTS_URL, STORE_URL
 from greenworker.settings.worker import ConsumerSettings, WorkerSettings
 
 SERIALIZERS = ("json", "yaml", "msgpack", "pickle")
@@ -160,7 +160,7 @@ class TaskSettings:
 
 @dataclass(frozen=True, slots=True)
 class BrokerSettings:
-    """The message broker: RabbitMQ, Redis, or greenworker's embedded broker."""
+    """The message broker: RabbitMQ, Redis, PostgreSQL, or greenworker's embedded broker."""
 
     url: tuple[str, ...] = setting(
         (),
@@ -221,7 +221,7 @@ class BrokerSettings:
     lease_timeout: float = setting(
         60.0,
         Duration(minimum=units.SECOND),
-        "Redeliver a dead worker's messages to other workers after this time (Redis and the embedded broker).",
+        "Redeliver a dead worker's messages to other workers after this time (not on RabbitMQ).",
     )
     visibility_timeout: float = setting(
         units.HOUR,
@@ -258,7 +258,7 @@ class ResultsSettings:
         "URL of the results store, or none to store no results.",
         flags=("--result-backend",),
         secret=True,
-        default_note="results.db next to the embedded broker; none with any other broker",
+        default_note="results.db next to the embedded broker; the broker's database on PostgreSQL; otherwise none",
     )
     expires: float = setting(units.DAY, Duration(minimum=units.SECOND), "Delete results after this time.")
     serializer: str = setting("json", Choice(SERIALIZERS), "Serializer for results.")
@@ -334,6 +334,12 @@ class ClusterSettings:
         Boolean(),
         "Listen to other nodes' events, to track which are alive and take part in elections.",
         switches=(("--without-gossip", "no"),),
+    )
+    store_url: str | None = optional(
+        STORE_URL,
+        "PostgreSQL or Redis server for shared limits, locks and the history, if the broker cannot keep them.",
+        secret=True,
+        default_note="the result store, if it is one of those",
     )
 
 

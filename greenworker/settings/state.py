@@ -62,13 +62,15 @@ def has_shared_broker(settings: Settings) -> bool:
 def with_urls(settings: Settings, environ: Mapping[str, str]) -> Settings:
     """Return ``settings`` with the default broker and results URLs filled in.
 
-    The results URL becomes None if it is ``none``, or if it is unset and the broker is not the embedded one.
+    The results URL becomes None if it is ``none``, or if it is unset and the broker is not a SQL database.
     """
     settings = with_password(settings, environ)
     brokers = settings.broker.url or (urls.sqlite_url(state_directory(settings, environ) / BROKER_FILE_NAME),)
     results = settings.results.url
     if results is None and urls.is_embedded(brokers):
         results = urls.sqlite_url(urls.database_path(brokers[0]).parent / RESULTS_FILE_NAME)
+    elif results is None and urls.is_postgresql(brokers[0]):
+        results = brokers[0]
     return replace(
         settings,
         broker=replace(settings.broker, url=brokers),

@@ -15,6 +15,7 @@ from greenworker.settings.kinds import ValueKind
 from greenworker.settings.secrets import MASK
 
 EMBEDDED = "sqlite"
+POSTGRESQL = "postgresql"
 SENTINEL = "sentinel"
 RPC = "rpc"
 NO_RESULTS = "none"
@@ -99,6 +100,7 @@ BROKERS = (
         stores_results=True,
         check=_check_redis,
     ),
+    BrokerKind(POSTGRESQL, (POSTGRESQL, "postgres"), stores_results=True),
     BrokerKind("sqlite", (EMBEDDED,), stores_results=True, check=_check_file),
     KOMBU,
 )
@@ -163,6 +165,8 @@ class BrokerURLs:
         for url in urls:
             if not _CLASS_URL.fullmatch(url):
                 _check_url(url, BROKERS, self.expected)
+        if len(urls) > 1 and any(map(is_postgresql, urls)):
+            raise ValueError("one PostgreSQL URL; for failover, list its hosts: postgresql://user@one,two/database")
         return urls
 
     def format(self, value: tuple[str, ...]) -> str:
@@ -175,8 +179,8 @@ class ResultsURL:
 
     metavar: str = "URL"
     expected: str = (
-        f"redis://:password@host:6379/0 ({_PASSWORD_HINT}), rpc://, sqlite:////absolute/path/results.db, "
-        f"or {NO_RESULTS} to store no results"
+        f"redis://:password@host:6379/0 ({_PASSWORD_HINT}), postgresql://user@host/database, rpc://, "
+        f"sqlite:////absolute/path/results.db, or {NO_RESULTS} to store no results"
     )
     multiline: bool = False
 
@@ -198,8 +202,26 @@ class ResultsURL:
         return value
 
 
+@record
+class StoreURL:
+    """The URL of a server that can hold limits."""
+
+    metavar: str = "URL"
+    expected: str = f"postgresql://user:password@host:5432/database or redis://:password@host:6379/0 ({_PASSWORD_HINT})"
+    multiline: bool = False
+
+    def parse(self, text: str) -> str:
+        _reject_masked(text)
+        _check_url(text, (broker for broker in BROKERS if broker.driver in {POSTGRESQL, "redis"}), self.expected)
+        return text
+
+    def format(self, value: str) -> str:
+        return value
+
+
 BROKER_URLS: ValueKind[tuple[str, ...]] = BrokerURLs()
 RESULTS_URL: ValueKind[str] = ResultsURL()
+STORE_URL: ValueKind[str] = StoreURL()
 
 
 def broker_of(url: str) -> BrokerKind:
@@ -223,6 +245,10 @@ def scheme_of(url: str) -> str:
 def is_rpc(url: str | None) -> bool:
     """Return whether results are sent back to the producer through the broker instead of being stored."""
     return url is not None and scheme_of(url) == RPC
+
+
+def is_postgresql(url: str) -> bool:
+    return broker_of(url).driver == POSTGRESQL
 
 
 def is_embedded(urls: Iterable[str]) -> bool:

@@ -51,7 +51,7 @@ STOP_TIMEOUT = 2.0
 def describe_keeping(settings: Settings) -> str:
     """Say whether failed tasks are kept, for the startup banner."""
     if failed_store(settings) is None:
-        return "not kept: that needs RabbitMQ, Redis or the embedded broker"
+        return "not kept: that needs RabbitMQ, Redis, PostgreSQL or the embedded broker"
     lifetime = settings.task.keep_failed
     if not (lifetime or any(section.keep_failed for section in settings.tasks.values())):
         return "not kept ([task] keep_failed)"

@@ -125,7 +125,7 @@ class WorkerLimits:
         if not all(rule.is_implied for rule in rules):
             logger.warning(
                 "fair only orders the tasks that this worker has prefetched. To look past a backlog, it needs "
-                "RabbitMQ, Redis or the embedded broker, and disable_prefetch must be off"
+                "RabbitMQ, Redis, PostgreSQL or the embedded broker, and disable_prefetch must be off"
             )
         return set()
 

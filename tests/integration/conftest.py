@@ -15,6 +15,7 @@ from tests.support.tasks import SLOTS
     params=[
         ("gevent", "sqlite"),
         pytest.param(("eventlet", "sqlite"), marks=pytest.mark.full),
+        ("gevent", "postgresql"),
         ("gevent", "rabbitmq"),
         pytest.param(("eventlet", "rabbitmq"), marks=pytest.mark.full),
     ],

@@ -14,7 +14,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
 from tests.support.worker import Worker
 
-BROKERS = ("sqlite", "redis", "rabbitmq")
+BROKERS = ("sqlite", "redis", "rabbitmq", "postgresql")
 LEADS = "this node sends the periodic tasks"
 STANDS_BY = "another node sends the periodic tasks"
 

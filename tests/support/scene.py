@@ -31,7 +31,7 @@ from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
 from greenworker.broker.amqp.delays import MAX_LEVEL, level_name
 from greenworker.settings import load_settings
-from greenworker.settings.urls import broker_of, database_path
+from greenworker.settings.urls import broker_of, database_path, is_postgresql
 from tests.support.broker import queue_file
 from tests.support.broker.dead_letters import RawDeadLetter, dead_letters, wait_dead_letters
 from tests.support.broker.redis_scenes import Keys
@@ -57,7 +57,7 @@ NODES: Mapping[str, Mapping[str, object]] = {
     "log": {"level": "DEBUG", "format": "text", "color": "no"},
 }
 BATCH = 1_000  # messages per publisher confirm
-BROKERS = ("rabbitmq", "redis", "sqlite")
+BROKERS = ("rabbitmq", "redis", "sqlite", "postgresql")
 Sections = Mapping[str, Mapping[str, object]]
 OpenScene = Callable[..., "Scene"]
 
@@ -176,8 +176,8 @@ class Scene:
 
     @property
     def _celery_backend(self) -> str | None:
-        """The result backend for Celery, which cannot read our SQLite store."""
-        return None if self.results_url.startswith(("none", "sqlite")) else self.results_url
+        """The result backend for Celery, which cannot read our SQL stores."""
+        return None if self.results_url.startswith(("none", "sqlite", "postgresql")) else self.results_url
 
     # --- tasks
 
@@ -335,6 +335,10 @@ def waiting_on(url: str, queue: str = QUEUE) -> int:
 
 
 def _count_rows(url: str, condition: str) -> int:
+    if is_postgresql(url):
+        from tests.support.servers.postgres import query  # needs more than the extra test-fast
+
+        return len(query(url, f"SELECT 1 FROM messages WHERE {condition}"))
     with closing(sqlite3.connect(database_path(url), timeout=5.0)) as connection:
         return int(connection.execute(f"SELECT count(*) FROM messages WHERE {condition}").fetchone()[0])
 

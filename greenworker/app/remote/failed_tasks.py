@@ -21,7 +21,7 @@ from greenworker.settings.secrets import mask
 
 logger = logging.getLogger(__name__)
 
-NEEDS_BROKER = "failed tasks are kept only on RabbitMQ, Redis and the embedded broker"
+NEEDS_BROKER = "failed tasks are kept only on RabbitMQ, Redis, PostgreSQL and the embedded broker"
 
 
 @record

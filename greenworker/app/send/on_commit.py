@@ -21,6 +21,7 @@ from greenworker.app.client import Client
 from greenworker.app.send.overrides import SendCall, apply_overrides
 from greenworker.app.send.unique import publish_locked
 from greenworker.errors import AppError
+from greenworker.protocol.locks import LOCK_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +39,11 @@ class PreparedCall:
         self._calls = apply_overrides(app, app.tasks.find(call.name), call)
         self._messages = [app.prepare(each.name, each.args, each.kwargs, each.options) for each in self._calls]
         self._prepared_at = time.monotonic()
+
+    @property
+    def is_unique(self) -> bool:
+        """Whether sending it takes a lock."""
+        return any(LOCK_HEADER in message.envelope.headers for message in self._messages)
 
     def send(self, timeout: float | None) -> dict[str, str]:
         """Send the call. Return the duplicates, as ``publish_locked`` reports them."""

@@ -110,7 +110,7 @@ def _check_store(app: Client) -> None:
         reason = "stores no results" if url == NO_RESULTS else "sends each result to the caller only"
         raise AppError(
             f"a chord (also a group followed by a task) needs a result store in which workers count its parts, but "
-            f"[results] url = {mask(url)} {reason}: use redis:// or sqlite://"
+            f"[results] url = {mask(url)} {reason}: use redis://, postgresql:// or sqlite://"
         )
 
 

@@ -103,8 +103,8 @@ def _make_connection(url: str, connecting: ConnectionOptions) -> Any:
 def _warn_of_lost_messages() -> None:
     logger.warning(
         "On kombu's SQLAlchemy transport, late acks do not hold: a message leaves its queue when it is received, so a "
-        "worker that is killed loses its running and prefetched tasks. Use RabbitMQ, Redis or the embedded broker for "
-        "tasks that must not be lost"
+        "worker that is killed loses its running and prefetched tasks. Use RabbitMQ, Redis, PostgreSQL or the "
+        "embedded broker for tasks that must not be lost"
     )
 
 

@@ -15,6 +15,8 @@ from greenworker.errors import PublishError
 
 logger = logging.getLogger(__name__)
 
+BATCH_BYTES = 16 * 1024 * 1024  # a transaction is full once its bodies exceed this
+
 
 class SqlPublisher:
     """Implements most of broker/publisher.Publisher. ``location`` is that of SqlSource."""
@@ -34,9 +36,9 @@ class SqlPublisher:
         """See Publisher.publish. Also raise EncodeError."""
         messages = list(messages)
         publications = [publication_of(message) for message in messages]
-        for start in range(0, len(messages), self.batch_size):
-            with marking_unpublished(messages[start:]):
-                self._write(publications[start : start + self.batch_size], timeout)
+        for batch in self._batches(publications):
+            with marking_unpublished(messages[batch.start :]):
+                self._write(publications[batch], timeout)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         """See Publisher.replace. One transaction deletes the delivery's row and inserts the new message.
@@ -50,11 +52,10 @@ class SqlPublisher:
             each for each in replacements if self._is_ours(each) and each.delivery.settled in (None, Settlement.ACK)
         ]
         publications = [_replacing(each) for each in ours]
-        for start in range(0, len(ours), self.batch_size):
-            end = start + self.batch_size
-            with marking_unpublished([each.outgoing for each in (*ours[start:], *others)]):
-                reached = self._write(publications[start:end], timeout)
-            for each, queues in zip(ours[start:end], reached, strict=True):
+        for batch in self._batches(publications):
+            with marking_unpublished([each.outgoing for each in (*ours[batch.start :], *others)]):
+                reached = self._write(publications[batch], timeout)
+            for each, queues in zip(ours[batch], reached, strict=True):
                 delivery = each.delivery
                 if queues is not None:
                     delivery.settle(Settlement.REPLACED)
@@ -63,6 +64,14 @@ class SqlPublisher:
                     delivery.channel.settle(delivery, Settlement.REPLACED)  # only frees its share of the prefetch
         if others:
             publish_then_ack(self.publish, others, timeout)
+
+    def _batches(self, publications: Sequence[Publication]) -> Iterator[slice]:
+        start = size = 0
+        for end, each in enumerate(publications, 1):
+            size += len(each.body)
+            if end - start == self.batch_size or size >= BATCH_BYTES or end == len(publications):
+                yield slice(start, end)
+                start, size = end, 0
 
     def _is_ours(self, replacement: Replacement) -> bool:
         """Return whether the delivery came from this database, so that one transaction can replace it."""

@@ -173,6 +173,10 @@ class SqlSource(Source):
         """Close the files and sockets. Never raises."""
         raise NotImplementedError
 
+    def _has_work(self) -> bool:
+        """Return whether the next iteration should run without waiting."""
+        return bool(self._outbox) or self._poll_again
+
     def _accepts(self, row: ClaimedMessage, envelope: Envelope) -> bool:
         """Return whether to deliver a claimed message. Otherwise the subclass takes care of it."""
         return True
@@ -252,7 +256,7 @@ class SqlSource(Source):
             self._maintain()
             claimed = self._transact()
         self._deliver_all(claimed)
-        if claimed or self._outbox or self._poll_again:
+        if claimed or self._has_work():
             self._waiter.yield_now()  # let the tasks run before the next batch
         else:
             self._wait(timeout)

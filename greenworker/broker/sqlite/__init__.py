@@ -1,10 +1,5 @@
-"""The embedded broker, which stores its queues in one SQLite database, the "queue file".
-
-Importing this package registers ``sqlite:////path`` URLs with kombu.
-"""
+"""The embedded broker, which stores its queues in one SQLite database, the "queue file"."""
 
 from __future__ import annotations
 
-from kombu.transport import TRANSPORT_ALIASES
-
-TRANSPORT_ALIASES["sqlite"] = "greenworker.broker.sqlite.transport:SqliteTransport"
+import greenworker.broker.aliases  # noqa: F401 - registers the transport with kombu

@@ -8,21 +8,18 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
+from greenworker.broker.sql.results import EXPIRY_INTERVAL, PolledResults
 from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
 from greenworker.broker.sqlite.groups import SqliteGroups
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record
-from greenworker.results.store import BufferedResults, Document, OnAnnouncement, ResultsOptions, is_final, require_final
+from greenworker.results.store import Document, ResultsOptions
 from greenworker.settings.state_files import RESULTS_FILE
 
 logger = logging.getLogger(__name__)
-
-EXPIRY_INTERVAL = 30.0  # seconds
-MIN_POLL, MAX_POLL = 0.005, 0.1  # seconds between polls while waiting for a result
 
 SCHEMA = Schema(
     application_id=0x67_77_6B_72,  # "gwkr"
@@ -52,11 +49,10 @@ _READ_MANY = """SELECT task_id, document, content_type, content_encoding FROM re
     WHERE task_id IN ({}) AND (expires_at IS NULL OR expires_at > ?)"""
 
 
-class SqliteResults(BufferedResults):
+class SqliteResults(PolledResults):
     """Implements ResultStore (results/store.py)."""
 
     groups: SqliteGroups
-    poll_interval = 0.05  # nothing is announced, but one query serves hundreds of callers
 
     def __init__(self, path: Path, options: ResultsOptions | None = None) -> None:
         super().__init__(str(path), options or ResultsOptions())
@@ -91,19 +87,6 @@ class SqliteResults(BufferedResults):
         query = _READ_MANY.format(",".join("?" * len(task_ids)))
         rows = self._opened().read(query, (*task_ids, time.time()))
         return {task_id: Document(*document) for task_id, *document in rows}
-
-    def subscribed(self, task_id: str, on_announcement: OnAnnouncement) -> AbstractContextManager[object]:
-        return nullcontext()
-
-    def wait(self, task_id: str, timeout: float) -> ResultMeta:
-        deadline, poll = time.monotonic() + timeout, MIN_POLL
-        while not is_final(meta := self.get(task_id)):
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
-                break
-            time.sleep(min(poll, remaining))
-            poll = min(poll * 1.5, MAX_POLL)
-        return require_final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
         self._opened().delete_batch("results", "task_id = ?", (task_id,))

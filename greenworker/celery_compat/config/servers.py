@@ -28,7 +28,7 @@ from greenworker.celery_compat.config.conf import set_value
 from greenworker.errors import SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
-from greenworker.settings.urls import BROKER_URLS, EMBEDDED, SENTINEL, broker_of, scheme_of
+from greenworker.settings.urls import BROKER_URLS, EMBEDDED, SENTINEL, broker_of, is_postgresql, scheme_of
 
 logger = logging.getLogger(__name__)
 
@@ -319,11 +319,12 @@ def override_tls(settings: Settings, celery: Any) -> None:
 def override_results(settings: Settings, celery: Any) -> None:
     """Make Celery store results in ``[results] url``. Raise SettingsError if Celery has no backend for it."""
     url = settings.results.url or "disabled"
-    if scheme_of(url) == EMBEDDED:
+    if scheme_of(url) == EMBEDDED or is_postgresql(url):
         raise SettingsError(
             [
                 f"[results] url: expected a store that Celery has a backend for, such as redis://host:6379/0, because "
-                f"Celery stores this project's results; got {EMBEDDED}://, which only native greenworker apps can use"
+                f"Celery stores this project's results; got {scheme_of(url)}://, which only native greenworker apps "
+                "can use"
             ]
         )
     if is_redis(url):

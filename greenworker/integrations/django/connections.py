@@ -61,7 +61,8 @@ MIN_STREAK = 10  # sessions in a row that the same code must touch to be reporte
 SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
 IDLE, ACTIVE, IN_TRANSACTION, IN_ERROR = 0, 1, 2, 3  # libpq's transaction statuses
 
-# The modules whose cursors leave nothing behind in the session: the ORM, savepoints, quoting, type look-ups, the cache.
+# The modules whose cursors leave nothing behind in the session: the ORM, savepoints, quoting, type look-ups, the cache,
+# and tasks that join a transaction.
 ORM_MODULES = frozenset(
     {
         "django.db.models.sql.compiler",
@@ -69,6 +70,7 @@ ORM_MODULES = frozenset(
         "django.db.backends.postgresql.psycopg_any",
         "django.contrib.postgres.signals",
         "django.core.cache.backends.db",
+        "greenworker.broker.postgresql.transactions",
     }
 )
 # The modules that set up all sessions alike while connecting

@@ -111,7 +111,9 @@ class TaskControls(Gate):
     def set_paused(self, pattern: str, paused: bool) -> None:
         """Pause or resume the tasks whose names match ``pattern``. Raise UsageError if the broker cannot."""
         if not self._app.publisher.can_park:
-            raise UsageError("tasks can only be paused by name on RabbitMQ, Redis or the embedded broker; use pause")
+            raise UsageError(
+                "tasks can only be paused by name on RabbitMQ, Redis, PostgreSQL or the embedded broker; use pause"
+            )
         self._record(f"{PAUSE} {pattern}", int(paused))
         self._apply_pauses()
         if paused:

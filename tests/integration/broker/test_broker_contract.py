@@ -45,6 +45,7 @@ KINDS = {
     "quorum": Kind("amqp"),
     "redis": Kind("redis"),
     "sqlite": Kind("sqlite"),
+    "postgresql": Kind("postgresql"),
     "memory": Kind("kombu", native=False),
     "filesystem": Kind("kombu", ordered=False, native=False),
 }
@@ -87,7 +88,9 @@ class Broker:
         return consumer.got
 
 
-@pytest.fixture(scope="module", params=quick_only(KINDS, "classic", "quorum", "redis", "sqlite", "memory"))
+@pytest.fixture(
+    scope="module", params=quick_only(KINDS, "classic", "quorum", "redis", "sqlite", "postgresql", "memory")
+)
 def server(request, tmp_path_factory):
     name, folder = request.param, tmp_path_factory.mktemp("broker")
     if KINDS[name].native:

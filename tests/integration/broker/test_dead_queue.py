@@ -18,6 +18,7 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import PublishError, UsageError
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task
+from tests.conftest import new_broker_url
 from tests.support.broker.queue_file import Consumer
 from tests.support.polling import wait_until
 from tests.support.scene import amqp_channel, sqlite_url, waiting_on
@@ -28,6 +29,7 @@ QUEUES = {
     "quorum": QueueSpec("mail", type="quorum"),
     "redis": QueueSpec("mail"),
     "sqlite": QueueSpec("mail"),
+    "postgresql": QueueSpec("mail"),
 }
 Open = Callable[[], DeadQueue]
 
@@ -38,7 +40,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, QueueSpe
     if request.param == "sqlite":
         Consumer(tmp_path / "state" / "broker.db").close()  # creates the database file, as a worker does
         return sqlite_url(tmp_path), QUEUES["sqlite"]
-    return request.getfixturevalue("redis_url" if request.param == "redis" else "rabbitmq_url"), QUEUES[request.param]
+    return new_broker_url(request.param, tmp_path, request), QUEUES[request.param]
 
 
 @pytest.fixture

@@ -65,7 +65,7 @@ def test_the_oldest_go_when_there_are_too_many_or_too_large(url: str) -> None:
     add(url, range(10), size=MAX_BYTES // 8)
     assert read(url) == list(range(4 if url.startswith("redis") else 2, 10))  # Redis allows for its overhead
     add(url, range(4), size=MAX_BYTES // 8, queue="other")
-    assert len(read(url)) == {"amqp": 8, "redi": 2, "sqli": 4}[url[:4]]  # RabbitMQ's bounds are per queue
+    assert len(read(url)) == {"amqp": 8, "redi": 2, "sqli": 4, "post": 4}[url[:4]]  # RabbitMQ's bounds are per queue
     with ExitStack() as stack:
         for each in store_at(url).open(["mail", "other"]):
             assert stack.enter_context(closing(each)).drop(list(each.browse()))

@@ -27,7 +27,7 @@ def store_at(url, broker=None):
     return closing(driver.history_store(LimitStoreOptions(create=True, broker=broker)))
 
 
-@pytest.fixture(params=["redis", "sqlite"])
+@pytest.fixture(params=["redis", "sqlite", "postgresql"])
 def store(request, tmp_path):
     with store_at(new_broker_url(request.param, tmp_path, request)) as opened:
         yield opened

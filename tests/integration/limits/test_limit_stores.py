@@ -45,11 +45,11 @@ def full_redis(tmp_path_factory: pytest.TempPathFactory, redis_module_url: str) 
         yield server
 
 
-@pytest.fixture(params=["redis", "full_redis", "sqlite"])
+@pytest.fixture(params=["redis", "full_redis", "sqlite", "postgresql"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LimitStore]:
     url = f"sqlite:///{tmp_path}/broker.db"
-    if request.param == "redis":
-        url = request.getfixturevalue("redis_url")
+    if request.param in {"redis", "postgresql"}:
+        url = request.getfixturevalue(f"{request.param}_url")
     elif request.param == "full_redis":
         url = request.getfixturevalue("full_redis").new_database()
     store = make_driver([url], ConnectionOptions()).limit_store(OPTIONS)

@@ -68,9 +68,11 @@ def open_limit_scene(
 
     Pass ``url`` and ``results`` if the test has its own servers.
     """
+    url = url or new_broker_url(broker, folder, request)
+    results = results or (url if broker == "postgresql" else None)
     scene = LimitScene(
         folder,
-        url or new_broker_url(broker, folder, request),
+        url,
         app="tests.support.task_modules.limited_tasks:app",
         results=results or (broker == "sqlite" or new_broker_url("redis", folder, request)),
         worker={"concurrency": 200},

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import parse_qsl
 
 import psycopg2
 
@@ -35,21 +39,39 @@ def missing() -> str | None:
     return None
 
 
+def query(url: str, statement: str) -> list[tuple[Any, ...]]:
+    """Run a statement in the schema of a broker's URL, and return its rows. There are none until the schema exists."""
+    base, _, parameters = url.partition("?")
+    with closing(psycopg2.connect(base)) as connection, connection, connection.cursor() as cursor:
+        cursor.execute(f"SET LOCAL search_path = {dict(parse_qsl(parameters)).get('schema', 'greenworker')}")
+        try:
+            cursor.execute(statement)
+        except psycopg2.errors.UndefinedTable:
+            return []
+        return cursor.fetchall() if cursor.description else []
+
+
 class Postgres:
     """A server that allows the user ``shop`` at most ``connections`` connections."""
 
-    def __init__(self, connections: int) -> None:
+    def __init__(self, connections: int, *, is_durable: bool = False) -> None:
         binaries = _binaries()
         assert binaries is not None
         self._binaries = binaries
         self.connections = connections
         self.port = free_port()
+        self._is_durable = is_durable
+        self._numbers = itertools.count()
         # PostgreSQL refuses to run as root, and other users cannot enter pytest's folder.
         self._folder = Path(tempfile.mkdtemp(prefix="greenworker-postgres-"))
         self._process: subprocess.Popen[bytes] | None = None
 
     def url(self, driver: str = "postgresql") -> str:
         return f"{driver}://{USER}@127.0.0.1:{self.port}/{DATABASE}"
+
+    def new_broker(self) -> str:
+        """Return the URL of a schema that no other test uses. That is much quicker than a new database."""
+        return f"{self.url()}?schema=broker{next(self._numbers)}"
 
     @property
     def log(self) -> str:
@@ -69,30 +91,48 @@ class Postgres:
 
     def __enter__(self) -> Self:
         try:
-            self._start()
+            self._create()
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        if self._process is not None:
-            self._process.terminate()
-            try:
-                self._process.wait(10.0)
-            except subprocess.TimeoutExpired:
-                self._process.kill()
-                self._process.wait(10.0)
+        self.kill()
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    def _start(self) -> None:
+    def stop(self) -> None:
+        """Shut down as a service manager does, disconnecting the clients."""
+        self._end(signal.SIGINT)
+
+    def kill(self) -> None:
+        """End all its processes at once, so that the next start has to recover."""
+        self._end(signal.SIGQUIT)
+
+    def _end(self, number: int) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            process.send_signal(number)
+            try:
+                process.wait(30.0)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait(10.0)
+
+    def _create(self) -> None:
         data = self._folder / "data"
         if os.geteuid() == 0:
             shutil.chown(self._folder, "postgres", "postgres")
         self._folder.chmod(0o700)
         initialise = ["initdb", "-D", str(data), "-U", "postgres", "-A", "trust", "--no-sync", "-E", "UTF8"]
         subprocess.run(self._as_its_user(initialise), check=True, stdout=subprocess.DEVNULL, timeout=60.0, cwd="/")
-        command = ["postgres", "-D", str(data), "-p", str(self.port), "-k", "", "-h", "127.0.0.1", "-F"]
+        self.start()
+        self.execute(f"CREATE ROLE {USER} LOGIN", "postgres")
+        self.execute(f"CREATE DATABASE {DATABASE} OWNER {USER}", "postgres")
+
+    def start(self) -> None:
+        command = ["postgres", "-D", str(self._folder / "data"), "-p", str(self.port), "-k", "", "-h", "127.0.0.1"]
+        command += [] if self._is_durable else ["-F"]
         command += ["-c", f"max_connections={self.connections + RESERVED}"]
         command += ["-c", f"superuser_reserved_connections={RESERVED}"]
         # Cancel a query as soon as its client disconnects: see docs/how-to/connections.md.
@@ -102,8 +142,6 @@ class Postgres:
                 self._as_its_user(command), stdout=log, stderr=log, start_new_session=True, cwd="/"
             )
         self._wait_until_ready()
-        self.execute(f"CREATE ROLE {USER} LOGIN", "postgres")
-        self.execute(f"CREATE DATABASE {DATABASE} OWNER {USER}", "postgres")
 
     def _as_its_user(self, command: list[str]) -> list[str]:
         """Wrap ``command`` so that it runs as a non-root user and dies if the test run is killed."""

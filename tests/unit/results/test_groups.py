@@ -1,4 +1,4 @@
-"""Groups and chord parts in the Redis and SQLite result stores."""
+"""Groups and chord parts in each result store."""
 
 from __future__ import annotations
 
@@ -10,20 +10,23 @@ from pathlib import Path
 import pytest
 
 from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.redis.results import RedisResults
 from greenworker.broker.sqlite.results import SqliteResults
 from greenworker.results.groups import GroupStore
 from greenworker.results.record import Part, encode_part, part_record
-from greenworker.results.store import ResultsOptions
+from greenworker.results.store import ResultsOptions, ResultStore
 
 OPTIONS = ResultsOptions(create=True)
 
 
-@pytest.fixture(params=["redis", "sqlite"])
+@pytest.fixture(params=["redis", "sqlite", "postgresql"])
 def groups(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[GroupStore]:
-    store: RedisResults | SqliteResults = SqliteResults(tmp_path / "results.db", OPTIONS)
+    store: ResultStore = SqliteResults(tmp_path / "results.db", OPTIONS)
     if request.param == "redis":
         store = RedisResults(request.getfixturevalue("redis_url"), ConnectionOptions(), OPTIONS)
+    elif request.param == "postgresql":
+        store = make_driver([request.getfixturevalue("postgresql_url")], ConnectionOptions()).result_store(OPTIONS)
     store.start()
     yield store.groups
     store.stop()

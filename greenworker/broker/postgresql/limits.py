@@ -1,0 +1,158 @@
+"""The limit store on PostgreSQL. sql/1-limits.sql has the rules."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.values import TextArray
+from greenworker.errors import BrokerError, LimitBrokerError
+from greenworker.limits.store import (
+    HORIZON,
+    IN_USE_AFTER,
+    MAX_BREAKERS,
+    MAX_REMEMBERED,
+    SIDE_QUEUE_PAGE_SIZE,
+    BurstSwap,
+    ClaimResult,
+    PermitClaim,
+    SideQueue,
+    Starts,
+    StartsClaim,
+    TaskLocation,
+)
+
+_SIDE_QUEUES = """
+    SELECT entry, greenworker.unix_time() - mark / 1e6::float8 FROM greenworker.side_queues
+    WHERE mark >= ((greenworker.unix_time() - $1) * 1e6)::bigint AND starts_with(entry, $2)
+    ORDER BY mark, entry LIMIT $3 OFFSET $4"""
+_BREAKERS = """
+    SELECT name, state FROM greenworker.states WHERE kind = 'breaker' AND expires_at > greenworker.unix_time()"""
+
+
+class Scope:
+    """The prefix that keeps apart the names of several brokers in one store. See LimitStoreOptions.broker."""
+
+    def __init__(self, broker: Callable[[], str] | None) -> None:
+        self._broker = broker
+        self._prefix = "" if broker is None else None
+
+    @property
+    def prefix(self) -> str:
+        """Raise BrokerError if the broker cannot be asked."""
+        if self._prefix is None:
+            assert self._broker is not None
+            self._prefix = f"{zlib.crc32(self._broker().encode()):08x}:"
+        return self._prefix
+
+
+class PostgresLimits:
+    """Implements LimitStore (limits/store.py). ``database`` must raise LimitStoreError."""
+
+    def __init__(self, database: Database, scope: Scope) -> None:
+        self._database = database
+        self._scope = scope
+
+    def start(self) -> None:
+        """Do nothing: it connects on first use."""
+
+    def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
+        return self._acquire(claims, is_renewal=False)
+
+    def renew(self, claims: Sequence[PermitClaim]) -> list[bool]:
+        results = self._acquire(claims, is_renewal=True)
+        return [result.holder == claim.holder for claim, result in zip(claims, results, strict=True)]
+
+    def _acquire(self, claims: Sequence[PermitClaim], *, is_renewal: bool) -> list[ClaimResult]:
+        statement = "SELECT * FROM greenworker.acquire($1, $2, $3)"
+        rows = self._database.call(statement, list(map(self._fields, claims)), is_renewal, IN_USE_AFTER)
+        return [
+            ClaimResult(holder, mark, state and TaskLocation(state, self._unscoped(queue), age), bool(purged), revoked)
+            for holder, mark, state, queue, age, purged, revoked in rows
+        ]
+
+    def _fields(self, claim: PermitClaim) -> dict[str, Any]:
+        fields = {
+            **self._permit(claim),
+            "lease": claim.lease,
+            "permits": claim.permits,
+            "will_defer": claim.will_defer,
+            "prefix": claim.group,
+            "prefix_permits": claim.group_permits,
+        }
+        if (location := claim.location) is not None:
+            fields |= {"state": location.state, "queue": self._scoped(location.queue), "age": location.age}
+        return fields
+
+    def _permit(self, claim: PermitClaim) -> dict[str, Any]:
+        side = claim.side and self._scoped(claim.side)
+        return {"name": self._scoped(claim.name), "holder": claim.holder, "side": side}
+
+    def release(self, permits: Sequence[tuple[PermitClaim, str]]) -> list[str | None]:
+        claims = [{**self._permit(claim), "mark": mark} for claim, mark in permits]
+        return [mark for (mark,) in self._database.call("SELECT * FROM greenworker.release($1)", claims)]
+
+    def record_purged(self, queues: Sequence[str]) -> None:
+        self._record("purged", TextArray(map(self._scoped, queues)))
+
+    def record_revoked(self, ids: Sequence[str]) -> None:
+        self._record("revoked", TextArray(ids))
+
+    def _record(self, kind: str, names: TextArray) -> None:
+        self._database.call("SELECT greenworker.record_removals($1, $2, $3)", kind, names, MAX_REMEMBERED)
+
+    def mark_side_queue(self, *sides: SideQueue) -> None:
+        self._database.call("SELECT greenworker.mark($1)", TextArray(self._scoped(side.entry) for side in sides))
+
+    def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
+        rows = self._database.call(_SIDE_QUEUES, within, self._scoped("["), SIDE_QUEUE_PAGE_SIZE, skip)
+        return [SideQueue.of(self._unscoped(entry), idle) for entry, idle in rows]
+
+    def forget(self, side: SideQueue, mark: str) -> bool:
+        statement = "SELECT greenworker.forget_side_queue($1, $2)"
+        return bool(self._database.value(statement, self._scoped(side.entry), mark))
+
+    def reserve_all(self, claims: Sequence[StartsClaim]) -> list[Starts]:
+        asked = [
+            {"name": self._scoped(each.name), "step": 1 / each.rate, "wanted": each.wanted, "burst": each.burst}
+            for each in claims
+        ]
+        rows = self._database.call("SELECT * FROM greenworker.reserve_starts($1, $2)", asked, HORIZON)
+        return [Starts(delay, count) for delay, count in rows]
+
+    def read_breakers(self, names: Sequence[str]) -> list[str]:
+        scoped = TextArray(map(self._scoped, names))
+        found: dict[str, str] = dict(self._database.call(f"{_BREAKERS} AND name = ANY ($1)", scoped))
+        return [found.get(name, "") for name in scoped]
+
+    def swap_breaker(self, name: str, old: str, new: str, ttl: float, *, is_open: bool) -> str:
+        return self._swap("breaker", [BurstSwap(name, old, new, ttl)], is_open=is_open)[0]
+
+    def swap_bursts(self, swaps: Sequence[BurstSwap]) -> list[str]:
+        return self._swap("burst", swaps, is_open=False)
+
+    def _swap(self, kind: str, swaps: Sequence[BurstSwap], *, is_open: bool) -> list[str]:
+        given = [
+            {"name": self._scoped(each.name), "old": each.old, "new": each.new, "ttl": each.ttl, "is_open": is_open}
+            for each in swaps
+        ]
+        return [state for (state,) in self._database.call("SELECT * FROM greenworker.swap_states($1, $2)", kind, given)]
+
+    def open_breakers(self) -> dict[str, str]:
+        query = f"{_BREAKERS} AND is_open AND starts_with(name, $1) ORDER BY expires_at DESC LIMIT $2"
+        rows = self._database.call(query, self._scoped(""), MAX_BREAKERS)
+        return {self._unscoped(name): state for name, state in rows}
+
+    def close(self) -> None:
+        self._database.close()
+
+    def _scoped(self, name: str) -> str:
+        try:
+            return self._scope.prefix + name
+        except BrokerError as exc:
+            raise LimitBrokerError(f"limits: cannot tell which broker they belong to: {exc}") from exc
+
+    def _unscoped(self, name: str) -> str:
+        return name.removeprefix(self._scope.prefix)

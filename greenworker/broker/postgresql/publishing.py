@@ -1,0 +1,132 @@
+"""The arguments and results of the SQL function ``publish``, and the notification after it."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import secrets
+import time
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from greenworker.base.clock import backoff
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.postgresql.connection import InterruptedCallError, Row, UnavailableError
+from greenworker.broker.postgresql.notifications import MAX_ANNOUNCED, NOTIFY
+from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.values import TextArray
+from greenworker.broker.sql.store import Publication, parse_declaration, parse_tag, unroutable
+from greenworker.errors import BrokerError
+
+logger = logging.getLogger(__name__)
+
+NAME = "PostgreSQL"
+PUBLISH = "SELECT * FROM greenworker.publish($1, $2)"
+NOTIFY_TIMEOUT = 1.0
+RECEIPT_MARGIN = 30.0  # seconds for which a receipt outlasts its sender's timeout
+
+
+def declaration_of(spec: QueueSpec) -> dict[str, Any]:
+    """Return the argument of the SQL function ``declare_queue``. As in the embedded broker, any queue is created."""
+    binding = {"exchange": spec.exchange, "exchange_type": spec.exchange_type}
+    declared = dataclasses.asdict(parse_declaration(spec.name, spec.arguments))
+    return {**declared, **binding, "routing_key": spec.routing_key or spec.name}
+
+
+class Batch:
+    """Publications, encoded as the ``arguments`` and ``contents`` of one call."""
+
+    def __init__(self, publications: Sequence[Publication]) -> None:
+        places: dict[tuple[Any, ...], int] = {}
+        self._firsts: list[Publication] = []  # of each destination
+        messages: list[dict[str, Any]] = []
+        contents: list[bytes] = []
+        for each in publications:
+            key = each.exchange, each.routing_key, each.queue and each.queue.name, each.mandatory
+            if key not in places:
+                places[key] = len(places)
+                self._firsts.append(each)
+            head = each.head.encode()
+            body = each.body.encode(errors="surrogatepass") if isinstance(each.body, str) else each.body
+            contents += head, body
+            messages.append({"destination": places[key], "head": len(head), "body": len(body), **_fields(each)})
+        self.arguments: dict[str, Any] = {"destinations": list(map(_destination, self._firsts)), "messages": messages}
+        self.contents = b"".join(contents)
+
+    def outcome(self, row: Row) -> tuple[list[int | None], set[str]]:
+        """Return the result of ``SqlStore.publish``, and the queues to announce. Raise PublishError."""
+        reached, queues, lacking = row
+        if lacking is not None:
+            raise unroutable(self._firsts[lacking], NAME, queues)
+        return reached, set(queues or ())
+
+
+def _destination(publication: Publication) -> dict[str, Any]:
+    destination: dict[str, Any] = {
+        "exchange": publication.exchange,
+        "exchange_type": publication.exchange_type,
+        "routing_key": publication.routing_key,
+        "mandatory": publication.mandatory,
+    }
+    if publication.queue is not None:
+        destination["queue"] = declaration_of(publication.queue)
+    return destination
+
+
+def _fields(publication: Publication) -> dict[str, Any]:
+    fields: dict[str, Any] = {"is_text": isinstance(publication.body, str), "priority": publication.priority}
+    if publication.delay > 0:
+        fields["delay"] = publication.delay
+    if publication.time_to_live is not None:
+        fields["ttl"] = publication.time_to_live
+    if publication.replaces is not None:
+        fields["replaces"], fields["attempt"] = parse_tag(publication.replaces)
+        fields["owner"] = publication.owner
+    return fields
+
+
+def publish(
+    database: Database, publications: Sequence[Publication], timeout: float, *, waits_for_server: bool
+) -> list[int | None]:
+    """See SqlStore.publish. A call whose reply was lost is repeated, and its receipt keeps it from publishing twice.
+
+    Raise InterruptedCallError if its outcome is still unknown after ``timeout`` seconds. Unless it
+    ``waits_for_server``, raise UnavailableError at once if nothing could be sent.
+    """
+    batch = Batch(publications)
+    batch.arguments |= {"receipt": secrets.randbits(63), "receipt_ttl": timeout + RECEIPT_MARGIN}
+    deadline, remaining, delays = time.monotonic() + timeout, timeout, backoff(0.05, 1.0)
+    while True:
+        try:
+            [row] = database.call(PUBLISH, batch.arguments, batch.contents, timeout=remaining)
+            break
+        except UnavailableError as exc:
+            if isinstance(exc, InterruptedCallError):
+                batch.arguments["is_repeated"] = True
+            is_in_doubt, delay = "is_repeated" in batch.arguments, next(delays)
+            remaining = deadline - time.monotonic() - delay
+            if remaining <= 0 or not (is_in_doubt or waits_for_server):
+                raise InterruptedCallError(str(exc)) if is_in_doubt else exc from None
+            time.sleep(delay)
+    reached, queues = batch.outcome(row)
+    announce(database, queues)
+    return reached
+
+
+def announce(database: Database, queues: Collection[str] | None) -> None:
+    """Tell consumers that these queues, or any, have got messages. Never raises BrokerError."""
+    server = database.server
+    due = None if queues is None else server.throttle.due(queues)
+    if not server.listener.is_listening or (queues is not None and due != list(queues)):
+        server.listener.notify(queues)  # this process's own consumers need not wait for a poll
+    if due == []:
+        return
+    try:
+        database.call(NOTIFY, database.address.schema, payload_of(due), timeout=NOTIFY_TIMEOUT)
+    except BrokerError as exc:
+        logger.debug("Cannot notify the consumers, which will poll instead: %s", exc)
+
+
+def payload_of(queues: Collection[str] | None) -> TextArray:
+    """Return the last parameter of NOTIFY."""
+    return TextArray(() if queues is None or len(queues) > MAX_ANNOUNCED else queues)

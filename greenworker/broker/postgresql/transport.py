@@ -1,0 +1,45 @@
+"""PostgreSQL's kombu transport, for Celery's senders and monitors. Its one transport option is ``lease_timeout``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import psycopg
+
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.postgresql.address import parse_address
+from greenworker.broker.postgresql.queues import PostgresQueues
+from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.transactions import check_not_unique, is_new_task, joined
+from greenworker.broker.sql.store import Publication
+from greenworker.broker.sql.transport import SqlTransport
+
+
+class PostgresTransport(SqlTransport):
+    """All of a process's kombu connections share its few connections to the server."""
+
+    driver_type = "postgresql"  # not "sql", for which Celery turns off events
+    driver_name = "psycopg"
+    can_parse_url = True  # so kombu leaves the whole URL in ``hostname``
+
+    store: PostgresQueues
+
+    def driver_version(self) -> str:
+        return psycopg.__version__
+
+    def open_store(self) -> PostgresQueues:
+        timeout = self.client.connect_timeout or ConnectionOptions().connect_timeout
+        database = Database(parse_address(self.client.hostname), timeout)
+        try:
+            database.connect()
+        except BaseException:
+            database.close()
+            raise
+        return PostgresQueues(database)
+
+    def publish(self, publication: Publication, headers: Mapping[str, Any]) -> int | None:
+        if is_new_task(headers) and (transaction := joined(self.store.database)):
+            check_not_unique(headers)
+            return transaction.publish([publication])[0]
+        return super().publish(publication, headers)
