@@ -12,11 +12,12 @@ from pathlib import Path
 
 from benchmarks.processors import ALL
 from tests.support.broker import queue_file
-from tests.support.servers.postgres import Postgres
+from tests.support.servers.postgres import USER, Postgres
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
 from tests.support.servers.redis_server import client as redis_client
 
+QUEUE_DATABASE = "tasks"
 SETTLE_TIMEOUT = 60.0  # seconds
 # The processes of classic queues that do not hibernate. Quorum queues keep no such heap, and have no process id here.
 BUSY_QUEUES = (
@@ -33,8 +34,9 @@ class Brokers:
         self._running = ExitStack()
 
     def empty(self, kind: str) -> AbstractContextManager[str]:
-        """The URL of an empty "rabbitmq", "redis" or "embedded" broker; the end of the ``with`` block empties it."""
-        return {"rabbitmq": self._virtual_host, "redis": self._database, "embedded": self._file}[kind]()
+        """The URL of an empty "rabbitmq", "redis", "postgresql" or "embedded" broker, for a ``with`` block."""
+        kinds = {"rabbitmq": self._virtual_host, "redis": self._database, "embedded": self._file}
+        return {**kinds, "postgresql": self._postgres_database}[kind]()
 
     def settle(self, kind: str) -> None:
         """Wait until a broker has nothing left to do for what it was sent. Raises RuntimeError after a minute.
@@ -42,6 +44,9 @@ class Brokers:
         RabbitMQ tidies up the memory of a queue that has had nothing to do for a second. Before that, it takes up to
         twice as much processor time for each message, whoever consumes it.
         """
+        if kind == "postgresql":
+            self.postgres.execute("VACUUM ANALYZE", QUEUE_DATABASE)
+            self.postgres.execute("CHECKPOINT")
         if kind != "rabbitmq":
             return
         deadline = time.monotonic() + SETTLE_TIMEOUT
@@ -90,6 +95,14 @@ class Brokers:
             yield url
         finally:
             redis_client(url).flushdb()
+
+    @contextmanager
+    def _postgres_database(self) -> Iterator[str]:
+        self.postgres.execute(f"CREATE DATABASE {QUEUE_DATABASE} OWNER {USER}")
+        try:
+            yield f"{self.postgres.url().rpartition('/')[0]}/{QUEUE_DATABASE}"
+        finally:
+            self.postgres.execute(f"DROP DATABASE {QUEUE_DATABASE} WITH (FORCE)")
 
     @contextmanager
     def _file(self) -> Iterator[str]:

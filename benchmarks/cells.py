@@ -18,6 +18,7 @@ from benchmarks import (
     mixed,
     order,
     overload,
+    postgresql,
     rates,
     scraping,
     waiting,
@@ -53,6 +54,8 @@ SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children o
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
+ON_POSTGRESQL = "greenworker (PostgreSQL)"
+POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
 TRACED = "greenworker (traced)"
 MANY_TASKS = "greenworker (200 names)"
 CELERYS = ("celery", "celery (shared backend)")
@@ -204,6 +207,11 @@ def two_over_one(figure: str) -> Callable[[Medians], float]:
 def spread(medians: Medians) -> float:
     """The largest of its own figures over the smallest."""
     return max(medians[OURS].values()) / min(medians[OURS].values())
+
+
+def slowdown_of_claims(medians: Medians) -> float:
+    figures = medians[ON_POSTGRESQL]
+    return max(figures[postgresql.BACKLOG], figures[postgresql.DELAYED]) / figures[postgresql.SHORT]
 
 
 def over_best_celery(medians: Medians, ours: str = DJANGO) -> float:
@@ -726,6 +734,29 @@ CELLS = {
         waiting.latency_at_half_load,
         (OURS,),
         (Goal("ms (p99)", own(waiting.P99), most=20),),
+    ),
+    "postgresql": Cell(
+        "Empty tasks on PostgreSQL",
+        postgresql.empty_tasks,
+        (ON_POSTGRESQL, *POSTGRESQL_PEERS),
+        tuple(
+            Goal(f"times the CPU time of {peer}", ratio(ON_POSTGRESQL, peer, postgresql.TOTAL_CPU), most=most)
+            for peer, most in POSTGRESQL_PEERS.items()
+        ),
+        note="The server runs with fsync off. The others keep a record of each task, and greenworker does not.",
+    ),
+    "postgresql-latency": Cell(
+        "From sending a task to an idle worker until it starts, on PostgreSQL",
+        postgresql.latency,
+        (ON_POSTGRESQL,),
+        (Goal(postgresql.P50, read(ON_POSTGRESQL, postgresql.P50), most=10),),
+    ),
+    "postgresql-claims": Cell(
+        "One call that acks and claims 100 messages on PostgreSQL",
+        postgresql.claims,
+        (ON_POSTGRESQL,),
+        (Goal("times as long behind a million", slowdown_of_claims, most=2),),
+        once=True,
     ),
     "start": Cell(
         "Startup, until the first task has finished",

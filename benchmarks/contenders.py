@@ -192,6 +192,25 @@ CONTENDERS = {
         tasks=300,
     ),
     "saq": Contender(environment="saq", command="saq benchmarks.apps.saq.settings --quiet", app="saq", tasks=10_000),
+    "greenworker (PostgreSQL)": replace(_GREENWORKER, app="greenworker_bulk", tasks=50_000),
+    "pgqueuer": Contender(
+        "pgqueuer",
+        "pgq run benchmarks.apps.pgqueuer:create --batch-size 200 --max-concurrent-tasks {slots} --log-level WARNING",
+        app="pgqueuer",
+        tasks=50_000,
+    ),
+    "procrastinate": Contender(
+        "procrastinate",
+        "procrastinate --log-level warning --app benchmarks.apps.procrastinate.app worker --concurrency 20",
+        app="procrastinate",
+        tasks=2_000,
+    ),
+    "django-tasks-db": Contender(
+        "django-tasks-db",
+        "django-admin db_worker --settings benchmarks.apps.django_tasks_db --no-reload --no-startup-delay -v 0",
+        app="django_tasks_db",
+        tasks=1_000,
+    ),
     "bare kombu consumer": Contender(
         environment="greenworker",
         command=f"{GREEN} benchmarks.apps.kombu",

@@ -19,7 +19,14 @@ from xml.etree import ElementTree
 REPOSITORY = Path(__file__).resolve().parents[2]
 TABLE = REPOSITORY / "docs" / "explanation" / "reliability.toml"
 FIGURES = REPOSITORY / "docs" / "explanation" / "reliability_figures.json"
-BROKERS = {"classic": "RabbitMQ", "quorum": "RabbitMQ", "redis": "Redis", "sqlite": "embedded", "sqs": "SQS"}
+BROKERS = {
+    "classic": "RabbitMQ",
+    "quorum": "RabbitMQ",
+    "redis": "Redis",
+    "postgresql": "PostgreSQL",
+    "sqlite": "embedded",
+    "sqs": "SQS",
+}
 POOLS = ("gevent", "eventlet", "threads", "solo")
 TEXT = """\
 # Reliability
@@ -87,7 +94,7 @@ broker does not confirm that it has received a message.
 
 ## Chords
 
-If results are stored in Redis or with the embedded broker, each part of a chord counts once, however often it is
+If results are stored in Redis, in PostgreSQL or with the embedded broker, each part of a chord counts once, however often it is
 delivered. Other result backends, and `result_chord_ordered = False`, use Celery's implementation of chords instead.
 
 A chord ends either by running its body or with `ChordError`, with these exceptions:
@@ -105,7 +112,7 @@ Each row below is a test in `tests/fault/test_reliability.py`, which disconnects
 workers under load. The guarantees are for late acks. `scripts/fault-report` records the measured figures in
 `docs/explanation/reliability_figures.json`.
 
-On Redis and the embedded broker, a worker has a *lease* on the messages that it has received, and keeps renewing it. If
+On Redis, PostgreSQL and the embedded broker, a worker has a *lease* on the messages that it has received, and keeps renewing it. If
 the lease runs out, other workers take over those messages.
 
 | Failure | Guarantee | Brokers | Pools |

@@ -91,7 +91,9 @@ def cells() -> Iterator[Any]:
 def trial(request: pytest.FixtureRequest, cell: Cell, tmp_path: Path) -> Iterator[Trial]:
     """A cell's trial, on the session's broker of that kind, which starts on first use."""
     shared: Callable[[], Server | None] = lambda: None  # noqa: E731 - SQLite has no server
-    if cell.broker not in {"sqlite", "sqs"}:
+    if cell.broker == "postgresql":
+        shared = functools.partial(request.getfixturevalue, "postgresql_session")
+    elif cell.broker not in {"sqlite", "sqs"}:
         module, fixture = (redis_server, "redis_session") if cell.broker == "redis" else (rabbitmq, "rabbitmq_session")
         skip_or_fail(request, module.missing())
         shared = functools.partial(request.getfixturevalue, fixture)

@@ -33,7 +33,13 @@ _INVALID_DATA = ("22", "54")
 # libpq reports no SQLSTATE for a failed login. In another language these do not match, and the login is retried.
 _REFUSALS = (
     *("authentication failed", "no password supplied", "does not exist", "no pg_hba.conf entry", "permission denied"),
-    *("certificate verify failed", "does not match host name", "invalid sslmode", "no such database"),
+    *(
+        "certificate verify failed",
+        "does not match host name",
+        "invalid sslmode",
+        "no such database",
+        "not permitted to log in",
+    ),
 )
 _SUCCEEDED = (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK)
 

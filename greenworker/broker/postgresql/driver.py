@@ -66,7 +66,7 @@ class PostgresDriver(SqlDriver):
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
         from greenworker.broker.postgresql.source import PostgresSource
 
-        return PostgresSource(self.database(), on_delivery, waiter, options)
+        return PostgresSource(self.database(), on_delivery, waiter, options, self.connecting.heartbeat)
 
     def publisher(self, options: PublisherOptions) -> Publisher:
         from greenworker.broker.postgresql.publisher import PostgresPublisher

@@ -13,7 +13,7 @@ from typing import Any
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.postgresql.notifications import Watch
 from greenworker.broker.postgresql.publishing import announce
-from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
+from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.values import TextArray, number_array
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, parse_tag
 from greenworker.errors import BrokerError
@@ -47,7 +47,7 @@ class PostgresSession:
         self.id = secrets.randbits(62) + 1  # not a sequence's, which a failover could hand out again
         self.watch = Watch(wake)
         self.run_at = 0.0  # monotonic time at which ``run`` is next due
-        self.timeout = min(3 * CALL_TIMEOUT, max(CLOSE_TIMEOUT, lease_timeout / 4))  # leaves time to reconnect
+        self.timeout = max(CLOSE_TIMEOUT, lease_timeout / 4)  # of a call; it leaves time to reconnect
         self._database = database
         self._redeclare = redeclare
         self._epoch = 0

@@ -43,9 +43,14 @@ class PostgresSource(SqlSource):
     batch_size = 200
 
     def __init__(
-        self, database: Database, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions
+        self,
+        database: Database,
+        on_delivery: Callable[[Delivery], None],
+        waiter: LoopWaiter,
+        options: SourceOptions,
+        heartbeat: float,
     ) -> None:
-        """Connect and begin a session. Raise BrokerError if that fails."""
+        """Connect and begin a session. Raise BrokerError if that fails. For ``heartbeat``, see ConnectionOptions."""
         super().__init__((database.address.url, database.address.schema), on_delivery, waiter, options)
         self._database = database
         self._options = options
@@ -59,6 +64,7 @@ class PostgresSource(SqlSource):
         except BaseException:
             database.close()
             raise
+        self._session.timeout = min(self._session.timeout, heartbeat or math.inf)
         self._idle_fd = os.eventfd(0)  # the waiter needs one, but the listener wakes it directly
 
     # --- called by the consumer's steps -------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.transactions import check_not_unique, is_new_task, joined
 from greenworker.broker.sql.store import Publication
 from greenworker.broker.sql.transport import SqlTransport
+from greenworker.settings.secrets import mask_url
 
 
 class PostgresTransport(SqlTransport):
@@ -27,6 +28,10 @@ class PostgresTransport(SqlTransport):
 
     def driver_version(self) -> str:
         return psycopg.__version__
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        """kombu's own cannot parse a list of hosts."""
+        return uri if include_password else mask_url(uri)
 
     def open_store(self) -> PostgresQueues:
         timeout = self.client.connect_timeout or ConnectionOptions().connect_timeout

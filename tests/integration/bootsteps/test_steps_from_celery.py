@@ -93,7 +93,7 @@ def test_worker_survives_disconnect_while_steps_start(scene: Scene) -> None:
     worker.launch()
     try:
         seen = 0
-        for life in (1, 2):
+        for life in (1,) if scene.url.startswith("postgresql") else (1, 2):  # there, a cut restarts no step
             seen = len(wait_noted(scene, "cut me", seen + 1))
             proxy.cut()
             wanted.unlink()

@@ -16,6 +16,7 @@ from greenworker.errors import TaskRevokedError
 from tests.conftest import new_broker_url
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, Scene
+from tests.support.servers.postgres import query
 from tests.support.tiers import quick_only
 
 SECTIONS: dict[str, Any] = {
@@ -146,6 +147,8 @@ def test_call_runs_if_store_has_lost_it(new_shop: Shop) -> None:
         (path,) = (new_shop.folder / "state").glob("*limits*.db")
         with closing(sqlite3.connect(path)) as database, database:
             database.execute("DELETE FROM bursts")
+    elif new_shop.url.startswith("postgresql"):
+        query(new_shop.url, "DELETE FROM states")
     else:
         with Redis.from_url(new_shop.results_url) as redis:
             redis.delete(*redis.scan_iter("*burst:*"))

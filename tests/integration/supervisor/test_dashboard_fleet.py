@@ -101,7 +101,7 @@ def test_metrics_count_unconsumed_queues_and_delayed_tasks(fleet: tuple[Scene, S
         'queue_consumers{queue="forgotten"} 0.0',
         'queue_consumers{queue="far"} 1.0',
         'queue_paused{queue="far"} 0.0',
-        'broker_alarm{resource="disk"} 0.0',
+        *([] if scene.url.startswith("postgresql") else ['broker_alarm{resource="disk"} 0.0']),  # it has none
         "tasks_delayed 2.0",
     )
     if not scene.url.startswith("amqp"):  # RabbitMQ's delay queues cannot be read

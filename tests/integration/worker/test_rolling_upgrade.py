@@ -16,9 +16,10 @@ from greenworker.base.resources import cpu_count
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.repository.released import RELEASES, released
-from tests.support.scene import BROKERS, OpenScene, Scene, node
+from tests.support.scene import OpenScene, Scene, node
 from tests.support.worker import REPOSITORY, Worker, run
 
+BROKERS = ("rabbitmq", "redis", "sqlite")  # those that the last release has
 pytestmark = pytest.mark.full
 
 DELAY = 60.0  # seconds; time enough for the upgrade

@@ -1,6 +1,7 @@
 """What a Django project expects of its task backend. Run with ``manage.py test``, beside a worker."""
 
 import json
+import os
 import time
 import unittest
 from datetime import timedelta
@@ -98,6 +99,7 @@ class Contract(unittest.TestCase):
         assert (attempt, name) == (1, "staff")
         assert reaches(async_to_sync(backend.aget_result)(child)).args == ["staff"]
 
+    @unittest.skipIf("database" in os.environ.get("OPTIONS", ""), "the task is part of the transaction")
     def test_polling_inside_a_transaction(self):
         with transaction.atomic():
             reaches(shop.echo.enqueue())

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
 from tests.support.scene import amqp_channel
+from tests.support.servers.postgres import Postgres, query
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import client
 
@@ -63,6 +64,8 @@ def killed_broker(trial: Trial) -> Figures:
 
 
 def refused_logins(trial: Trial) -> Figures:
+    if trial.broker == "postgresql":  # whose other tests have the same user
+        trial.use_own_server()
     trial.begin(worker={"concurrency": 20})
     proxy = trial.proxy()
     _set_password(trial, PASSWORD)
@@ -210,6 +213,8 @@ def _set_password(trial: Trial, password: str) -> None:
     if isinstance(trial.server, RabbitMQ):
         trial.server.set_password(USER, password)
         _allow(trial, ".*")
+    elif isinstance(trial.server, Postgres):  # it trusts every password, so the login itself is turned off
+        trial.server.execute(f"ALTER ROLE {USER} {'LOGIN' if password == PASSWORD else 'NOLOGIN'}")
     else:
         client(trial.scene.url).acl_setuser(
             USER, enabled=True, reset=True, passwords=[f"+{password}"], keys=["*"], channels=["*"], commands=["+@all"]
@@ -220,6 +225,10 @@ def _delete(trial: Trial, queue: str) -> None:
     if trial.amqp:
         with amqp_channel(trial.scene.url) as channel:
             channel.queue_delete(queue)
+    elif trial.broker == "postgresql":
+        query(
+            trial.scene.url, f"DELETE FROM messages WHERE queue = '{queue}'; DELETE FROM queues WHERE name = '{queue}'"
+        )
     else:
         client(trial.scene.url).delete(queue)
 

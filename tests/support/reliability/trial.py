@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from greenworker.errors import EXIT_OK
-from tests.support.broker.redis_scenes import Keys
 from tests.support.polling import wait_until
 from tests.support.scene import QUEUE, TASKS, Scene, sqlite_url
+from tests.support.servers.postgres import Postgres
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
 from tests.support.worker import Worker
 
-Server = RabbitMQ | RedisServer
+Server = RabbitMQ | RedisServer | Postgres
 Figures = Mapping[str, float]  # a trial's measurements, keyed by a label that includes the unit
 Size = TypeVar("Size")
 UNPROVEN = 0.1  # a task that finished this many seconds before a fault may not have been acked yet
-LOST = "Connection to the broker lost|Lost the connection to redis"
-AGAIN = "Reconnected; consuming again|Reconnected to redis"
+LOST = "Connection to the broker lost|Lost the connection to (?:redis|broker postgresql)"
+AGAIN = "Reconnected; consuming again|Reconnected to (?:redis|broker postgresql)"
 
 
 class Tally:
@@ -67,9 +67,9 @@ class Tally:
 
 
 class Trial:
-    """A trial on ``broker``: classic, quorum, redis or sqlite. ``long`` uses the documented numbers of tasks and
-    faults.
+    """A trial on ``broker``: classic, quorum, redis, postgresql or sqlite.
 
+    ``long`` uses the documented numbers of tasks and faults.
     ``begin`` sets ``scene``, ``tally`` and ``server``, which is None for SQLite.
     """
 
@@ -110,6 +110,9 @@ class Trial:
 
     def use_own_server(self) -> Server:
         """Start a private server that can be killed and persists confirmed messages. Call this before ``begin``."""
+        if self.broker == "postgresql":
+            self.server = self._ending.enter_context(Postgres(100, is_durable=True))
+            return self.server
         if self.amqp:
             own: Server = RabbitMQ(self.folder / "rabbitmq")
         else:
@@ -127,6 +130,8 @@ class Trial:
             if self.long and self.folder not in self.server.folder.parents:  # a shared server outlives the trial
                 self._ending.callback(self.server.delete_vhost, url)
             return url
+        if isinstance(self.server, Postgres):
+            return self.server.new_broker()
         return sqlite_url(self.folder) if self.server is None else self.server.new_database()
 
     def begin(self, *, app: str = TASKS, results: bool = False, **sections: Mapping[str, object]) -> Scene:
@@ -172,8 +177,8 @@ class Trial:
     def assert_drained(self) -> None:
         """Check that every message was acked. Call this after the workers have exited."""
         wait_until(lambda: self.scene.waiting() == 0, what="no message waits on the broker")
-        if self.broker == "redis":
-            wait_until(lambda: Keys(self.scene.url).unacked == 0, what="no message is unacked")
+        if self.broker in {"redis", "postgresql"}:
+            wait_until(lambda: self.scene.held() == 0, what="no message is unacked")
 
     @property
     def extra_runs(self) -> dict[str, int]:

@@ -39,6 +39,7 @@ SERVER = re.compile(r"(greenworker|celery .*) (worker|beat)\b(?!.*--(list|help))
 URLS = {
     "rabbitmq": re.compile(r"\bamqp://[^\s'\"`]+"),
     "redis": re.compile(r"\bredis://[^\s'\"`]+"),
+    "postgresql": re.compile(r"\bpostgresql://[^\s'\"`]+"),
     "port": re.compile(r"(?<=127\.0\.0\.1:)9270\b"),
     "web": re.compile(r"https?://[\w.]*\bexample\.org\b"),
 }

@@ -23,4 +23,9 @@ def released(version: str, folder: Path) -> Path:
     if archive.returncode:
         pytest.skip(f"commit {commit} is not in this checkout")
     subprocess.run(["tar", "-x", "-C", target], input=archive.stdout, timeout=60, check=True)
+    # Its own metadata hides that of the installed version, whose entry points name modules that it lacks.
+    (target / "greenworker.egg-info").mkdir(exist_ok=True)
+    (target / "greenworker.egg-info/PKG-INFO").write_text(
+        f"Metadata-Version: 2.1\nName: greenworker\nVersion: {version}\n"
+    )
     return target

@@ -9,11 +9,12 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Self
 from urllib.parse import parse_qsl
 
+import psutil
 import psycopg2
 
 from tests.support.servers.conda import in_conda
@@ -77,6 +78,16 @@ class Postgres:
     def log(self) -> str:
         """The server's log, which includes refused connections."""
         return (self._folder / "log").read_text(errors="replace")
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of all its processes, including those that have ended."""
+        assert self._process is not None
+        main = psutil.Process(self._process.pid)
+        seconds = sum(main.cpu_times()[:4])
+        for child in main.children():
+            with suppress(psutil.NoSuchProcess):
+                seconds += sum(child.cpu_times()[:2])
+        return seconds
 
     def execute(self, statement: str, database: str = DATABASE) -> list[tuple[Any, ...]]:
         """Run one statement as the superuser and return its rows."""

@@ -19,7 +19,8 @@ SHOWN = {
     | {STATE, "--worker-app", "--broker-publish-timeout", "--results-url"}
     | {"--task-default-queue", "--task-serializer", "--task-compression"},
     **dict.fromkeys(
-        ("status", "inspect", "control", "events", "unpark"), BROKER | {STATE, "--worker-app", "--broker-accept"}
+        ("status", "inspect", "control", "events", "unpark", "migrate"),
+        BROKER | {STATE, "--worker-app", "--broker-accept"},
     ),
     **dict.fromkeys(
         ("failed", "dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}

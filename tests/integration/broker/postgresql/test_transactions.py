@@ -1,0 +1,111 @@
+"""A task that joins the caller's transaction exists if and only if that commits."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import closing
+
+import psycopg
+import psycopg2
+import pytest
+import sqlalchemy
+from psycopg.rows import dict_row
+
+from greenworker import App, in_transaction
+from greenworker.errors import AppError
+from tests.integration.integrations.test_django_backend import Site
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import waiting_on
+from tests.support.tiers import quick_only
+from tests.support.worker import Worker, environment
+
+DRIVERS = {
+    "psycopg": lambda url: psycopg.connect(url, row_factory=dict_row),
+    "psycopg2": psycopg2.connect,
+    "sqlalchemy": lambda url: sqlalchemy.create_engine(
+        url.replace("://", "+psycopg://"), poolclass=sqlalchemy.NullPool
+    ).raw_connection(),
+}
+
+
+@pytest.fixture
+def app(postgresql_url):
+    with App("shop", broker=postgresql_url, set_as_current=False) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_task_follows_the_callers_connection(app, postgresql_session, postgresql_url, driver):
+    with closing(DRIVERS[driver](postgresql_session.url())) as connection:
+        for end, left in (connection.rollback, 0), (connection.commit, 1):
+            with in_transaction(connection):
+                app.send_task("shop.mail", ["100% '$1' \\ \0"], countdown=0)
+            assert waiting_on(postgresql_url) == 0
+            end()
+            assert waiting_on(postgresql_url) == left
+
+
+def test_what_cannot_join_is_refused(app, postgresql_session, postgresql_url):
+    once = app.task(name="shop.once", unique="by args for 1h")(lambda: None)
+    with psycopg.connect(postgresql_session.url(), dbname="postgres") as other, in_transaction(other):
+        with pytest.raises(AppError, match="leads to another"):
+            app.send_task("shop.mail")
+        with pytest.raises(AppError, match="is unique"):
+            once.delay()
+    once.delay()  # the refused call has left no lock
+    assert waiting_on(postgresql_url) == 1
+    with pytest.raises(TypeError, match="got str"):
+        in_transaction("default")
+
+
+CASES = [("celery", "auto"), ("celery", "process"), ("native", "auto"), ("native", "process")]
+
+
+@pytest.mark.parametrize(("kind", "isolation"), quick_only(CASES, CASES[0]))
+def test_django_transactions_are_joined_but_not_by_a_retry(tmp_path, postgresql_url, kind, isolation):
+    environ = {"BROKER": f"{postgresql_url}&join_transaction=default", "KIND": kind}
+    (tmp_path / "shop.py").write_text(load_program("postgresql/shop"))
+    command = [sys.executable, "-c", "import shop; shop.checkout()"]
+    subprocess.run(command, cwd=tmp_path, env=environment(tmp_path, environ), check=True, timeout=60)
+    assert waiting_on(postgresql_url) == 2
+    notes = tmp_path / "notes"
+    with Worker(tmp_path, app="shop:app", environ=environ, ini={"task": {"isolation": isolation}}) as worker:
+        wait_until(lambda: notes.exists() and "attempt 1" in notes.read_text(), state=lambda: worker.output)
+        assert worker.stop() == 0
+    assert sorted(notes.read_text().splitlines()) == ["attempt 1", "committed"]
+    assert waiting_on(postgresql_url) == 0
+
+
+@pytest.fixture
+def site(tmp_path, postgresql_session):
+    site = Site(tmp_path)
+    site.add_tasks()
+    name = f"site_{tmp_path.name[-20:]}"
+    postgresql_session.execute(f"CREATE DATABASE {name} OWNER shop")
+    postgresql_session.execute("ALTER ROLE shop CREATEDB")
+    server = {"HOST": "127.0.0.1", "PORT": postgresql_session.port, "USER": "shop", "NAME": name}
+    with (tmp_path / "mysite/settings.py").open("a") as file:
+        file.write(f"DATABASES['default'] = {{'ENGINE': 'django.db.backends.postgresql', **{server}}}\n")
+    site.environ["OPTIONS"] = json.dumps({"database": "default"})
+    return site
+
+
+def test_djangos_tasks_stay_in_the_test_database(site, postgresql_session):
+    (site.folder / "joined.py").write_text(load_program("postgresql/django_client"))
+    assert "Ran 3 tests" in site.python("manage.py", "test", "joined")
+    [(name,)] = postgresql_session.execute(
+        f"SELECT datname FROM pg_database WHERE datname ~ '{site.folder.name[-20:]}'"
+    )
+    assert postgresql_session.execute("SELECT FROM pg_namespace WHERE nspname = 'greenworker'", name) == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", ["", "--isolation process"])
+def test_djangos_tasks_fulfil_their_contract_without_a_url(site, flags):
+    site.python("manage.py", "migrate")
+    with site.worker(*flags.split()) as worker:
+        site.expect("Contract")
+        assert worker.stop() == 0
