@@ -195,7 +195,7 @@ CONTENDERS = {
     "greenworker (PostgreSQL)": replace(_GREENWORKER, app="greenworker_bulk", tasks=50_000),
     "pgqueuer": Contender(
         "pgqueuer",
-        "pgq run benchmarks.apps.pgqueuer:create --batch-size 200 --max-concurrent-tasks {slots} --log-level WARNING",
+        "python -m benchmarks.apps.pgqueuer",
         app="pgqueuer",
         tasks=50_000,
     ),

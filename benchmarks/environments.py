@@ -31,7 +31,7 @@ REQUIREMENTS = {
     "arq": ("arq",),
     "celery": ("celery[redis]", "gevent"),
     "celery-django": ("celery[redis]", "gevent", "psycopg-pool", *DJANGO),
-    "django-tasks-db": ("django-tasks-db", "psycopg[binary]"),
+    "django-tasks-db": ("django-tasks-db[compat]", "psycopg[binary]"),
     "dramatiq": ("dramatiq[gevent,rabbitmq,redis]",),
     "huey": ("huey", "gevent", "redis"),
     "pgqueuer": ("pgqueuer[asyncpg]", "uvloop"),

@@ -110,6 +110,7 @@ class PostgresSource(SqlSource):
                 self._write_outbox()
 
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
+        self._resume_if_due()  # with the solo pool, the loop itself waits here
         self.flush()
         return not self.unavailable
 
@@ -134,14 +135,10 @@ class PostgresSource(SqlSource):
     # --- the loop -----------------------------------------------------------------------------------------------
 
     def _maintain(self) -> None:
-        was_down = self._down_since is not None
-        with self._surviving_outages():
-            if was_down and time.monotonic() >= self._retry_at:
-                self._resume()
-            if not self.unavailable:
+        self._resume_if_due()
+        if not self.unavailable:
+            with self._surviving_outages():
                 self._session.run(self._order.names)
-        if was_down and not self.unavailable:
-            self._options.on_reconnect()
 
     def _transact(self) -> list[ClaimedMessage]:
         claimed: list[ClaimedMessage] = []
@@ -222,6 +219,14 @@ class PostgresSource(SqlSource):
         return [rows[name].popleft() for name in picks if rows[name]]
 
     # --- outages ------------------------------------------------------------------------------------------------
+
+    def _resume_if_due(self) -> None:
+        if self._down_since is None or self.closed or time.monotonic() < self._retry_at:
+            return
+        with self._surviving_outages():
+            self._resume()
+        if not self.unavailable:
+            self._options.on_reconnect()
 
     def _resume(self) -> None:
         assert self._down_since is not None

@@ -100,8 +100,8 @@ class QueueOrder:
 
     def plan(self, count: int, queues: Sequence[str]) -> list[str]:
         """Pick ``count`` times among ``queues``, and return the names in delivery order."""
-        if not queues:
-            return []
+        if len(queues) < 2:
+            return list(queues) * count
         total = sum(self._weights[name] for name in queues)
         picks: list[str] = []
         for _ in range(count):

@@ -20,7 +20,7 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError
 from greenworker.limits.store import LimitStoreOptions, PermitClaim
 from tests.conftest import skip_or_fail
-from tests.support.broker.amqp_scenes import envelope
+from tests.support.broker.amqp_scenes import envelope, number_of
 from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
 from tests.support.scene import waiting_on
@@ -126,7 +126,7 @@ def test_lost_replies_neither_duplicate_nor_strand_a_message(postgresql_session,
             """The statement goes on after the cut, and commits."""
             wait_until(
                 lambda: postgresql_session.execute(
-                    f"SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ '{function}'"
+                    f"SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ '{function}'"
                 )
             )
             proxy.freeze()
@@ -134,7 +134,7 @@ def test_lost_replies_neither_duplicate_nor_strand_a_message(postgresql_session,
             wait_until(
                 lambda: (
                     not postgresql_session.execute(
-                        f"SELECT FROM pg_stat_activity WHERE state = 'active' AND usename = 'shop'"
+                        "SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND usename = 'shop'"
                     )
                 )
             )
@@ -153,7 +153,7 @@ def test_lost_replies_neither_duplicate_nor_strand_a_message(postgresql_session,
             cutting = thread.submit(cut_while_waiting, "settle_and_claim")
             deliveries = consumer.take(2)
             cutting.result()
-            assert consumer.numbers == [0, 1] and not any(each.redelivered for each in deliveries)
+            assert [(number_of(each), each.redelivered) for each in deliveries] == [(0, False), (1, False)]
 
 
 def test_doctor_names_an_old_snapshot(postgresql_session, postgresql_url, monkeypatch):
@@ -211,7 +211,7 @@ def test_busy_worker_has_four_connections_and_an_idle_one_few_statements(own_ser
     counts = []
 
     def has_ended():
-        counts.append(len(own_server.execute("SELECT FROM pg_stat_activity WHERE application_name = 'worker'")))
+        counts.append(len(own_server.execute("SELECT 1 FROM pg_stat_activity WHERE application_name = 'worker'")))
         return len(scene.ids("end")) == 2_000
 
     wait_until(has_ended, 90.0)

@@ -99,7 +99,7 @@ def test_djangos_tasks_stay_in_the_test_database(site, postgresql_session):
     [(name,)] = postgresql_session.execute(
         f"SELECT datname FROM pg_database WHERE datname ~ '{site.folder.name[-20:]}'"
     )
-    assert postgresql_session.execute("SELECT FROM pg_namespace WHERE nspname = 'greenworker'", name) == []
+    assert postgresql_session.execute("SELECT 1 FROM pg_namespace WHERE nspname = 'greenworker'", name) == []
 
 
 @pytest.mark.full
