@@ -23,8 +23,7 @@ def cut_connection(trial: Trial) -> Figures:
         for number in range(1, cuts + 1):
             next_cut = time.monotonic() + trial.pick(0.4, 1.0)
             cut_at = now()
-            proxy.cut()
-            worker.wait_for_line(AGAIN, count=number)
+            trial.cut(proxy, worker, number)
             faults.append((cut_at, now()))
             ids += trial.send(0.0, 1)  # in case all other tasks have finished
             wait_until(lambda at=next_cut: time.monotonic() >= at)  # type: ignore[misc]
@@ -47,10 +46,7 @@ def cut_connection_of_one(trial: Trial) -> Figures:
         for number in range(1, cuts + 1):
             trial.wait_for_count("ended", number * count // (cuts + 2))
             cut_at = now()
-            proxy.cut()
-            one.wait_for_line(LOST, count=number)
-            noticed_at = now() + STARTING
-            one.wait_for_line(AGAIN, count=number)
+            noticed_at = trial.cut(proxy, one, number) + STARTING
             in_flight |= trial.tally.refresh().in_flight(cut_at, one.pid, noticed_at)
         trial.wait_for_ends(ids)
     trial.assert_drained()

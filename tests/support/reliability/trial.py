@@ -154,6 +154,18 @@ class Trial:
             sections = {**sections, "broker": {"url": self.scene.through(proxy), **sections.get("broker", {})}}
         return self.scene.worker(name, **sections)
 
+    def cut(self, proxy: Proxy, worker: Worker, number: int) -> float:
+        """Cut the connections for the ``number``-th time, and wait for new ones. Return when the worker had noticed."""
+        accepted = proxy.accepted
+        proxy.cut()
+        if self.broker == "postgresql":  # a connection that was idle is replaced without a word
+            wait_until(lambda: proxy.accepted > accepted + 1, what="it listens and polls again")
+            return now()
+        worker.wait_for_line(LOST, count=number)
+        noticed_at = now()
+        worker.wait_for_line(AGAIN, count=number)
+        return noticed_at
+
     def send(self, seconds: float, count: int, queue: str = QUEUE) -> list[str]:
         """Send ``count`` tasks that each take ``seconds``, wait for the confirms, and return their ids."""
         return self.scene.send("work", seconds, count=count, queue=queue)

@@ -28,8 +28,8 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Move, Stage
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
-from greenworker.protocol.waiting import WAITING_SINCE
 from greenworker.protocol.redelivery import RETURNED
+from greenworker.protocol.waiting import WAITING_SINCE
 from tests.support.execution.fakes import RecordingSource, make_delivery, make_request
 from tests.support.execution.settling import SettlerBench
 

@@ -228,7 +228,7 @@ BEGIN
         reached := reached || jsonb_array_length(targets);
         start := start + message.head + message.body;
     END LOOP;
-    IF receipt IS NOT NULL THEN  -- fails if another attempt has got here first
+    IF receipt IS NOT NULL AND queues <> '{}' THEN  -- this fails if another attempt has got here first
         INSERT INTO greenworker.receipts VALUES (receipt, now + (batch->>'receipt_ttl')::float8, reached);
     END IF;
 END $$;
