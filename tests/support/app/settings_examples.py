@@ -21,6 +21,7 @@ _TEXTS = {
     "disabled_integrations": "psycopg2, httpx",
     "global_keyprefix": "shop:",
     "sep": ":",
+    "store_url": "postgresql://shop@db/shop",
     "password": "p%t #;@/ss",
     "priority_steps": "0, 5",
     "app": "shop.tasks:app",

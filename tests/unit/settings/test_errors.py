@@ -136,7 +136,7 @@ def problems(
         (
             "[results]\nurl = rdis://x",
             "shop.ini:2: bad value <hidden> for [results] url: expected redis://:password@host:6379/0 "
-            "(in a password, write @ : / ? % as %40 %3A %2F %3F %25), rpc://, "
+            "(in a password, write @ : / ? % as %40 %3A %2F %3F %25), postgresql://user@host/database, rpc://, "
             "sqlite:////absolute/path/results.db, or none to store no results; the URL scheme is unknown",
         ),
         (
