@@ -50,7 +50,7 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
     assert "Tasks are acknowledged when they start" in log
     assert "tasks run at once" not in log
     assert "No effect here: worker_state_db" in log
-    assert "max_memory_per_child applies only to tasks in child processes" not in log
+    assert "only to tasks in child processes" not in log
 
 
 @pytest.mark.parametrize("group", ["", "1"])

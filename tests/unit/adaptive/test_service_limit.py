@@ -20,7 +20,7 @@ seeds = pytest.mark.parametrize("seed", quick_only(range(3), 0))
 @pytest.mark.parametrize("capacity", [5, 20, 50])
 def test_a_hard_limit_costs_a_few_calls_and_is_probed_rarely(seed, capacity):
     backlog = Backlog(seed, task=Server(capacity=capacity).call)
-    assert backlog.run(29).lost() <= 6
+    assert backlog.run(29).lost() <= 6  # a refusal counts only if it repeats; the seeds lose 3 to 6
     assert backlog.run(90).lost() <= 10
     assert backlog.rate() > 0.7 * capacity / 0.2
     assert backlog.explain()[1] == "service"
@@ -213,7 +213,7 @@ def test_other_names_find_a_mail_servers_limit_by_refusals(limited, other_second
     server = Server("mail:25", capacity=10)
     backlog = Backlog(limited=limited, task=sends_mail(server, other_seconds)).run(60)
     assert server.peak == 10
-    assert backlog.lost_share() < 0.04
+    assert backlog.lost_share() < 0.03
 
 
 def test_a_restarted_worker_begins_with_what_was_learned():

@@ -89,7 +89,10 @@ def test_a_queueing_service_is_kept_busy_without_timeouts(seed, workers, seconds
 
 @seeds
 def test_timeouts_correct_a_fleet_that_has_taken_its_own_queue_for_the_usual_time(seed):
-    """A known limit: workers that join one after another have never seen the service idle."""
+    """A known limit: workers that join one after another have never seen the service idle.
+
+    Only timeouts then lower the concurrency that they have proven, and the seeds lose 1 to 5 % of their tasks to those.
+    """
     server = Server(threads=8, seconds=lambda run: run.dice.expovariate(5))
     assert Backlog(seed, workers=8, task=server.call).run(300).lost_share() < 0.06
 
