@@ -34,6 +34,14 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
         return None
     if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
+    symptom = _own_symptom(outcome, observed)
+    is_servers_fault = observed is not None and observed.has_server_error
+    if symptom is not None and is_servers_fault and not symptom.sign:
+        return REFUSAL
+    return symptom
+
+
+def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:
     if isinstance(outcome, Retried) and _is_polling(outcome, observed):
         return POLLING
     if isinstance(outcome, Failed | Retried | TimedOut):

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,11 @@ class SlowEcho(socketserver.StreamRequestHandler):
             for line in self.rfile:
                 time.sleep(0.02)
                 self.wfile.write(b"211 " + line)
+
+
+class Broken(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_error(500)
 
 
 @pytest.fixture(scope="module")
@@ -170,6 +176,16 @@ def test_refusals_start_no_trial(scene: Scene) -> None:
         for _ in range(4):
             (task_id,) = scene.send("is_refused", closed.getsockname()[1])
             assert "refused" in str(scene.outcome(task_id))
+    assert scene.notes(task_id)[0]["pid"] == scene.workers[0].pid
+
+
+def test_errors_of_a_server_start_no_trial(scene: Scene) -> None:
+    with HTTPServer(("127.0.0.1", 0), Broken) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        for _ in range(4):
+            (task_id,) = scene.send("is_refused", server.server_port)
+            assert isinstance(scene.outcome(task_id), OSError)
+        server.shutdown()
     assert scene.notes(task_id)[0]["pid"] == scene.workers[0].pid
 
 
