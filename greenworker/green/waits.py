@@ -6,6 +6,7 @@ import math
 import select
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from greenlet import getcurrent
@@ -13,6 +14,10 @@ from greenlet import getcurrent
 from greenworker.green.base import Backend
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.05  # seconds
+
+
+class _Expired(Exception):  # noqa: N818 - it is no error
+    """Ends a wait. Unlike TimeoutError, it cannot be confused with what a task's own timeout raises."""
 
 
 class Waits:
@@ -40,6 +45,13 @@ class Waits:
             (wait_write if writing else wait_read)(fd)
         else:
             self.poll([fd], event=select.POLLOUT if writing else select.POLLIN)
+
+    def until_readable(self, fd: int, timeout: float) -> None:
+        """Wait until ``fd`` is readable, for at most ``timeout``. Only for gevent."""
+        from gevent.socket import wait_read
+
+        with suppress(_Expired):
+            wait_read(fd, timeout, _Expired())
 
     def poll(self, objects: Any, timeout: float | None = None, event: int = select.POLLIN) -> list[Any]:
         """Return those of ``objects`` that are ready, like ``multiprocessing.connection.wait``.

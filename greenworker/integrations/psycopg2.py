@@ -1,8 +1,8 @@
 """Makes psycopg2 cooperative, by running its blocking calls in native threads.
 
-Its wait callback takes 0.1 to 0.2 ms less CPU time per query. But it rules out COPY, large objects and
-``connect_timeout``, and deadlocks the process if two greenlets share a connection. If the project sets one, as
-psycogreen does, that is used in place of threads.
+With gevent, a query of one round trip needs no thread (``drivers/async_query``). psycopg2's wait callback would do that
+too. But it applies to the whole process, rules out COPY, large objects and ``connect_timeout``, and deadlocks if two
+greenlets share a connection. If the project sets one, as psycogreen does, that is used in place of both.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from typing import Any
 import psycopg2
 from psycopg2 import extensions
 
+from greenworker.green.waits import Waits
+from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, async_offset
 from greenworker.integrations.drivers.subclasses import with_base
 from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 from greenworker.integrations.drivers.transactions import is_open
@@ -37,9 +39,40 @@ def install(threads: DriverThreads) -> None:
     psycopg2.connect = connect
 
 
+class ShortQuery(partial[None]):
+    """A call of ``execute`` that may be sent without a thread."""
+
+
 class PostgresSession(Session):
+    def __init__(self, threads: DriverThreads) -> None:
+        super().__init__(threads, _cancel, psycopg2.OperationalError)
+        self.is_entered = False  # in a ``with`` block, which has a transaction even with autocommit
+        self._waits = Waits(threads.backend)
+        self._offset = async_offset() if threads.backend.name == "gevent" else None
+        # Keeps the project's native threads and an AsyncQuery apart. All greenlets of the hub count as one owner.
+        self._thread_lock = threads.backend.original("_thread", "RLock")()
+
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
-        return super().call(connection, function, blocks=blocks and extensions.get_wait_callback() is None)
+        if extensions.get_wait_callback() is not None:
+            return super().call(connection, function, blocks=False)
+        if self.threads.can_wait():
+            return super().call(connection, function, blocks=blocks)
+        with self._thread_lock:
+            return function()
+
+    def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
+        if self._offset is None or not isinstance(function, ShortQuery) or self._must_begin(connection):
+            return super()._call_blocking(connection, function)
+        if not self._thread_lock.acquire(blocking=False):
+            return super()._call_blocking(connection, function)
+        try:
+            return self._finish(connection, AsyncQuery(connection, self._offset, self._waits, function))
+        finally:
+            self._thread_lock.release()
+
+    def _must_begin(self, connection: Any) -> bool:
+        """Return whether psycopg2 sends BEGIN before the next query, which it does only synchronously."""
+        return connection.status == extensions.STATUS_READY and (self.is_entered or not connection.autocommit)
 
     def in_transaction(self, connection: Any) -> bool:
         return not connection.closed and is_open(connection.get_transaction_status())
@@ -80,11 +113,17 @@ class Connection(extensions.connection):  # type: ignore[misc]
             self.threads.connect(connect)
         else:
             connect()
-        self.greenworker_session = PostgresSession(self.threads, _cancel, psycopg2.OperationalError)
+        self.greenworker_session = PostgresSession(self.threads)
 
     def __enter__(self) -> Any:
         self.greenworker_session.owner.enter()  # psycopg2 refuses to enter twice
-        return super().__enter__()
+        entered = super().__enter__()
+        self.greenworker_session.is_entered = True
+        return entered
+
+    def __exit__(self, *exc_info: object) -> Any:
+        self.greenworker_session.is_entered = False
+        return super().__exit__(*exc_info)
 
     def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
         ours = Cursor if name is None else ServerCursor
@@ -101,7 +140,14 @@ class Cursor(extensions.cursor):  # type: ignore[misc]
     """Parameters and files may be the project's code, so they are used in the hub's thread."""
 
     def execute(self, query: Any, vars: Any = None) -> None:
-        self._call(super().execute, query if vars is None else super().mogrify(query, vars))
+        if vars is not None:
+            query = super().mogrify(query, vars)
+        is_short = self.name is None and isinstance(query, str | bytes) and len(query) <= MAX_QUERY_SIZE
+        session = getattr(self.connection, "greenworker_session", None)
+        if is_short and session is not None:
+            session.call(self.connection, ShortQuery(super().execute, query))
+        else:
+            self._call(super().execute, query)
 
     def executemany(self, query: Any, vars_list: Iterable[Any]) -> None:
         self._call(super().executemany, query, list(vars_list))

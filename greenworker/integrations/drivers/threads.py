@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial, wraps
-from typing import Any
+from typing import Any, Protocol
 
 from greenlet import getcurrent
 
@@ -96,6 +96,18 @@ class DriverThreads:
                 caller.call(wake)
 
 
+class Call(Protocol):
+    """A call of the driver that is in progress."""
+
+    def is_running(self) -> bool: ...
+
+    def wait(self, timeout: float = ...) -> bool: ...
+
+    def join(self, timeout: float) -> None: ...
+
+    def result(self) -> Any: ...
+
+
 class ThreadCall:
     """A call in a thread. The native lock ``running`` is held until it has ended."""
 
@@ -116,6 +128,13 @@ class ThreadCall:
             self._errors.append(exc)
         self.running.release()
         return self._done.release
+
+    def is_running(self) -> bool:
+        return bool(self.running.locked())
+
+    def join(self, timeout: float) -> None:
+        """Wait for the end without entering the hub, so that nothing can interrupt it."""
+        self.running.acquire(timeout=timeout)
 
     def wait(self, timeout: float = float("inf")) -> bool:
         """Return whether the call has ended within ``timeout``. By default, the driver's own timeouts apply."""
@@ -151,12 +170,14 @@ class Session:
         self.owner.enter()
         with self._lock:
             try:
-                return self._call_in_thread(connection, function) if blocks else function()
+                return self._call_blocking(connection, function) if blocks else function()
             finally:
                 self.owner.leave(self.in_transaction(connection))
 
-    def _call_in_thread(self, connection: Any, function: Callable[[], Any]) -> Any:
-        call = self.threads.start(function)
+    def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
+        return self._finish(connection, self.threads.start(function))
+
+    def _finish(self, connection: Any, call: Call) -> Any:
         try:
             try:
                 call.wait()
@@ -165,12 +186,12 @@ class Session:
                 call.result()  # an error goes first, because it has aborted the transaction
                 raise
         except BaseException:  # also a hard time limit, a revoke or a shutdown
-            if call.running.locked():
+            if call.is_running():
                 self._stop(connection, call)
             raise
         return call.result()
 
-    def _stop(self, connection: Any, call: ThreadCall) -> None:
+    def _stop(self, connection: Any, call: Call) -> None:
         """Cancel the query. If that fails, break the connection, which makes the driver return."""
         stopped = False
         try:
@@ -183,7 +204,7 @@ class Session:
                     duplicate = _socket.socket(fileno=os.dup(connection.fileno()))
                     duplicate.shutdown(_socket.SHUT_RDWR)
                     duplicate.close()
-                call.running.acquire(timeout=CANCEL_TIMEOUT)
+                call.join(CANCEL_TIMEOUT)
                 logger.warning("Closed a database connection whose query could not be cancelled, and may still run")
 
 

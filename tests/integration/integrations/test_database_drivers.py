@@ -35,9 +35,10 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
     "checks",
     [
         "row_lock shared_connection copy_and_large_objects factories_and_errors forked_process psycogreen",
+        "without_threads shared_with_native_threads",
         "connect_timeout time_limit time_limit_with_a_silent_server",
     ],
-    ids=["features", "timeouts"],
+    ids=["features", "short-queries", "timeouts"],
 )
 def test_psycopg2(server: Postgres, pool: str, checks: str) -> None:
     run_patched(pool, load_program("libraries/with_psycopg2"), server.url(), *checks.split())

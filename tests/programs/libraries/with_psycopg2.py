@@ -3,6 +3,7 @@ import os
 import socket
 import sys
 import threading
+from functools import partial
 
 assert "psycopg2" not in sys.modules, "5 MB for an app that may not use it"
 import psycopg2
@@ -89,6 +90,61 @@ def factories_and_errors():
     assert raises(errors.DivisionByZero, lambda: cursor.execute("SELECT 1 / 0")).pgcode == "22012"
 
 
+def without_threads():
+    """Queries of one round trip are sent from the hub, and behave like any other."""
+    connection = psycopg2.connect(URL)
+    connection.autocommit = True
+    cursor = connection.cursor()
+    threads = connection.threads
+    started, start = [], threads.start
+    threads.start = lambda function: (started.append(function), start(function))[1]
+    cursor.execute("CREATE TEMPORARY TABLE notes (n int); INSERT INTO notes SELECT generate_series(1, 50000)")
+    assert cursor.rowcount == 50000
+    cursor.execute("SELECT n FROM notes WHERE n > %s", (1,))
+    assert len(cursor.fetchall()) == 49999
+    assert raises(errors.DivisionByZero, lambda: cursor.execute("SELECT 1 / 0; SELECT 1")).cursor is cursor
+    raises(psycopg2.ProgrammingError, lambda: cursor.execute(""))
+    cursor.execute("DO $$ BEGIN RAISE NOTICE 'hello'; END $$; LISTEN news; NOTIFY news")
+    assert ("hello" in connection.notices[0], len(connection.notifies), connection.async_) == (True, 1, 0)
+    assert bool(started) == (POOL != "gevent")
+    del threads.start
+
+    def fail_in_block():
+        with connection:
+            cursor.execute("DELETE FROM notes WHERE n = 1")
+            cursor.execute("DELETE FROM notes")
+            cursor.execute("SELECT 1 / 0")
+
+    raises(errors.DivisionByZero, fail_in_block)
+    connection.autocommit = False
+    cursor.execute("DELETE FROM notes")
+    connection.rollback()
+    cursor.execute("SELECT count(*) FROM notes")
+    assert cursor.fetchone() == (50000,)
+    raises(psycopg2.OperationalError, lambda: cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())"))
+    assert connection.closed
+    raises(psycopg2.InterfaceError, lambda: cursor.execute("SELECT 1"))
+
+
+def shared_with_native_threads():
+    connection = psycopg2.connect(URL)
+    connection.autocommit = True
+
+    def echo(number):
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT %s, pg_sleep(0.001)", (number,))
+            return cursor.fetchone()[0]
+
+    def echo_somewhere(number):
+        if number % 2:
+            return [echo(number) for _ in range(10)]
+        call = connection.threads.start(lambda: [echo(number) for _ in range(10)])
+        call.wait()
+        return call.result()
+
+    assert concurrently(echo_somewhere, 6) == [[number] * 10 for number in range(6)]
+
+
 def connect_timeout():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         accepted = []
@@ -103,6 +159,7 @@ def time_limit():
     connection = psycopg2.connect(URL)
     for statement in (
         lambda: connection.cursor().execute("SELECT pg_sleep(600)"),
+        lambda: [connection.cursor().execute(f"SELECT pg_sleep({seconds})") for seconds in (0, 600)],
         lambda: connection.cursor().copy_expert("COPY (SELECT pg_sleep(600)) TO STDOUT", io.StringIO()),
         lambda: (named := connection.cursor("named"), named.execute("SELECT pg_sleep(600)"), list(named)),
     ):
@@ -118,10 +175,12 @@ def time_limit_with_a_silent_server():
 
     threads.CANCEL_TIMEOUT, before = 0.2, threads.CANCEL_TIMEOUT
     with Proxy(psycopg2.connect(URL).info.port) as proxy:
-        connection = psycopg2.connect(URL, port=proxy.port)
+        connections = [psycopg2.connect(URL, port=proxy.port) for _ in range(2)]
+        connections[0].autocommit = True
         proxy.freeze()
-        interrupt(lambda: connection.cursor().execute("SELECT 1"), when=lambda: True)
-        until(lambda: connection.closed)
+        for connection in connections:
+            interrupt(partial(connection.cursor().execute, "SELECT 1"), when=lambda: True)
+        until(lambda: all(connection.closed for connection in connections))
     threads.CANCEL_TIMEOUT = before
 
 

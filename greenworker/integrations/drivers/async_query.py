@@ -1,0 +1,97 @@
+"""Sends one query on a synchronous psycopg2 connection, and waits for its result in the hub.
+
+Handing a query to a thread and back takes six context switches, and 0.1 to 0.2 ms of CPU time. psycopg2 can do without,
+but only on an asynchronous connection, which has no transactions. The two kinds differ in the read-only attribute
+``async_``, so this sets it through ctypes.
+
+Rule: ``async_`` is set only during a call of the driver, in which no other greenlet runs. The project never sees it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import psycopg2
+from psycopg2 import extensions
+
+from greenworker.green.waits import Waits
+
+KNOWN_VERSIONS = ("2.9 ", "2.9.")
+MAX_QUERY_SIZE = 16_000  # a longer query may not fit into the socket's buffer, and sending it would block
+POLL_INTERVAL = 0.1  # seconds; the socket does not show what the TLS library has already read
+
+
+@functools.cache
+def async_offset() -> int | None:
+    """Return where a connection stores ``async_``, or None if this version of psycopg2 is not known."""
+    if not psycopg2.__version__.startswith(KNOWN_VERSIONS):
+        return None
+    blank = extensions.connection.__new__(extensions.connection)
+    for offset in range(object.__basicsize__, extensions.connection.__basicsize__, ctypes.sizeof(ctypes.c_long)):
+        field = ctypes.c_long.from_address(id(blank) + offset)
+        if field.value == 0:
+            field.value = 1
+            is_found = blank.async_
+            field.value = 0
+            if is_found:
+                return offset
+    return None
+
+
+class AsyncQuery:
+    """A query in progress, like a ThreadCall. Nothing else may use the connection until it has ended."""
+
+    def __init__(self, connection: Any, offset: int, waits: Waits, execute: Callable[[], object]) -> None:
+        """The first ``wait`` calls ``execute``, so that whoever handles an interruption of the wait can cancel."""
+        self._unsent = [execute]
+        self._connection = connection
+        self._waits = waits
+        self._async = ctypes.c_long.from_address(id(connection) + offset)
+        self._errors: list[Exception] = []
+        self._is_running = True  # if ``execute`` is interrupted before it sends, the next poll clears this
+
+    def is_running(self) -> bool:
+        return self._is_running
+
+    def wait(self, timeout: float = math.inf) -> bool:
+        """Return whether the query has ended within ``timeout``."""
+        deadline = time.monotonic() + timeout
+        if self._unsent:
+            self._step(self._unsent.pop())
+        while self._is_running and time.monotonic() < deadline:
+            self._waits.until_readable(self._connection.fileno(), POLL_INTERVAL)
+            self._step(self._read)
+        return not self._is_running
+
+    def join(self, timeout: float) -> None:
+        """Read from the connection, which has been broken, until the driver has noticed that."""
+        deadline = time.monotonic() + timeout
+        while self._is_running and time.monotonic() < deadline:
+            self._step(self._read)
+
+    def result(self) -> None:
+        """Raise the query's error, if any. Its rows are in the cursor."""
+        if self._errors:
+            raise self._errors.pop()
+
+    def _read(self) -> None:
+        if self._connection.poll() == extensions.POLL_OK:
+            self._is_running = False
+            with suppress(psycopg2.OperationalError):  # the query has succeeded, and the next one will raise this
+                self._connection.poll()  # collects the notifications that have arrived behind the result
+
+    def _step(self, function: Callable[[], object]) -> None:
+        try:
+            self._async.value = 1
+            function()
+        except psycopg2.Error as exc:  # raised by ``result``
+            self._errors.append(exc)
+            self._is_running = False
+        finally:
+            self._async.value = 0
