@@ -6,7 +6,6 @@ import math
 import select
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 from greenlet import getcurrent
@@ -14,10 +13,7 @@ from greenlet import getcurrent
 from greenworker.green.base import Backend
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.05  # seconds
-
-
-class _Expired(Exception):  # noqa: N818 - it is no error
-    """Ends a wait. Unlike TimeoutError, it cannot be confused with what a task's own timeout raises."""
+GEVENT_READ = 1
 
 
 class Waits:
@@ -48,10 +44,15 @@ class Waits:
 
     def until_readable(self, fd: int, timeout: float) -> None:
         """Wait until ``fd`` is readable, for at most ``timeout``. Only for gevent."""
-        from gevent.socket import wait_read
+        from gevent.hub import Waiter
 
-        with suppress(_Expired):
-            wait_read(fd, timeout, _Expired())
+        hub = self._backend.hub()
+        waiter = Waiter(hub)
+        # gevent's ``wait_read`` makes a Timeout, which takes longer than all of this.
+        with hub.loop.io(fd, GEVENT_READ) as readable, hub.loop.timer(timeout) as timer:
+            readable.start(waiter.switch, None)
+            timer.start(waiter.switch, None)
+            waiter.get()
 
     def poll(self, objects: Any, timeout: float | None = None, event: int = select.POLLIN) -> list[Any]:
         """Return those of ``objects`` that are ready, like ``multiprocessing.connection.wait``.
