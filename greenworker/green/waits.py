@@ -54,6 +54,12 @@ class Waits:
             timer.start(waiter.switch, None)
             waiter.get()
 
+    def is_readable(self, fd: int) -> bool:
+        """Return whether ``fd`` can be read now."""
+        poll = self._poll()
+        poll.register(fd, select.POLLIN)
+        return bool(poll.poll(0))
+
     def poll(self, objects: Any, timeout: float | None = None, event: int = select.POLLIN) -> list[Any]:
         """Return those of ``objects`` that are ready, like ``multiprocessing.connection.wait``.
 

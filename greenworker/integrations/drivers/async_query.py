@@ -24,6 +24,7 @@ from greenworker.green.waits import Waits
 
 KNOWN_VERSIONS = ("2.9 ", "2.9.")
 MAX_QUERY_SIZE = 16_000  # a longer query may not fit into the socket's buffer, and sending it would block
+MAX_READS = 100  # of about 16 KB, before other greenlets run. With one, a large result would be slow in a busy worker
 POLL_INTERVAL = 0.1  # seconds; the socket does not show what the TLS library has already read
 
 
@@ -65,8 +66,12 @@ class AsyncQuery:
         if self._unsent:
             self._step(self._unsent.pop())
         while self._is_running and time.monotonic() < deadline:
-            self._waits.until_readable(self._connection.fileno(), POLL_INTERVAL)
-            self._step(self._read)
+            fd = self._connection.fileno()
+            self._waits.until_readable(fd, POLL_INTERVAL)
+            for _ in range(MAX_READS):
+                self._step(self._read)
+                if not (self._is_running and self._waits.is_readable(fd)):
+                    break
         return not self._is_running
 
     def join(self, timeout: float) -> None:
