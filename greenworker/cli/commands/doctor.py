@@ -39,7 +39,7 @@ from greenworker.settings.urls import broker_of
 
 SUMMARY = "Check the broker, the result backend and the workers, and suggest fixes."
 EXIT_PROBLEM = 1
-PROBE_ID = "greenworker-doctor"  # a task id that has no result
+PROBE_ID = "00000000-0000-0000-0000-000000000000"  # a task id that has no result; some backends accept only UUIDs
 MAX_TASKS = 30  # rows
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}

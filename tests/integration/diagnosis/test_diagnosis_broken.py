@@ -14,6 +14,7 @@ from celery import chord
 from greenworker.app.remote.survey import survey
 from tests.support.monitoring.diagnosis import Shop, wait_for_value
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.servers.rabbitmq import RabbitMQ, free_port
 from tests.support.servers.redis_server import RedisServer, client
@@ -80,6 +81,13 @@ def test_unreachable_result_backend_is_reported(open_scene: OpenScene, kind: str
     shop = Shop(open_scene("redis"), kind, backend)
     assert f"{backend} cannot be read" in shop.findings("problem", workers=False)["backend"]
     assert "result backend cannot be read" in shop.run("task", "some-id").stderr
+
+
+def test_result_backend_that_takes_only_uuids_is_healthy(tmp_path: Path, redis_url: str) -> None:
+    (tmp_path / "strict.py").write_text(load_program("diagnosis/uuid_backend"))
+    done = run(tmp_path, "doctor", "-A", "strict", "-b", redis_url, "--json")
+    findings = json.loads(done.stdout)["findings"]
+    assert [each["level"] for each in findings if each["check"] == "backend"] == ["ok"]
 
 
 def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
