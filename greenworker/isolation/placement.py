@@ -24,7 +24,7 @@ from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.profiles import FAILURES, OVERRULE, Hang, Profile, ProfileFile
 from greenworker.isolation.sizes import ChildSizes
 from greenworker.isolation.symptoms import symptom_of
-from greenworker.isolation.trial import HANG, ChildTrial, Symptom
+from greenworker.isolation.trial import HANG, SAMPLE_WAIT, ChildTrial, Symptom
 from greenworker.settings.named import AUTO
 
 logger = logging.getLogger(__name__)
@@ -146,11 +146,14 @@ class Placement(Middleware):
     def on_placed(self, request: Request, profile: Profile, *, in_child: bool) -> None:
         """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
         profile.started += 1
+        trial = profile.trial
         if in_child:
             self._given_child.add(profile.name)
+            if trial is not None:
+                trial.started_in_children += 1
         else:
             profile.green_running += 1
-            if (trial := profile.trial) is not None:
+            if trial is not None:
                 trial.start_green_run(request, time.monotonic())
         if not profile.known and profile.started == FIRST_RUNS:
             self._timer.call_later(FIRST_RUNS_TIMEOUT, partial(self.review, profile))
@@ -212,7 +215,7 @@ class Placement(Middleware):
             if symptom is not None and not in_child and not profile.needs_own_process:
                 profile.trial = profile.failures.add_failure(symptom, profile.ended, time.monotonic())
                 if profile.trial is not None:
-                    logger.info("Task %s has failed (%s); trying a sample in children", profile.name, symptom.kind)
+                    logger.info("Task %s has had errors (%s); trying a sample in children", profile.name, symptom.kind)
         elif profile.needs_own_process:  # another rule has decided meanwhile
             profile.trial = None
         elif in_child:
@@ -220,7 +223,10 @@ class Placement(Middleware):
             if must_move is not None:
                 self._end_trial(profile, trial, must_move=must_move)
         else:
+            was_strict = trial.is_strict
             trial.add_green_run(request, symptom)
+            if trial.is_strict and not was_strict:
+                trial.hold_until = time.monotonic() + SAMPLE_WAIT
 
     def _on_sign_of_sharing(self, profile: Profile, symptom: Symptom, in_child: bool) -> None:
         now = time.monotonic()
@@ -398,4 +404,6 @@ class Placement(Middleware):
 def _place_in_trial(trial: ChildTrial) -> Place:
     if trial.green_to_start > 0:
         return WORKER
+    if trial.awaits_sample(time.monotonic()):
+        return Place.UNDECIDED
     return Place.CHILD_IF_FREE if trial.lacks_children else Place.CHILD

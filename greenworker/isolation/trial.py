@@ -25,6 +25,7 @@ WINDOW = 50
 BATCH = 3  # green runs that overlap. A batch without a failure doubles that, since a global pool serves several
 CHILD_RUNS_PER_BATCH = 4
 HEAD_START = 0.25  # seconds in which a trial's first green runs can fail, before a whole backlog follows them
+SAMPLE_WAIT = 3.0  # seconds in which the sample can end a trial that has become strict, before more children start
 ENOUGH_FAILURES = BATCH + 1  # in at least two batches, so one bad moment is not enough. No batch starts after that
 SHARED_FAILURES = 2  # of one kind in children, which show that they have it too
 RUNS_PER_FAILURE = 15  # green runs that fail less often end the trial
@@ -81,7 +82,8 @@ class ChildTrial:
         self.green: Counter[str] = Counter()  # in batches
         self.children: Counter[str] = Counter()
         self.green_to_start = 0
-        self.hold_until = 0.0  # see HEAD_START
+        self.hold_until = 0.0  # see HEAD_START and SAMPLE_WAIT
+        self.started_in_children = 0
         self.lacks_children = False  # other names keep them busy, perhaps while they wait for this one
         self._suspected = suspected
         self._ignored = {"", REFUSAL.kind, *ignored}
@@ -102,6 +104,10 @@ class ChildTrial:
             self._traffic.start(run)
             if self._traffic.started == BATCH:
                 self.hold_until = now + HEAD_START
+
+    def awaits_sample(self, now: float) -> bool:
+        """Return whether the runs that are in children may be about to show that they fail too."""
+        return now < self.hold_until and self.started_in_children >= SHARED_FAILURES and not self.children[""]
 
     def add_green_run(self, run: Hashable, symptom: Symptom | None) -> None:
         """Count the end of a run. Of one that started before the trial, only a hang counts."""

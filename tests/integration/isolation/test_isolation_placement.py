@@ -97,6 +97,16 @@ def test_task_with_one_global_socket_moves_after_few_failures(
 
 
 @full
+def test_error_that_every_run_catches_costs_only_the_children_of_a_sample(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with fragile_shop(scene, "-c", "10") as worker:
+        run_all(scene, "always_warns", count=3)
+        pids = set(run_all(scene, "always_warns", count=40))
+        worker.wait_for_line("does no better in child processes")
+    assert len(pids - {worker.pid}) <= 2
+
+
+@full
 def test_move_is_reported_survives_a_restart_and_is_tried_again_much_later(
     open_scene: OpenScene, ftp_port: int
 ) -> None:
@@ -161,7 +171,7 @@ def test_one_hang_is_reported_until_the_run_ends_by_itself(open_scene: OpenScene
         scene.run("checks_input", str(tmp_path))
         (task_id,) = scene.send("checks_input", str(tmp_path / "gate"))
         worker.wait_for_line(rf"{task_id}\] may hang.* at \S+shop.py:\d+ \(wait_for_file\)", timeout=60)
-        worker.wait_for_line(r"has failed \(hang\)")
+        worker.wait_for_line(r"has had errors \(hang\)")
         report = doctor()
         assert report["tasks"]["tests.checks_input"]["suits"] == "process"
         assert "set isolation = process in [task tests.checks_input]" in str(report["findings"])
@@ -195,7 +205,7 @@ def test_task_that_hangs_beside_others_moves(open_scene: OpenScene) -> None:
     with fragile_shop(scene, "-c", "20") as worker:
         scene.run("hangs")
         scene.send("hangs", count=6)
-        worker.wait_for_line(r"has failed \(hang\)", timeout=60)
+        worker.wait_for_line(r"has had errors \(hang\)", timeout=60)
         scene.send("hangs", count=10_000)
         worker.wait_for_line(f"{MOVES}.*a run that does not end", timeout=200)
         worker.kill()

@@ -13,6 +13,7 @@ from shop import begin, task, wait_for_file
 
 from tests.support.journal import note
 
+IMPORTED_IN = os.getpid()
 logger = logging.getLogger(__name__)
 kept = []
 in_progress = []
@@ -44,6 +45,16 @@ def warns(self, port):
         return ask(self, port)
     except Exception as exc:
         logger.warning("No status: %s", exc)
+
+
+@task
+def always_warns(self):
+    time.sleep(0.3 if os.getpid() == IMPORTED_IN else 0.6)  # a child's first run is slower
+    try:
+        raise NotImplementedError
+    except NotImplementedError:
+        logger.warning("This source has no endpoints")
+    return os.getpid()
 
 
 @task(autoretry_for=(Exception,), default_retry_delay=0.1, max_retries=50)
