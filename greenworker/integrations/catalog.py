@@ -77,6 +77,17 @@ _ROWS = (
         private_names=("asgiref.sync:SyncToAsync.single_thread_executor",),
     ),
     Integration(
+        name="channels_redis",
+        module="channels_redis.core",
+        kind=Kind.GREEN,
+        installer="channels:install",
+        change="`close_pools` closes only the calling task's connections.",
+        loss="Tasks that call close_pools make others fail or hang: give them isolation = process",
+        tested=Versions("channels-redis", "4.1", "4.3"),
+        private_names=("channels_redis.core:RedisLoopLayer.flush",),
+        optional_names=("channels_redis.core:RedisChannelLayer._layers",),
+    ),
+    Integration(
         name="sqlalchemy",
         module="sqlalchemy",
         kind=Kind.GREEN,

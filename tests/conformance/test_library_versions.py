@@ -20,6 +20,7 @@ PARTS = "integration/diagnosis/test_time_breakdown.py::test_parts_of_100_tasks_a
 TESTS = {
     "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
+    "channels-redis": [f"{DRIVERS}::test_channels_redis_closes_only_the_connections_of_its_caller"],
     "django": [
         PARTS,
         f"{SESSIONS}::test_threads_do_not_deadlock_with_their_task[psycopg]",
@@ -31,7 +32,7 @@ TESTS = {
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],
     "httpx2": [f"{CALLS}[httpx2]"],
     "psycopg[binary]": [f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]"],
-    "psycopg2-binary": [f"{DRIVERS}::test_psycopg2[features-gevent]", f"{DRIVERS}::test_psycopg2[timeouts-gevent]"],
+    "psycopg2-binary": [f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "timeouts")],
     "pycurl": ["integration/integrations/test_pycurl.py"],
     "redis": [POOLS],
     "sqlalchemy": [

@@ -78,6 +78,14 @@ def test_grpcio(more: str) -> None:
     run_patched("gevent", load_program("libraries/with_grpcio"), more, env=env)
 
 
+@pytest.mark.full
+def test_channels_redis_closes_only_the_connections_of_its_caller(redis_url: str) -> None:
+    env = {}
+    if find_spec("channels_redis") is None:  # test_library_versions.py brings its own
+        env["PYTHONPATH"] = str(install("channels-redis", ["channels-redis"], timeout=300.0))
+    run_patched("gevent", load_program("libraries/with_channels_redis"), redis_url, env=env, timeout=30.0)
+
+
 def conda_install(prefix: Path, *packages: str) -> None:
     if not (prefix / "conda-meta").exists():
         create = ["micromamba", "create", "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]

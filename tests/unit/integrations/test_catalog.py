@@ -10,7 +10,8 @@ from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.registry import DECLINED, Registry
 from greenworker.settings.worker import INTEGRATION_NAMES
 
-NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic"}  # the full tier installs them for their own tests
+# The full tier installs these for their own tests.
+NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis"}
 
 
 def exists(name):
