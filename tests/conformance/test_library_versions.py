@@ -32,7 +32,9 @@ TESTS = {
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],
     "httpx2": [f"{CALLS}[httpx2]"],
     "psycopg[binary]": [f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]"],
-    "psycopg2-binary": [f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "timeouts")],
+    "psycopg2-binary": [
+        f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "timeouts")
+    ],
     "pycurl": ["integration/integrations/test_pycurl.py"],
     "redis": [POOLS],
     "sqlalchemy": [
