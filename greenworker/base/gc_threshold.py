@@ -16,6 +16,6 @@ def raise_gc_threshold() -> None:
 
 
 def restore_gc_threshold() -> None:
-    """Undo that, unless the app has set its own. Prefork projects rely on the collector to close sockets."""
+    """Undo that, unless the app has set its own. Celery projects rely on the collector to close sockets."""
     if gc.get_threshold()[0] == RAISED:
         gc.set_threshold(PYTHONS)

@@ -12,11 +12,15 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 from pkgutil import resolve_name
+from typing import TYPE_CHECKING
 
 from greenworker.green import unpatching
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, call_when_imported, patch_when_imported
 from greenworker.integrations.catalog import INTEGRATIONS, Integration, Kind
+
+if TYPE_CHECKING:
+    from greenworker.integrations.drivers.threads import DriverThreads
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +38,7 @@ class Registry:
         self.states: dict[str, str] = {}
         self.is_observing = False
         self._is_timing = False
+        self._threads: dict[str, DriverThreads] = {}
         self._is_quiet = False
 
     def disable(self, names: Iterable[str]) -> None:
@@ -87,6 +92,14 @@ class Registry:
         self.states[name] = ACTIVE
         return True
 
+    def let_block(self, name: str) -> bool:
+        """Turn off the integration of a driver that would block without it. Return whether it was active."""
+        if self.states.get(name) != ACTIVE:
+            return False
+        self.states[name] = DISABLED
+        self._threads[name].is_enabled = False
+        return True
+
     def is_off(self, name: str) -> bool:
         """Return whether an integration is disabled or has declined."""
         return self.states.get(name) in (DECLINED, DISABLED)
@@ -97,7 +110,8 @@ class Registry:
     def _adapt(self, name: str, pool: str) -> None:
         from greenworker.integrations.drivers.threads import DriverThreads  # lazy: other pools do not need it
 
-        self.install(name, DriverThreads(get_backend(pool)))
+        self._threads[name] = DriverThreads(get_backend(pool))
+        self.install(name, self._threads[name])
 
     def _decline(self, name: str, error: Exception) -> None:
         self.states[name] = DECLINED

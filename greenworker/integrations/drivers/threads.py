@@ -38,6 +38,7 @@ class DriverThreads:
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
+        self.is_enabled = True  # if cleared, the driver blocks as it would without its integration
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._native_queue = backend.original("_queue", "SimpleQueue")
         self._empty = backend.original("_queue", "Empty")
@@ -61,7 +62,8 @@ class DriverThreads:
 
     def can_wait(self) -> bool:
         """Return whether the caller can wait in the hub. Not in other threads, forked processes or the hub itself."""
-        return threading.get_native_id() == HUB_PROCESS.pid and getcurrent() is not self.backend.hub()
+        is_in_hub_thread = threading.get_native_id() == HUB_PROCESS.pid
+        return self.is_enabled and is_in_hub_thread and getcurrent() is not self.backend.hub()
 
     def start(self, function: Callable[[], Any]) -> ThreadCall:
         """Start ``function`` in a thread, with the caller's contextvars."""

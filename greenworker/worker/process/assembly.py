@@ -12,8 +12,10 @@ from functools import partial
 from typing import cast
 
 from greenworker.app.app import App
+from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
+from greenworker.integrations.sqlalchemy.global_sessions import watch_global_sessions
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import WorkerIdentity
@@ -55,7 +57,21 @@ def build_worker(
     )
     if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
         _share_django_connections(controller)
+    if controller.baseline.pool is not None:
+        restore_gc_threshold()
+    if controller.baseline.is_patched:
+        watch_global_sessions(_let_drivers_block)
     return controller
+
+
+def _let_drivers_block() -> None:
+    for name in "psycopg2", "mysql":
+        if registry.let_block(name):
+            logger.warning(
+                "Tasks share one SQLAlchemy Session, so the %s integration is off: a query blocks all tasks, as in "
+                "Celery. To let queries overlap, give each task a Session of its own, as scoped_session does",
+                name,
+            )
 
 
 def _lower_priority(nice: int) -> None:
