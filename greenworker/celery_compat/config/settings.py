@@ -307,7 +307,7 @@ def _celery_pool(merged: _Merged, project: Any) -> str:
 
 def _add_isolation(merged: _Merged) -> None:
     """Choose the default isolation of tasks that were written for prefork."""
-    settings = merged.settings
+    settings = replace(merged.settings, origins=merged.origins)  # or the project's worker_concurrency would not count
     if settings.celery_pool != PREFORK or not merged.is_unset("task", "isolation"):
         return
     asks_for_process = settings.worker.max_tasks_per_child == 1 or has_one_slot(settings)

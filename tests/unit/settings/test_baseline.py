@@ -52,3 +52,10 @@ def test_native_app_has_no_celery_pool() -> None:
     found = baseline_of(load_settings(environ={}))
     assert not found.is_prefork
     assert not found.is_threaded
+
+
+def test_the_projects_concurrency_of_one_asks_for_a_process_like_the_flag() -> None:
+    with Celery(set_as_current=False) as celery:
+        celery.conf.worker_concurrency = 1
+        settings = with_project(load_settings(config_files=(), environ={}), celery)
+    assert settings.task.isolation == "process"
