@@ -23,6 +23,7 @@ SIGNS_OF_SHARING = (
     "concurrent operations are not permitted",  # SQLAlchemy
     "can only be used in that same thread",  # sqlite3 and Django
 )
+REJECTED_MAIL = ("SMTPDataError", "SMTPRecipientsRefused")  # the server's verdict on one message
 
 
 def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
@@ -35,10 +36,10 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
     if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
     symptom = _own_symptom(outcome, observed)
-    is_servers_fault = observed is not None and observed.has_server_error
-    if symptom is not None and is_servers_fault and not symptom.sign:
-        return REFUSAL
-    return symptom
+    if symptom is None or symptom.sign:
+        return symptom
+    has_server_error = observed is not None and observed.has_server_error
+    return REFUSAL if has_server_error or symptom.kind in REJECTED_MAIL else symptom
 
 
 def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:

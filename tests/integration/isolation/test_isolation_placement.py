@@ -199,6 +199,13 @@ def test_errors_of_a_server_start_no_trial(scene: Scene) -> None:
     assert scene.notes(task_id)[0]["pid"] == scene.workers[0].pid
 
 
+def test_rejected_mail_starts_no_trial(scene: Scene) -> None:
+    for _ in range(4):
+        (task_id,) = scene.send("mails_nobody")
+        assert "No such user" in str(scene.outcome(task_id))
+    assert scene.notes(task_id)[0]["pid"] == scene.workers[0].pid
+
+
 @full
 def test_task_that_hangs_beside_others_moves(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
@@ -286,5 +293,5 @@ def test_polling_by_retry_is_no_failure(scene: Scene) -> None:
     worker = scene.workers[0]
     scene.run("polls", 10)
     scene.run("retries_quietly", 10)
-    worker.wait_for_line("Task tests.retries_quietly has failed")
-    assert "Task tests.polls has failed" not in worker.output
+    worker.wait_for_line("Task tests.retries_quietly has had errors")
+    assert "Task tests.polls has had errors" not in worker.output

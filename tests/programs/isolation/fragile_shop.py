@@ -5,6 +5,7 @@ import ftplib
 import functools
 import logging
 import os
+import smtplib
 import threading
 import time
 import urllib.request
@@ -101,6 +102,12 @@ def awaits_foreign_future(self, fails):
 def is_refused(self, port):
     note(event="start", id=self.request.id, pid=os.getpid())
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}", timeout=30)
+
+
+@task
+def mails_nobody(self):
+    note(event="start", id=self.request.id, pid=os.getpid())
+    raise smtplib.SMTPDataError(550, b"No such user")
 
 
 @functools.cache
