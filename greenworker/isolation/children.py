@@ -242,9 +242,10 @@ class ChildPool:
     As in prefork, each child has the lowest index that no other has, by which projects assign GPUs and ports.
     """
 
-    def __init__(self, services: ChildServices, first_index: int, *, keeps_one: bool = False) -> None:
-        """``keeps_one`` means that the last child stays, however long it is idle."""
-        self.keeps_one = keeps_one
+    def __init__(self, services: ChildServices, first_index: int, kept: Callable[[], int], *, starts_one: bool) -> None:
+        """``kept`` returns how many stay, however long they are idle. ``starts_one``: one starts with the worker."""
+        self.starts_one = starts_one
+        self._kept = kept
         self.server = services.server
         self._services = services
         self._lock = threading.Lock()
@@ -296,11 +297,15 @@ class ChildPool:
         if child.retired:
             self._retire(child)
         else:
-            self._idle[child] = self._services.timer.call_later(IDLE_TIMEOUT, partial(self._expire, child))
+            self._rest(child)
+
+    def _rest(self, child: ChildProcess) -> None:
+        self._idle[child] = self._services.timer.call_later(IDLE_TIMEOUT, partial(self._expire, child))
 
     def _expire(self, child: ChildProcess) -> None:
         with self._lock:
-            if self.keeps_one and len(self) == 1:
+            if child in self._idle and len(self) <= self._kept():
+                self._rest(child)
                 return
             entry = self._idle.pop(child, None)
         if entry is not None:

@@ -96,9 +96,10 @@ class Isolation:
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         placement = self._make_placement(pool, timer, key)
-        keeps_one = self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
+        starts_one = self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
+        kept = partial(self._kept_children, placement)
         self._gate = ChildGate(
-            pool=ChildPool(services, first_index=int(self.in_worker), keeps_one=keeps_one),
+            pool=ChildPool(services, int(self.in_worker), kept, starts_one=starts_one),
             placement=placement,
             statistics=statistics,
             may_spread=placement.limits.may_spread and get_backend(self.settings.worker.pool).green,
@@ -106,6 +107,14 @@ class Isolation:
             restart=self._restart,
         )
         return self._gate
+
+    def _kept_children(self, placement: Placement) -> int:
+        """Return how many children outlast a lull, as in prefork: a new one's first task imports and connects."""
+        if not (self._baseline.is_prefork and any(each.moved for each in placement.profiles.values())):
+            return 0
+        autoscale = self.settings.worker.autoscale
+        in_prefork = self._baseline.processes if autoscale is None else autoscale.minimum
+        return min(in_prefork, _share(cpu_count(), self.settings))
 
     def _make_placement(self, pool: Pool, timer: Timer, key: str) -> Placement:
         from greenworker.isolation.placement import Placement

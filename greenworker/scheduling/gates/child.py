@@ -75,7 +75,7 @@ class ChildGate(Gate, Middleware):
     def start(self) -> None:
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
         self.placement.start()
-        if self._pool.keeps_one:  # as in prefork, worker_process_init does not wait for the first task
+        if self._pool.starts_one:  # as in prefork, worker_process_init does not wait for the first task
             try:
                 self._pool.release(self._pool.acquire())
             except OSError as exc:

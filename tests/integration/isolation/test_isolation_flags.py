@@ -37,6 +37,16 @@ def test_concurrency_of_one_has_one_process_from_the_start(open_scene: OpenScene
 
 
 @full
+def test_as_many_children_as_prefork_keeps_outlast_a_lull(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    (scene.folder / "hasty.py").write_text("from greenworker.isolation import children\nchildren.IDLE_TIMEOUT = 0.3\n")
+    with shop(scene, "celery", "--autoscale", "4,1", "--include", "hasty"):
+        child = scene.run("pinned_process")
+        time.sleep(1.0)  # the idle time is what is tested
+        assert scene.run("pinned_process") == child
+
+
+@full
 @pytest.mark.parametrize("flags", ["-c 1 -P gevent", "--max-tasks-per-child 1 --isolation auto", "--min-concurrency 1"])
 def test_other_flags_leave_tasks_green(open_scene: OpenScene, flags: str) -> None:
     scene = open_scene("redis", results="redis")
