@@ -33,6 +33,8 @@ BROKER_SETTINGS = (
 )
 _CONFIG_DESTINATION = "config_files"
 _POOL = "worker.pool"
+# Celery takes 0 in these flags as if they were not given.
+_UNSET_BY_ZERO = ("worker.concurrency", "worker.prefetch_multiplier", "task.time_limit", "task.soft_time_limit")
 _PRECEDENCE = "Flags override environment variables, which override files, which override the defaults."
 _OTHERS = 'The flags of all other settings are accepted too; "greenworker worker --help" lists them.'
 
@@ -174,7 +176,7 @@ def unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
 
 def settings_from(namespace: argparse.Namespace, environ: Mapping[str, str] | None = None) -> Settings:
     """Return the settings for a command line parsed with the flags of :func:`add_arguments`, or raise SettingsError."""
-    given = vars(namespace)
+    given = {name: value for name, value in vars(namespace).items() if not (name in _UNSET_BY_ZERO and value == "0")}
     if is_prefork_pool(given.get(_POOL)):
         given = {name: value for name, value in given.items() if name != _POOL}
     return load_settings(

@@ -198,3 +198,9 @@ def test_explicit_environ_replaces_process_environment(monkeypatch: pytest.Monke
     monkeypatch.setenv("GREENWORKER_WORKER_NAME", "wrong")
     assert load_settings(environ=HOME).worker.name == "greenworker@%h"
     assert load_settings().worker.name == "wrong"
+
+
+@pytest.mark.parametrize("flag", ["--concurrency", "--prefetch-multiplier", "--time-limit", "--soft-time-limit"])
+def test_zero_in_one_of_celerys_flags_leaves_it_unset(flag: str) -> None:
+    settings = from_flags([flag, "0"])
+    assert all(origin.kind != "override" for origin in settings.origins.values())
