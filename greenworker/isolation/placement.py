@@ -192,7 +192,8 @@ class Placement(Middleware):
             profile.add_green_run(seconds, seconds - self.block_timer.blocked_since(request.started_at))
         elif (usage := child.usage) is not None:
             profile.load = (profile.load + min(1.0, usage.cpu / usage.total)) / 2
-            if request.name in child.names or not profile.seconds:  # a child's first run also imports and connects
+            # A child's first run also imports and connects. With max_tasks_per_child = 1, there are no others.
+            if request.name in child.names or child.retired or not profile.seconds:
                 profile.add_child_run(usage.total, usage.cpu, usage.blocked)
             child.names.add(request.name)
         needs_more_evidence = profile.blocked and not profile.moved and profile.ended < FIRST_RUNS

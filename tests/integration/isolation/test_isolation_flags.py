@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 
 import pytest
@@ -11,6 +12,7 @@ from greenworker.isolation.children import IDLE_TIMEOUT
 from greenworker.worker.isolation import CHILDREN_PER_CPU
 from tests.support.execution.isolation import isolation_of, pids, shop
 from tests.support.scene import OpenScene
+from tests.support.worker import run
 
 full = pytest.mark.full
 NO_GREEN_TASK = {"task tests.*_green": {"isolation": "process"}}
@@ -34,6 +36,21 @@ def test_concurrency_of_one_has_one_process_from_the_start(open_scene: OpenScene
         time.sleep(idle)  # the idle time is what is tested
         assert scene.run("where") == process
         assert pids(scene, "process_init") == [process]
+
+
+@full
+def test_doctor_judges_by_all_runs_if_each_has_a_fresh_process(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+
+    def cpu_seconds_after(*runs: float) -> float:
+        for seconds in runs:
+            scene.run("compute", seconds)
+        done = run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "5")
+        return json.loads(done.stdout)["tasks"]["tests.compute"]["cpu_seconds"]
+
+    with shop(scene, "celery", celery={"worker_max_tasks_per_child": 1}):
+        first = cpu_seconds_after(1.0)
+        assert cpu_seconds_after(*[0.0] * 10) < first / 2
 
 
 @full
