@@ -15,7 +15,7 @@ SLOW_QUERY = 0.01  # seconds
 ADVICE = {
     "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
     "database": "It spends {share} in the database: {queries}",
-    "calls": "It spends {share} in calls{whom}. If it has a backlog and the service has room, run more at once.",
+    "calls": "It spends {share} in calls{whom}. If it waits for slots and the service has room, run more at once.",
     "connection": (
         "It spends {share} getting a connection. If it waits for a pool and the server has room, enlarge the pool; if "
         "it connects for each run, reuse the connection."
@@ -36,6 +36,8 @@ def explain(task: Row, tasks: Sequence[Row]) -> str | None:
     part, seconds = max(task["parts"].items(), key=lambda item: item[1] or 0.0)
     if seconds < task["seconds"] * MIN_SHARE:
         return None
+    if part == REST and task["parts"]["calls"] is None:
+        return None  # the rest may well be calls
     heaviest = max(tasks, key=lambda each: each["parts"]["cpu"] or 0.0)
     host, host_seconds = next(iter(task["hosts"].items()), ("", 0.0))
     return ADVICE[part].format(

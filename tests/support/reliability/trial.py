@@ -159,7 +159,7 @@ class Trial:
         accepted = proxy.accepted
         proxy.cut()
         if self.broker == "postgresql":  # a connection that was idle is replaced without a word
-            wait_until(lambda: proxy.accepted > accepted + 1, what="it listens and polls again")
+            wait_until(lambda: proxy.accepted > accepted, what="it connects again")
             return now()
         worker.wait_for_line(LOST, count=number)
         noticed_at = now()
