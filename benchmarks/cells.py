@@ -743,6 +743,7 @@ CELLS = {
             Goal(f"times the CPU time of {peer}", ratio(ON_POSTGRESQL, peer, postgresql.TOTAL_CPU), most=most)
             for peer, most in POSTGRESQL_PEERS.items()
         ),
+        shown=(TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU),
         note="The server runs with fsync off. The others keep a record of each task, and greenworker does not.",
     ),
     "postgresql-latency": Cell(
@@ -756,6 +757,7 @@ CELLS = {
         postgresql.claims,
         (ON_POSTGRESQL,),
         (Goal("times as long behind a million", slowdown_of_claims, most=2),),
+        shown=(postgresql.SHORT, postgresql.BACKLOG, postgresql.DELAYED, postgresql.SNAPSHOT),
         once=True,
     ),
     "start": Cell(

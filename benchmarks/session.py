@@ -76,7 +76,8 @@ class Session:
         numbers = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
         pids = [pid for pid in numbers if self._has(pid)]
         for pid in pids:  # which grows meanwhile
-            pids += [child for child in map(int, _read(pid, f"task/{pid}/children").split()) if child not in pids]
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended since it was listed
+                pids += [child for child in map(int, _read(pid, f"task/{pid}/children").split()) if child not in pids]
         return pids
 
     def _has(self, pid: int) -> bool:

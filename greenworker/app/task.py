@@ -106,7 +106,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         task.given = {}  # set here, because a subclass's __init__ may assign options without calling super()
         return task
 
-    @property
+    @functools.cached_property
     def runs_on_asyncio(self) -> bool:
         """Whether its body is a coroutine, whoever awaits that."""
         return self.is_coroutine

@@ -299,8 +299,8 @@ class Settler:
             store.writer.put(chords.record(task, state, result, context, done))
             return
         logger.error(
-            "Task %s[%s] is a part of a chord whose body will not be sent: chords need [results] url to be Redis or "
-            "the embedded store",
+            "Task %s[%s] is a part of a chord whose body will not be sent: chords need [results] url to be Redis, "
+            "PostgreSQL or the embedded store",
             task.task,
             task.id,
         )

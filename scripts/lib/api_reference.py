@@ -30,6 +30,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
             close""",
         "greenworker.shared_task": "",
         "greenworker.crontab": "",
+        "greenworker.in_transaction": "",
         "greenworker.django.Backend": "",
     },
     "Tasks": {

@@ -106,6 +106,7 @@ def test_no_invalid_line_leaks_a_secret(
 @pytest.mark.parametrize("row", SECRETS, ids=lambda row: row.name)
 def test_repr_of_settings_has_no_secret(row: table.SettingRow, tmp_path: Path) -> None:
     urls = {"broker": f"amqp://user:{MARK}@host//", "results": f"sqlite:////srv/{MARK}.db"}
+    urls["cluster"] = f"postgresql://user:{MARK}@host/shop"
     text = urls.get(row.section, f"{MARK:x<32}")
     loaded = load_settings(overrides={(row.section, row.key): text}, environ=HOME)
     assert MARK in str(getattr(getattr(loaded, row.section), row.attribute))

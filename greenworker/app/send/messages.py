@@ -335,7 +335,7 @@ class MessageTemplate:
         self._headers = {**outgoing.envelope.headers, "argsrepr": "", "kwargsrepr": ""}
         self._properties = dict(outgoing.envelope.properties)
         self._time_limits = message.time_limit, message.soft_time_limit
-        self._argsrepr, self._kwargsrepr = message.argsrepr, message.kwargsrepr
+        self._argsrepr, self._kwargsrepr = options.get("argsrepr"), options.get("kwargsrepr")
         self._embed = embed(message)
         self._limits = Limits.of(settings.worker)
         self._serializer = options.get("serializer") or settings.task.serializer

@@ -70,7 +70,9 @@ class Connection:
             reason = " ".join(lines[0].rpartition(" failed: ")[2].split()) if "FATAL" not in lines[0] else lines[0]
             reason = reason.rpartition("FATAL:")[2].strip()
             if any(part in reason for part in _REFUSALS):
-                raise LoginRefusedError(f"{self._name}: {reason}; check the URL's user, password and database") from exc
+                raise LoginRefusedError(
+                    f"{self._name}: {reason}; check the URL's login, database and certificates"
+                ) from exc
             raise UnavailableError(f"{self._name}: {reason}") from exc
         self._pgconn.nonblocking = 1
 

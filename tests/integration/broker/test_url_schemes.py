@@ -110,7 +110,7 @@ def target(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 def test_every_driver_scheme_is_tested() -> None:
     schemes = {scheme for broker in BROKERS if broker is not KOMBU for scheme in broker.schemes}
-    assert schemes <= {*AMQP, *REDIS, "sqlite"}
+    assert schemes <= {*AMQP, *REDIS, "sqlite", "postgresql", "postgres"}  # the last two in postgresql/test_server.py
 
 
 @pytest.mark.quick_cases("redis+socket")

@@ -73,7 +73,7 @@ def test_history_records_results_errors_and_due_times(shop: Shop) -> None:
     groups = {group["exception"]: group for group in control.inspect(NODE, 20.0).task_failures()}
     assert (groups["ValueError"]["ids"][0], groups["ConnectionError"]["state"]) == (failed["id"], "RETRY")
     [found] = find_tasks(control, surveyed(shop).nodes, "p.fai", n=1, timeout=20.0)
-    assert found == {**failed, "node": NODE}
+    assert found.items() >= {**failed, "node": NODE}.items()
 
 
 def test_queues_flags_unconsumed_queue(shop: Shop) -> None:

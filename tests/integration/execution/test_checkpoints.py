@@ -156,7 +156,7 @@ def test_error_without_a_result_store(open_scene: OpenScene, results: Any) -> No
     scene = open_scene("redis", app=APP, results=results)
     with scene.worker() as worker:
         scene.send("stumble", 1)
-        worker.wait_for_line("checkpoints need a result store .* use redis:// or sqlite://")
+        worker.wait_for_line("checkpoints need a result store .* use redis://, postgresql:// or sqlite://")
 
 
 def test_eager_runs_and_direct_calls_need_no_store(open_scene: OpenScene) -> None:

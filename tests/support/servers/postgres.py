@@ -112,6 +112,16 @@ class Postgres:
         self.kill()
         shutil.rmtree(self._folder, ignore_errors=True)
 
+    def use_tls(self, certificate: Path, key: Path) -> None:
+        """Restart with this certificate."""
+        for source, name in (certificate, "server.crt"), (key, "server.key"):
+            copy = shutil.copy(source, self._folder / "data" / name)
+            os.chown(copy, self._folder.stat().st_uid, -1)
+            Path(copy).chmod(0o600)
+        self.execute("ALTER SYSTEM SET ssl = on")
+        self.stop()
+        self.start()
+
     def stop(self) -> None:
         """Shut down as a service manager does, disconnecting the clients."""
         self._end(signal.SIGINT)

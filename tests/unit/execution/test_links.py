@@ -283,7 +283,7 @@ def test_chord_on_unsupported_store_is_logged_and_task_succeeds(
     bench: SettlerBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.settle(Succeeded(4), chord=signature("the.body"), group="g")
-    assert "chords need [results] url to be Redis or the embedded store" in caplog.text
+    assert "chords need [results] url to be Redis, PostgreSQL or the embedded store" in caplog.text
     assert (bench.states, bench.settlements) == (["SUCCESS"], [Settlement.ACK])
 
 

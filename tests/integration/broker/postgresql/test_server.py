@@ -25,6 +25,7 @@ from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
 from tests.support.scene import waiting_on
 from tests.support.servers import pgbouncer
+from tests.support.servers.amqp_certificates import make_certificates
 from tests.support.servers.postgres import Postgres, query
 from tests.support.servers.proxy import Proxy
 from tests.support.worker import run
@@ -239,3 +240,17 @@ def test_it_keeps_the_limits_beside_rabbitmq(postgresql_url, open_scene):
         running += {"begin": 1, "end": -1}[line["event"]]
         peak = max(peak, running)
     assert peak == 2
+
+
+@pytest.mark.full
+def test_certificate_of_the_settings_is_verified(own_server, open_scene, tmp_path):
+    certificates, others = make_certificates(tmp_path / "ours"), make_certificates(tmp_path / "others", "others")
+    own_server.use_tls(certificates.certificate, certificates.key)
+    url = own_server.url("postgres")
+    with pytest.raises(LoginRefusedError, match="certificate verify failed"):
+        make_driver([url], ConnectionOptions(tls_ca=str(others.ca))).connect()
+    scene = open_scene(url=url, results=url, broker={"tls_ca": certificates.ca})
+    scene.start("worker")
+    text = "x" * 1_000_000
+    assert scene.run("add", text, "y") == text + "y"
+    assert scene.client.control.ping(timeout=20.0, limit=1)
