@@ -167,9 +167,10 @@ def test_store_that_hangs_costs_entries_and_no_task(open_scene, redis_url, tmp_p
                 return float(re.search(r"^greenworker_history_dropped_total (\S+)", response.read().decode(), re.M)[1])
 
         assert wait_for_value(dropped) < 8_000
-        later = shop.send("ping")
-        shop.wait_for(later, "SUCCESS")
-        assert worker.stop() == 0
         with closing(history_store(scene.client.settings)) as store:
+            wait_until(lambda: len(HistoryReader(store).search(Query(), 600)) == 600, what="there is room again")
+            later = shop.send("ping")
+            shop.wait_for(later, "SUCCESS")
+            assert worker.stop() == 0
             assert HistoryReader(store).search(Query(id=later), 1)
     assert worker.output.count("missing from the history") == 1

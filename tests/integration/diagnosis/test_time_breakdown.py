@@ -77,7 +77,7 @@ def measure(shop, counts):
     return found
 
 
-def check_parts(rows, port):
+def check_parts(rows, port, processes=1):
     assert not any(row["failed"] for row in rows.values())
     for name, known in KNOWN.items():
         assert None not in [rows[name]["parts"][part] for part in known], rows[name]
@@ -87,7 +87,8 @@ def check_parts(rows, port):
     hosts = {host: seconds / row["runs"] for host, seconds in row["hosts"].items()}
     assert hosts == pytest.approx({f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, rel=0.1)
     assert row["queries"] == 2 * row["runs"]
-    assert 0 <= rows["sqlalchemy"]["queries"] - rows["sqlalchemy"]["runs"] <= 5  # it asks about the server at first
+    first_queries = rows["sqlalchemy"]["queries"] - rows["sqlalchemy"]["runs"]  # each engine asks about the server
+    assert 0 <= first_queries <= 5 * processes
 
 
 @pytest.mark.timing
@@ -118,7 +119,7 @@ def test_parts_of_100_tasks_at_once(shop, port, pool):
 def test_parts_in_children_and_commands(shop, port):
     shop.start(worker={"concurrency": 24}, task={"isolation": "process"})
     rows = measure(shop, dict.fromkeys(KNOWN, 6))
-    check_parts(rows, port)
+    check_parts(rows, port, processes=6)
     assert {row["parts"]["loop"] for row in rows.values()} == {0}
 
     top = shop.run_with_workers("top", "--timeout", "3s").stdout
