@@ -83,7 +83,9 @@ def test_passive_receiver_leaves_message_unchanged(app: App, broker: RecordingPu
     app.send_task("shop.add", [1], **options)
     listener = Listener()
     app.send_task("shop.add", [1], **options)
-    assert broker.sent[0].envelope == broker.sent[1].envelope
+    plain, signalled = (each.envelope for each in broker.sent)
+    timestamp = signalled.properties["timestamp"]  # a new second may have begun
+    assert signalled == replace(plain, properties={**plain.properties, "timestamp": timestamp})
     assert listener.told[0][1]["declare"] == [broker.sent[0].queue]
     assert (listener.told[0][1]["exchange"], listener.told[0][1]["routing_key"]) == ("", "celery")
 
