@@ -353,7 +353,9 @@ def results_store(settings: Settings, publisher: Callable[[], Publisher], *, cre
     if is_rpc(url):
         broker = driver_for(settings)
         if not broker.has_reply_queues:
-            raise SettingsError(["[results] url: rpc:// needs RabbitMQ or Redis; with this broker, leave it unset"])
+            raise SettingsError(
+                ["[results] url: rpc:// needs RabbitMQ, Redis or PostgreSQL; with this broker, leave it unset"]
+            )
         from greenworker.broker.rpc import RpcResults
 
         return RpcResults(broker, publisher, options)
@@ -367,26 +369,30 @@ def open_results(settings: Settings, publisher: Callable[[], Publisher]) -> Resu
     return store
 
 
-def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | None:
-    """Return the store of shared limits, or None if neither the broker nor the result store can hold them."""
+def _store_candidates(settings: Settings, create: bool) -> Iterator[tuple[Driver, LimitStoreOptions]]:
+    """Yield each of ``servers`` with the options for a store on it."""
     options = LimitStoreOptions(create, settings.broker.synchronous, settings.broker.file_group)
     for server in servers(settings):
+        yield server, options
+        # Any later server may serve several brokers
+        options = replace(options, broker=functools.partial(_identity, settings))
+
+
+def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | None:
+    """Return the store of shared limits, or None if neither the broker nor the result store can hold them."""
+    for server, options in _store_candidates(settings, create):
         store = server.limit_store(options)
         if store is not None:
             return store
-        # Any later server may serve several brokers
-        options = replace(options, broker=functools.partial(_identity, settings))
     return None
 
 
 def history_store(settings: Settings, *, create: bool = False) -> HistoryStore:
     """Return the store of the task history: the server that holds the limits, or else a file on this machine."""
-    options = LimitStoreOptions(create, settings.broker.synchronous, settings.broker.file_group)
-    for server in servers(settings):
+    for server, options in _store_candidates(settings, create):
         store = server.history_store(options)
         if store is not None:
             return store
-        options = replace(options, broker=functools.partial(_identity, settings))
     from greenworker.broker.sqlite.history import SqliteHistory  # lazy, like the drivers
 
     # Workers of several brokers may share the directory. Only the address counts, because passwords change.

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 class PostgresDriver(SqlDriver):
     """See Driver."""
 
+    has_reply_queues = True
+
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         super().__init__(urls, connecting)
         self.address = parse_address(with_tls(urls[0], connecting), connecting.section)

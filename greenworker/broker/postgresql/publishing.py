@@ -15,7 +15,7 @@ from greenworker.broker.postgresql.connection import InterruptedCallError, Row, 
 from greenworker.broker.postgresql.notifications import MAX_ANNOUNCED, NOTIFY
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.values import TextArray
-from greenworker.broker.sql.store import Publication, parse_declaration, parse_tag, unroutable
+from greenworker.broker.sql.store import Publication, declaration_for, parse_tag, unroutable
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -26,11 +26,10 @@ NOTIFY_TIMEOUT = 1.0
 RECEIPT_MARGIN = 30.0  # seconds for which a receipt outlasts its sender's timeout
 
 
-def declaration_of(spec: QueueSpec) -> dict[str, Any]:
+def declaration_of(spec: QueueSpec, *, is_consumer: bool = False) -> dict[str, Any]:
     """Return the argument of the SQL function ``declare_queue``. As in the embedded broker, any queue is created."""
-    binding = {"exchange": spec.exchange, "exchange_type": spec.exchange_type}
-    declared = dataclasses.asdict(parse_declaration(spec.name, spec.arguments))
-    return {**declared, **binding, "routing_key": spec.routing_key or spec.name}
+    bindings = [[each.exchange, each.exchange_type, each.routing_key] for each in spec.bindings]
+    return {**dataclasses.asdict(declaration_for(spec, is_consumer=is_consumer)), "bindings": bindings}
 
 
 class Batch:

@@ -118,7 +118,9 @@ class PostgresSource(SqlSource):
         if self._down_since is not None:
             return  # after the reconnect, ``maintain`` finds them missing
         for name in self._specs.keys() & names:
-            self._database.call("SELECT greenworker.declare_queue($1)", declaration_of(self._specs[name]))
+            self._database.call(
+                "SELECT greenworker.declare_queue($1)", declaration_of(self._specs[name], is_consumer=True)
+            )
 
     def _end_session(self) -> None:
         self._session.end(self._session.id)

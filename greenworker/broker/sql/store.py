@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from greenworker.base.records import record
@@ -22,6 +22,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import PublishError
 
 CLAIM_BYTES = 2 * 1024 * 1024  # a batch is full once its bodies exceed this
+ABANDONED_AFTER = 60.0  # seconds after which an exclusive or auto-delete queue without a consumer is deleted
 
 
 @record
@@ -192,6 +193,14 @@ def parse_tag(tag: str | int) -> tuple[int, int]:
 def parse_declaration(name: str, arguments: Mapping[str, Any]) -> QueueDeclaration:
     """Return a declaration from RabbitMQ's queue ``arguments``. Only ``x-expires`` and ``x-message-ttl`` apply."""
     return QueueDeclaration(name, _seconds(arguments, "x-expires"), _seconds(arguments, "x-message-ttl"))
+
+
+def declaration_for(spec: QueueSpec, *, is_consumer: bool) -> QueueDeclaration:
+    """Return a queue's declaration. An auto-delete queue, as for a broadcast, expires once it has had a consumer."""
+    declared = parse_declaration(spec.name, spec.arguments)
+    if declared.expires_after is None and spec.auto_delete:
+        return replace(declared, expires_after=ABANDONED_AFTER, expires_unused=is_consumer)
+    return declared
 
 
 def _seconds(arguments: Mapping[str, Any], name: str) -> float | None:

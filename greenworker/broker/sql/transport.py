@@ -26,6 +26,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.listening import ListeningConnection
 from greenworker.broker.sql.content import pack_head, priority_of, time_to_live_of
 from greenworker.broker.sql.store import (
+    ABANDONED_AFTER,
     ClaimedMessage,
     Publication,
     QueueDeclaration,
@@ -45,7 +46,6 @@ _Transport: Any = virtual.Transport
 
 LEASE_TIMEOUT = 60.0
 MAX_WAIT = 3600.0  # seconds; in practice, maintenance ends every wait much sooner
-ABANDONED_AFTER = 60.0  # seconds after which an exclusive or auto-delete queue without a consumer is deleted
 BATCH = 20  # messages claimed at once if the prefetch limit allows; kombu gets them one by one
 MAX_DECLARE_COUNT = 10_000  # a declare counts at most this many messages: a million would block the event loop
 

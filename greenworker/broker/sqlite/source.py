@@ -101,7 +101,7 @@ class SqliteSource(SqlSource):
         with self._store.transaction() as tx:
             for name in names:
                 if name in self._specs:
-                    declare(self._store, tx, self._specs[name])
+                    declare(self._store, tx, self._specs[name], is_consumer=True)
 
     # --- the loop -----------------------------------------------------------------------------------------------
 

@@ -30,7 +30,7 @@ from greenworker.broker.sql.store import (
     CLAIM_BYTES,
     ClaimedMessage,
     QueueDeclaration,
-    parse_declaration,
+    declaration_for,
     parse_tag,
     topic_matches,
 )
@@ -440,13 +440,13 @@ class QueueStore(Database):
                     self._drop(tx, name)
 
 
-def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:
-    """Create the queue, and its exchange and binding if it has them.
+def declare(store: QueueStore, tx: Transaction, spec: QueueSpec, *, is_consumer: bool = False) -> None:
+    """Create the queue, with its exchanges and bindings.
 
     ``spec.declare`` is ignored: False is meant for queues that an administrator declares, and the embedded broker has
     none.
     """
-    store.declare_queue(tx, parse_declaration(spec.name, spec.arguments))
-    if spec.exchange:
-        store.declare_exchange(tx, spec.exchange, spec.exchange_type)
-        store.bind(tx, spec.name, spec.exchange, spec.routing_key or spec.name)
+    store.declare_queue(tx, declaration_for(spec, is_consumer=is_consumer))
+    for binding in spec.bindings:
+        store.declare_exchange(tx, binding.exchange, binding.exchange_type)
+        store.bind(tx, spec.name, binding.exchange, binding.routing_key)

@@ -125,4 +125,4 @@ def test_connections_that_tasks_drop_are_collected_as_soon_as_in_celery(redis_ur
     files = {"project.py": load_program("shared_connection/litter")}
     worker = Worker(tmp_path, app="project", files=files, environ={"BROKER": redis_url}, arguments=("-P", "gevent"))
     with worker, celery_client(redis_url, redis_url) as client:
-        assert client.send_task("project.most_open").get(timeout=30) < 50
+        assert client.send_task("project.peak_pools").get(timeout=30) < 50

@@ -286,5 +286,5 @@ def test_task_can_read_result_of_its_subtask(rabbitmq_url: str, tmp_path: Path, 
 
 def test_rpc_is_rejected_on_embedded_broker(make_app: MakeApp, tmp_path: Path) -> None:
     app = make_app(f"sqlite:///{tmp_path}/broker.db")
-    with pytest.raises(SettingsError, match="rpc:// needs RabbitMQ or Redis"):
+    with pytest.raises(SettingsError, match="rpc:// needs RabbitMQ, Redis or PostgreSQL"):
         _ = app.results

@@ -14,7 +14,7 @@ class Pool:
 
 
 @app.task
-def most_open():
+def peak_pools():
     pools = weakref.WeakSet()
     most = 0
     for _ in range(200):

@@ -71,6 +71,7 @@ DECLARE
     now float8 := greenworker.unix_time();
     lifetime float8 := spec->>'expires_after';
     starts_timer boolean := lifetime IS NOT NULL AND (spec->>'expires_unused')::boolean;
+    binding jsonb;
 BEGIN
     LOOP  -- until the queue has not expired between the two statements
         INSERT INTO greenworker.queues
@@ -80,11 +81,10 @@ BEGIN
         UPDATE greenworker.queues SET expires_at = now + expires_after WHERE name = spec->>'name';
         EXIT WHEN FOUND;
     END LOOP;
-    IF spec->>'exchange' <> '' THEN
-        INSERT INTO greenworker.exchanges VALUES (spec->>'exchange', spec->>'exchange_type') ON CONFLICT DO NOTHING;
-        INSERT INTO greenworker.bindings VALUES (spec->>'exchange', spec->>'routing_key', spec->>'name')
-        ON CONFLICT DO NOTHING;
-    END IF;
+    FOR binding IN SELECT jsonb_array_elements(spec->'bindings') LOOP  -- [exchange, its type, routing key]
+        INSERT INTO greenworker.exchanges VALUES (binding->>0, binding->>1) ON CONFLICT DO NOTHING;
+        INSERT INTO greenworker.bindings VALUES (binding->>0, binding->>2, spec->>'name') ON CONFLICT DO NOTHING;
+    END LOOP;
 END $$;
 
 CREATE FUNCTION greenworker.has_messages(queue_name text) RETURNS boolean LANGUAGE sql STABLE

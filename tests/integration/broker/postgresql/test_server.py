@@ -23,12 +23,14 @@ from tests.conftest import skip_or_fail
 from tests.support.broker.amqp_scenes import envelope, number_of
 from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.scene import waiting_on
 from tests.support.servers import pgbouncer
 from tests.support.servers.amqp_certificates import make_certificates
 from tests.support.servers.postgres import Postgres, query
 from tests.support.servers.proxy import Proxy
-from tests.support.worker import run
+from tests.support.tiers import quick_only
+from tests.support.worker import Worker, environment, run
 
 MAIL = QueueSpec("mail")
 
@@ -254,3 +256,17 @@ def test_certificate_of_the_settings_is_verified(own_server, open_scene, tmp_pat
     text = "x" * 1_000_000
     assert scene.run("add", text, "y") == text + "y"
     assert scene.client.control.ping(timeout=20.0, limit=1)
+
+
+@pytest.mark.parametrize("kind", quick_only(["pg", "sqlite"], "pg"))
+def test_celery_project_keeps_its_bindings_broadcasts_and_rpc_results(postgresql_url, open_scene, kind):
+    scene = open_scene(url=postgresql_url) if kind == "pg" else open_scene("sqlite")
+    folder, is_server = scene.folder, kind == "pg"
+    environ = {"BROKER": scene.url, **({"BACKEND": "rpc://"} if is_server else {})}
+    with Worker(folder, app="routed", files={"routed.py": load_program("postgresql/routed")}, environ=environ):
+        command = [sys.executable, "-c", "import routed; routed.send()"]
+        subprocess.run(command, cwd=folder, env=environment(folder, environ), check=True, timeout=60)
+        notes, expected = folder / "notes", ["all"] * (1 + is_server) + ["order.a.b", "refund.a"]
+        wait_until(lambda: notes.exists() and sorted(notes.read_text().split()) == expected, state=notes.read_text)
+    if is_server:  # otherwise each restart would leave a queue that collects broadcasts
+        assert query(scene.url, "SELECT expires_at IS NOT NULL FROM queues WHERE name ~ '^bcast'") == [(True,)]

@@ -88,6 +88,9 @@ def test_message_template_reflects_changes_between_calls(project: Project) -> No
     assert second == dataclasses.replace(
         first, id=second.id, root_id=second.id, correlation_id=second.id, args=[2], argsrepr="(2,)"
     )
+    for _ in range(2):
+        task.apply_async(("secret",), argsrepr="(<hidden>,)")
+        assert publisher.last.argsrepr == "(<hidden>,)"
     task.priority, task.time_limit = 5, 7
     task.delay(3)
     assert (publisher.last.priority, publisher.last.time_limit) == (5, 7)
