@@ -507,8 +507,8 @@ CELLS = {
         (OURS, LARGER_PREFETCH, *RABBITMQ_PEERS, "bare kombu consumer", FLOOR),
         (
             *beats("celery", "Celery", 10, FLOOR),
-            *beats("dramatiq", "Dramatiq", 2.5, FLOOR),
-            *beats("bare kombu consumer", "a bare kombu consumer", 2.5, FLOOR),
+            *beats("dramatiq", "Dramatiq", 1.5, FLOOR),
+            *beats("bare kombu consumer", "a bare kombu consumer", 1.5, FLOOR),
             Goal("times the CPU time of the floor", dearer_than(FLOOR), most=3),
         ),
         note=f"{SHARED_BACKEND} "

@@ -60,7 +60,7 @@ jobs:
           repository=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY
           sdist=$repository/releases/download/$GITHUB_REF_NAME/greenworker-${GITHUB_REF_NAME#v}.tar.gz
           gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes-file - <<NOTES
-          See the [changelog]($repository/blob/$GITHUB_REF_NAME/CHANGELOG.md). Install a wheel from below, or:
+          See the [changelog]($repository/blob/$GITHUB_REF_NAME/CHANGELOG.md). Install the wheel from below, or:
 
               pip install 'greenworker[celery,redis] @ $sdist'
           NOTES

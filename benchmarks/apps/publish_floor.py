@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from benchmarks.apps.amqp_connection import open_channel
 from benchmarks.work import BROKER
 from greenworker import App
-from greenworker.broker.amqp.codec import make_encoder
+from greenworker.broker.amqp.codec import FrameEncoder
 
 TIMEOUT = 30.0  # seconds for the confirms of one batch
 
@@ -21,7 +21,7 @@ class Sender:
         self._connection = channel.connection
         channel.confirm_select()
         channel.events["basic_ack"].add(self._on_ack)
-        encoder = make_encoder(channel.channel_id, self._connection.frame_max)
+        encoder = FrameEncoder(channel.channel_id, self._connection.frame_max)
         outgoing = App("floor", broker=BROKER).prepare("noop", (), {}, {})
         self._message = encoder.publish(outgoing.envelope, "", "celery", mandatory=False)
         self._sent = self._confirmed = 0

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import runpy
 import subprocess
 import sys
 from pathlib import Path, PureWindowsPath
-from types import SimpleNamespace
 
 import pytest
 
@@ -98,16 +96,3 @@ def test_path_with_a_drive_survives_a_url(monkeypatch: pytest.MonkeyPatch) -> No
     path = PureWindowsPath(r"C:\Users\Ann Lee\broker.db")
     (url,) = urls.BROKER_URLS.parse(urls.sqlite_url(path))
     assert urls.database_path(url) == path
-
-
-@pytest.mark.parametrize(("platform", "extensions"), [("linux", 1), ("darwin", 0), ("win32", 0)])
-def test_only_linux_calls_a_compiler(platform: str, extensions: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    built = []
-    setuptools = SimpleNamespace(
-        Extension=lambda *args, optional: optional, setup=lambda **given: built.extend(given["ext_modules"])
-    )
-    monkeypatch.setitem(sys.modules, "setuptools", setuptools)  # since Python 3.12, .venv does not have it
-    with monkeypatch.context() as patch:
-        patch.setattr(sys, "platform", platform)
-        runpy.run_path(str(REPOSITORY / "setup.py"))
-    assert built == [True] * extensions

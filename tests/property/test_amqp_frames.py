@@ -1,4 +1,4 @@
-"""Both encoders write the same bytes as py-amqp, for any message."""
+"""The encoder writes the same bytes as py-amqp, for any message."""
 
 from __future__ import annotations
 
@@ -10,31 +10,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greenworker.broker.amqp.codec import CompiledEncoder, FrameEncoder, wire
+from greenworker.broker.amqp.codec import FrameEncoder
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
 from tests.property.test_amqp_properties import messages, short
 
 FRAME_MAX = 131_072
 CHANNEL = 7
-ENCODERS = (FrameEncoder,) if wire is None else (FrameEncoder, CompiledEncoder)
 
 
 def encode(envelope: Envelope, exchange: str = "", routing_key: str = "q", mandatory: bool = True) -> bytes:
-    """Return the output of each encoder. Their exceptions propagate."""
-    written: set[bytes] = set()
-    refused: list[EncodeError] = []
-    for encoder in ENCODERS:
-        try:
-            written.add(encoder(CHANNEL, FRAME_MAX).publish(envelope, exchange, routing_key, mandatory=mandatory))
-        except EncodeError as exc:
-            refused.append(exc)
-    if refused:
-        assert len({str(exc) for exc in refused}) == 1
-        assert len(refused) == len(ENCODERS)
-        raise refused[0]
-    (frames,) = written
-    return frames
+    return FrameEncoder(CHANNEL, FRAME_MAX).publish(envelope, exchange, routing_key, mandatory=mandatory)
 
 
 def frames_of(data: bytes) -> list[tuple[int, int, bytes]]:
@@ -49,7 +35,7 @@ def frames_of(data: bytes) -> list[tuple[int, int, bytes]]:
 
 
 @given(messages, short, short, st.booleans())
-def test_encoders_match_py_amqp(properties: dict[str, Any], exchange: str, routing_key: str, mandatory: bool) -> None:
+def test_encoder_matches_py_amqp(properties: dict[str, Any], exchange: str, routing_key: str, mandatory: bool) -> None:
     own = dict(properties)
     headers, content_type = own.pop("application_headers", {}), own.pop("content_type", None)
     envelope = Envelope(b"body", content_type, own.pop("content_encoding", None), headers, own)
@@ -107,7 +93,7 @@ def test_header_value_at_a_type_boundary(value: object) -> None:
     assert header[2][12:] == stock._serialize_properties()
 
 
-def test_tables_nested_beyond_the_c_encoders_depth() -> None:
+def test_deeply_nested_tables() -> None:
     value: dict[str, Any] = {}
     for _ in range(50):
         value = {"in": value}

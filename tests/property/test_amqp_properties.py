@@ -1,4 +1,4 @@
-"""Both decoders match py-amqp's on anything that py-amqp can write, and match each other on corrupt input."""
+"""The decoder matches py-amqp's on anything that py-amqp can write, and raises only known errors on corrupt input."""
 
 from __future__ import annotations
 
@@ -13,12 +13,10 @@ from amqp.exceptions import FrameSyntaxError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greenworker.broker.amqp.codec import CompiledDecoder, PropertyDecoder, wire
+from greenworker.broker.amqp.codec import PropertyDecoder
 
 BASIC = 60
 UNREADABLE = (struct.error, IndexError, ValueError, FrameSyntaxError)
-compiled = pytest.mark.skipif(wire is None, reason="installed without a C compiler")
-each_decoder = pytest.mark.parametrize("decoder", [PropertyDecoder, pytest.param(CompiledDecoder, marks=compiled)])
 
 keys = st.text(st.characters(exclude_categories=("Cs",)), max_size=60)
 texts = st.text(st.characters(exclude_categories=("Cs",)), max_size=200)
@@ -76,22 +74,18 @@ def same(left: Any, right: Any) -> bool:
     return bool(left == right)
 
 
-@each_decoder
 @given(several=st.lists(messages, min_size=1, max_size=3))
-def test_decoders_match_py_amqp(decoder: type[PropertyDecoder], several: list[dict[str, Any]]) -> None:
-    decode = decoder().decode
+def test_decoder_matches_py_amqp(several: list[dict[str, Any]]) -> None:
+    decode = PropertyDecoder().decode
     for properties in several:
         data = amqp.Message("", **properties)._serialize_properties()
         assert same(decode(data), stock_decoded(data))
 
 
-@each_decoder
 @given(st.dictionaries(keys, values, min_size=1, max_size=8), st.data())
-def test_similar_consecutive_messages_decode_correctly(
-    decoder: type[PropertyDecoder], headers: dict[str, Any], data: st.DataObject
-) -> None:
+def test_similar_consecutive_messages_decode_correctly(headers: dict[str, Any], data: st.DataObject) -> None:
     """Values cached from the previous message never leak into one that lacks them."""
-    decode = decoder().decode
+    decode = PropertyDecoder().decode
     for _ in range(4):
         encoded = amqp.Message("", application_headers=headers)._serialize_properties()
         found = decode(encoded)
@@ -110,17 +104,16 @@ def test_similar_consecutive_messages_decode_correctly(
             headers = dict(reversed(headers.items()))
 
 
-@compiled
 @given(messages, st.data())
-def test_decoders_agree_on_corrupt_properties(properties: dict[str, Any], data: st.DataObject) -> None:
+def test_caches_do_not_change_how_corrupt_properties_are_read(properties: dict[str, Any], data: st.DataObject) -> None:
     whole = bytearray(amqp.Message("", **properties)._serialize_properties())
-    practised = CompiledDecoder()
+    practised = PropertyDecoder()
     practised.decode(bytes(whole))
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(whole) - 1))
         whole[at] = data.draw(st.integers(0, 255))
     damaged = bytes(whole[: data.draw(st.integers(0, len(whole)))])
-    assert read(CompiledDecoder(), damaged) == read(practised, damaged) == read(PropertyDecoder(), damaged)
+    assert read(practised, damaged) == read(PropertyDecoder(), damaged)
 
 
 def read(decoder: PropertyDecoder, data: bytes) -> str:
@@ -131,18 +124,16 @@ def read(decoder: PropertyDecoder, data: bytes) -> str:
         return "unreadable"
 
 
-@each_decoder
-def test_excessively_nested_tables_are_rejected(decoder: type[PropertyDecoder]) -> None:
+def test_excessively_nested_tables_are_rejected() -> None:
     table = b"\0\0\0\0"
     for _ in range(3_000):
         table = struct.pack(">I", len(table) + 3) + b"\x01aF" + table
     with pytest.raises(RecursionError):
-        decoder().decode(b"\x20\0" + table)
+        PropertyDecoder().decode(b"\x20\0" + table)
 
 
-@each_decoder
-def test_cache_of_names_and_strings_is_bounded(decoder: type[PropertyDecoder]) -> None:
-    keeping = decoder()
+def test_cache_of_names_and_strings_is_bounded() -> None:
+    keeping = PropertyDecoder()
     for number in range(3_000):
         headers = {f"x-{number}": f"text {number}"}
         data = amqp.Message("", application_headers=headers)._serialize_properties()
@@ -151,19 +142,17 @@ def test_cache_of_names_and_strings_is_bounded(decoder: type[PropertyDecoder]) -
     assert len(keeping._texts) <= 1_000
 
 
-@each_decoder
-def test_a_second_flags_word_goes_to_the_stock_decoder(decoder: type[PropertyDecoder]) -> None:
+def test_a_second_flags_word_goes_to_the_stock_decoder() -> None:
     data = struct.pack(">HH", 0x8001, 0) + b"\x04text"
-    assert decoder().decode(data) == stock_decoded(data)
+    assert PropertyDecoder().decode(data) == stock_decoded(data)
     no_date = b"\0\0\0\x0b\x01aT" + b"\x7f" * 8
     with pytest.raises(ValueError, match="timestamp out of range"):  # an OSError would count as a lost connection
-        decoder().decode(struct.pack(">H", 0x2001) + no_date)
+        PropertyDecoder().decode(struct.pack(">H", 0x2001) + no_date)
     with pytest.raises(ValueError, match="timestamp out of range"):
-        decoder().decode(struct.pack(">H", 0x2000) + no_date)
+        PropertyDecoder().decode(struct.pack(">H", 0x2000) + no_date)
 
 
-@each_decoder
 @pytest.mark.parametrize("value", [Decimal("1.50"), [1, "two", [3.0]], datetime(2030, 1, 2, 3, 4, 5)])
-def test_rare_field_types(decoder: type[PropertyDecoder], value: object) -> None:
+def test_rare_field_types(value: object) -> None:
     data = amqp.Message("", application_headers={"x": value})._serialize_properties()
-    assert same(decoder().decode(data), stock_decoded(data))
+    assert same(PropertyDecoder().decode(data), stock_decoded(data))

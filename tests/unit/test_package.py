@@ -72,4 +72,4 @@ def test_wheel_builds_and_works() -> None:
         ["scripts/package", sys.executable], check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=600
     )
     assert done.returncode == 0, done.stderr
-    assert "manylinux" in done.stdout
+    assert "py3-none-any.whl" in done.stdout

@@ -24,7 +24,7 @@ from amqp.exceptions import AMQPError, NotFound, ResourceLocked
 
 from greenworker.base.records import record
 from greenworker.broker.amqp.channel import AmqpRawMessage
-from greenworker.broker.amqp.codec import make_decoder
+from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import is_missing
 from greenworker.broker.amqp.delays import MAX_LEVEL, level_name, relay_of, relay_suffix, routing_suffix
@@ -103,7 +103,7 @@ class Browser:
         options = dataclasses.replace(connecting, heartbeat=0)
         self.connection: AmqpConnection = open_first(urls, options, math.inf, open_amqp).connection
         self._query_channel = self.connection.channel()
-        self._decode = make_decoder().decode
+        self._decode = PropertyDecoder().decode
         self._blocks: list[MessageBlock] = []
         self._received: deque[BrowsedMessage] = deque()
 

@@ -28,7 +28,7 @@ from typing import Any
 from amqp.exceptions import ChannelError, FrameSyntaxError
 from amqp.spec import Basic
 
-from greenworker.broker.amqp.codec import make_decoder
+from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.delivery import ACK, Delivery, Envelope, QueueSpec, Settlement
 from greenworker.errors import BrokerError
@@ -202,7 +202,7 @@ class ReceiverState:
         self.wake = wake
         self.on_cancelled = on_cancelled
         self.on_settled: Callable[[str], None] | None = None
-        self.decode = make_decoder().decode
+        self.decode = PropertyDecoder().decode
         self.channels: list[_BaseChannel] = []
         self.requeuing = False
         self.stopped = False

@@ -9,20 +9,15 @@ can be written at once, whereas py-amqp writes each one separately and polls for
 Field types that Celery's messages do not use (decimals, timestamps, floats) are left to py-amqp, to avoid a second
 implementation.
 
-If greenworker was installed with a C compiler, ``_wire.c`` decodes in a quarter of the time and encodes headers in a
-tenth.
-
 Formats: AMQP 0-9-1 specification, sections 4.2.3 to 4.2.6, with RabbitMQ's errata for the field types.
 """
 
 from __future__ import annotations
 
-import functools
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain
-from types import ModuleType
 from typing import Any
 
 from amqp.basic_message import Message as _StockMessage
@@ -32,12 +27,6 @@ from amqp.serialization import _write_item as _stock_write_item
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
 from greenworker.protocol.display import preview
-
-wire: ModuleType | None  # the C extension, or None if it was not built
-try:
-    from greenworker.broker.amqp import _wire as wire
-except ImportError:
-    wire = None
 
 _U16 = struct.Struct(">H").unpack_from
 _U32 = struct.Struct(">I").unpack_from
@@ -200,26 +189,6 @@ class PropertyDecoder:
         return at
 
 
-class CompiledDecoder(PropertyDecoder):
-    """A PropertyDecoder implemented in C. Requires ``wire``."""
-
-    __slots__ = ("decode",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        assert wire is not None
-        # The list holds the previous message's headers, because the next ones are usually similar. With partial, no
-        # Python code runs per message.
-        self.decode: Callable[[bytes], dict[str, Any]] = functools.partial(
-            wire.decode_properties, self._names, self._texts, [None], _read_rare, _read_stock
-        )
-
-
-def make_decoder() -> PropertyDecoder:
-    """Return the fastest available decoder."""
-    return PropertyDecoder() if wire is None else CompiledDecoder()
-
-
 def _read_stock(data: bytes) -> dict[str, Any]:
     """Decode all properties with py-amqp."""
     stock = _StockMessage()
@@ -359,20 +328,6 @@ class FrameEncoder:
         if len(self._names) < _MAX_CACHED:
             self._names[name] = raw
         return raw
-
-
-class CompiledEncoder(FrameEncoder):
-    """A FrameEncoder that writes headers in C. Requires ``wire``."""
-
-    def _header(self, envelope: Envelope, encoding: str | None, body_bytes: int) -> bytes:
-        assert wire is not None
-        header = wire.encode_header(envelope.content_type, encoding, envelope.headers, envelope.properties, body_bytes)
-        return header or super()._header(envelope, encoding, body_bytes)
-
-
-def make_encoder(channel_id: int, frame_max: int) -> FrameEncoder:
-    """Return the fastest available encoder. See FrameEncoder for the arguments."""
-    return FrameEncoder(channel_id, frame_max) if wire is None else CompiledEncoder(channel_id, frame_max)
 
 
 def _short_string(text: str) -> bytes:

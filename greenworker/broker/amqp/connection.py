@@ -9,8 +9,6 @@ Invariants (breaking any of them has killed a connection):
 * One call of the reader handles at most one such ordinary method, because py-amqp's ``wait`` checks for its reply after
   each call. A reader that continued past a reply would lose it, and the connection would die of a missed heartbeat. The
   reader continues only after fast-path deliveries.
-* If ``_wire.c`` is compiled, it parses deliveries that are complete in the buffer. Everything else, including malformed
-  data, is left to the Python code here.
 * Every write takes the frame writer's lock. Otherwise two greenlets' frames interleave (FrameError 501).
 * While a task blocks the event loop, a native thread sends heartbeats through ``heartbeat_writer``, so every write
   takes that lock too.
@@ -42,7 +40,6 @@ from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
 from greenworker.base.platforms import IS_LINUX
-from greenworker.broker.amqp.codec import wire
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.green.base import LoopWaiter
 
@@ -167,7 +164,6 @@ class AmqpConnection(pyamqp.Connection):
         self.sinks: dict[tuple[int, bytes], DeliverySink] = {}
         self.reply_timeout = reply_timeout
         self.blocked = False
-        self.take_delivery = None if wire is None else wire.take_delivery
         self._waiter = waiter
         self._init_args = args, kwargs.copy()
         self._partial: dict[int, _PartialDelivery] = {}
@@ -402,28 +398,13 @@ class AmqpConnection(pyamqp.Connection):
                 raise
             raise UnexpectedFrame(f"the broker sent a malformed frame: {exc!r}") from exc
 
-    def _handle_frames(self) -> bool:  # noqa: PLR0912 - a helper would cost every message a call
+    def _handle_frames(self) -> bool:
         handled = False
         data = self._data
         at = self._at
         partial = self._partial
-        take_delivery = self.take_delivery
         length = len(data)
         while length - at > 7:
-            found = None
-            if take_delivery is not None and not partial:
-                found = take_delivery(data, at, self.sinks)
-            if found is not None:
-                at, sink, tag, redelivered, route, properties, body = found
-                self._at = at
-                handled = True
-                sink(tag, redelivered, route, properties, body)
-                has_input_moved = self._data is not data or self._at != at
-                if has_input_moved:  # the sink waited for a reply, which consumed more input
-                    data = self._data
-                    at = self._at
-                    length = len(data)
-                continue
             kind, channel_id, size = _FRAME_HEADER.unpack_from(data, at)
             start = at + 7
             end = start + size

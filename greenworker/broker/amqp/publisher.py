@@ -24,7 +24,7 @@ from amqp.exceptions import AMQPError, ChannelError, NotFound, PreconditionFaile
 from amqp.spec import Basic
 
 from greenworker.base.clock import backoff
-from greenworker.broker.amqp.codec import MAX_NAME_BYTES, make_encoder
+from greenworker.broker.amqp.codec import MAX_NAME_BYTES, FrameEncoder
 from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.delays import DelayTopology
@@ -231,7 +231,7 @@ class AmqpPublisherConnection:
         except BaseException:
             self._connection.close_nowait()
             raise
-        self._encoder = make_encoder(self._channel.channel_id, self._connection.frame_max)
+        self._encoder = FrameEncoder(self._channel.channel_id, self._connection.frame_max)
         self._channel.events["basic_ack"].add(self._on_ack)
         self._channel.events["basic_nack"].add(self._on_nack)
         self._channel.events["basic_return"].add(self._on_return)

@@ -71,8 +71,6 @@ def disguising_import(name, globals=None, locals=None, fromlist=(), level=0):
         if name == "sys" or name in LINUX_ONLY:
             real_import(name)
             return Disguised(name)
-        if name == "greenworker.broker.amqp" and "_wire" in (fromlist or ()):
-            raise ImportError("the C extension is built only on Linux")
     return real_import(name, globals, locals, fromlist, level)
 
 

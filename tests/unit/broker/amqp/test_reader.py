@@ -53,15 +53,13 @@ class Chunks:
 
 
 class Recorder:
-    """Feeds chunks to a connection and records what it parses, with or without the compiled extension."""
+    """Feeds chunks to a connection and records what it parses."""
 
-    def __init__(self, pieces: list[bytes], *, compiled: bool = True) -> None:
+    def __init__(self, pieces: list[bytes]) -> None:
         self.delivered: list[tuple[Any, ...]] = []
         self.methods: list[tuple[int, int, bytes]] = []
         self.connection = AmqpConnection("nowhere")
         self.connection.transport = Chunks(pieces)
-        if not compiled:
-            self.connection.take_delivery = None
         self.connection.on_inbound_frame = self._on_frame
         for channel in (1, 2):
             self.connection.sinks[channel, CONSUMER] = lambda *what, channel=channel: self.delivered.append(
@@ -106,7 +104,7 @@ def test_parsing_is_independent_of_chunk_boundaries(events: list[tuple[str, int,
             methods.append((8, 0, b""))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=20)))
     pieces = [stream[left:right] for left, right in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
-    recorder = Recorder([piece for piece in pieces if piece], compiled=data.draw(st.booleans()))
+    recorder = Recorder([piece for piece in pieces if piece])
     recorder.read_all()
     assert recorder.delivered == deliveries
     assert recorder.methods == methods
@@ -114,22 +112,16 @@ def test_parsing_is_independent_of_chunk_boundaries(events: list[tuple[str, int,
 
 
 @given(st.lists(st.tuples(st.integers(1, 2), bodies), min_size=1, max_size=3), st.data())
-def test_compiled_and_python_parsers_agree_on_corrupt_input(
+def test_corrupt_input_does_not_cost_the_messages_before_it(
     messages: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
-    stream = bytearray(b"".join(message(channel, tag, body) for tag, (channel, body) in enumerate(messages, 1)))
+    stream = bytearray(b"".join(message(channel, tag, body) for tag, (channel, body) in enumerate(messages, 2)))
     for _ in range(data.draw(st.integers(1, 3))):
         stream[data.draw(st.integers(0, len(stream) - 1))] = data.draw(st.integers(0, 255))
-    ends = []
-    for compiled in (True, False):
-        recorder = Recorder([bytes(stream)], compiled=compiled)
-        try:
-            recorder.read_all()
-            end = "read"
-        except (UnexpectedFrame, struct.error, IndexError) as exc:
-            end = type(exc).__name__
-        ends.append((end, recorder.delivered, recorder.methods))
-    assert ends[0] == ends[1]
+    recorder = Recorder([message(1, 1, b"intact") + stream])
+    with contextlib.suppress(UnexpectedFrame):  # any other error fails the test
+        recorder.read_all()
+    assert recorder.delivered[0][-1] == b"intact"
 
 
 def test_drain_events_returns_after_each_non_delivery_method() -> None:
