@@ -14,9 +14,7 @@ Whichever method notices that the connection is lost raises ConnectionLostError 
 
 from __future__ import annotations
 
-import itertools
 import sys
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -193,34 +191,3 @@ class Source(Protocol):
 
     def close(self) -> None:
         """Flush the outbox, requeue unsettled messages and disconnect. Never raises, even if the connection is lost."""
-
-
-def capacity_by_queue(
-    queues: Sequence[str],
-    prefetch: int,
-    unsettled: Counter[str],
-    settling: Counter[str],
-    *,
-    strict: bool,
-    room: int | None = None,
-    limits: Mapping[str, int] | None = None,
-) -> dict[str, int]:
-    """Return how many more messages may be fetched from each of ``queues``.
-
-    ``unsettled`` counts unsettled messages per queue, and ``settling`` counts those about to be settled. Without
-    ``strict``, the queues share the prefetch. With it, each queue may use the whole prefetch, but once a queue has done
-    so the queues after it get nothing, so the first queue is always served first. No queue gets more than ``room``,
-    or exceeds its entry in ``limits``.
-    """
-    if limits:
-        capacities = capacity_by_queue(queues, prefetch, unsettled, settling, strict=strict, room=room)
-        for name in capacities.keys() & limits.keys():
-            capacities[name] = max(0, min(capacities[name], limits[name] - unsettled[name] + settling[name]))
-        return capacities
-    if room is not None:
-        capacities = capacity_by_queue(queues, prefetch, unsettled, settling, strict=strict)
-        return {name: min(room, capacity) for name, capacity in capacities.items()}
-    if strict:
-        each = {name: prefetch - unsettled[name] + settling[name] for name in queues}
-        return dict(itertools.takewhile(lambda queue: queue[1] > 0, each.items()))
-    return dict.fromkeys(queues, max(0, prefetch - unsettled.total() + settling.total()))

@@ -117,7 +117,7 @@ class EmbeddedBroker(RuleBasedStateMachine):
             self.stale.append((self.consumers[who], delivery))
         self.hands[who].clear()
         source.flush()
-        source._unsettled.clear()  # the model counts what it lost as settled
+        source._counts.by_queue.clear()  # the model counts what it lost as settled
         source._tags.clear()
 
     @precondition(lambda self: self.stale)
@@ -125,10 +125,10 @@ class EmbeddedBroker(RuleBasedStateMachine):
     def settle_late(self, index: int) -> None:
         """Check that a late requeue does not take a message from another consumer."""
         consumer, delivery = self.stale.pop(index % len(self.stale))
-        out = consumer.source._unsettled.copy()
+        out = consumer.source._counts.by_queue.copy()
         delivery.requeue()
         consumer.source.flush()
-        consumer.source._unsettled = out
+        consumer.source._counts.by_queue = out
 
     @rule(who=whose)
     def restart(self, who: int) -> None:

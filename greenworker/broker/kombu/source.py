@@ -6,7 +6,6 @@ import contextlib
 import logging
 import os
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from kombu.messaging import Consumer
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.source import Source
+from greenworker.broker.unsettled import Outbox
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
 
@@ -56,7 +56,7 @@ class KombuSource(Source):
         self._waiter = waiter
         self._channel = connection.channel()
         self._consumers: dict[str, Any] = {}
-        self._outbox: deque[tuple[int | str, Settlement]] = deque()  # filled from any thread, drained by the loop
+        self._outbox: Outbox[tuple[int | str, Settlement]] = Outbox()
         self._unsettled: dict[int | str, Any] = {}  # delivery tag -> kombu message; used only by the loop
         self._wanted_prefetch = self._prefetch = 0
         self._stopped = False

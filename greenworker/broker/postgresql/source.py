@@ -195,7 +195,7 @@ class PostgresSource(SqlSource):
                 tags,
                 wanted,
                 self.batch_size,
-                max_bytes=self._prefetch_bytes - self._bytes,
+                max_bytes=self._counts.free_bytes,
                 flags=["is_strict"] if self._strict else [],
                 timeout=timeout,
             )

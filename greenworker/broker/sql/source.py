@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, PredecodedMessage, QueueSpec, Settlement
-from greenworker.broker.source import Source, SourceOptions, capacity_by_queue
+from greenworker.broker.source import Source, SourceOptions
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, parse_tag
+from greenworker.broker.unsettled import Outbox, PrefetchCounts
 from greenworker.broker.virtual import decode_message, envelope_of, shared_string
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.green.base import LoopWaiter
@@ -128,17 +129,13 @@ class SqlSource(Source):
         self._strict = options.strict_order
         self._order = QueueOrder()
         self._specs: dict[str, QueueSpec] = {}
-        self._outbox: deque[Settled] = deque()  # filled by any thread, drained by the loop
-        # Written only by the loop: the number of unsettled messages of each queue, and the newest tag of each message
-        # id, so that a message that is claimed again after a lost lease counts once.
-        self._unsettled: Counter[str] = Counter()
+        self._outbox: Outbox[Settled] = Outbox()
+        self._counts = PrefetchCounts(
+            is_per_queue=self._strict, room=options.room, max_messages=0, max_bytes=options.prefetch_bytes
+        )
+        # The newest tag of each message id, so that a message that is claimed again after a lost lease counts once
         self._tags: dict[int, str] = {}
         self._sizes: dict[int, int] = {}  # message id -> bytes of its body, for those in _tags
-        self._bytes = 0  # their sum
-        self._prefetch = 0
-        self._queue_limits: Mapping[str, int] = {}
-        self._room = options.room
-        self._prefetch_bytes = options.prefetch_bytes
         self._poll_again = False  # there may be more messages: run the next iteration without waiting
         self._stopped = self.closed = False
 
@@ -185,7 +182,7 @@ class SqlSource(Source):
 
     @property
     def unsettled(self) -> int:
-        return self._unsettled.total()
+        return self._counts.by_queue.total()
 
     def decode(self, *raw: Any) -> Envelope:
         return envelope_of(decode_message(raw[0]), raw[1])
@@ -207,15 +204,15 @@ class SqlSource(Source):
         self._specs.pop(name, None)
 
     def set_prefetch(self, count: int) -> None:
-        self._prefetch = max(1, count)
+        self._counts.max_messages = max(1, count)
         self.wake()
 
     def set_queue_limits(self, limits: Mapping[str, int]) -> None:
-        self._queue_limits = limits
+        self._counts.queue_limits = limits
         self.wake()
 
     def set_prefetch_bytes(self, size: int) -> None:
-        self._prefetch_bytes = size
+        self._counts.max_bytes = size
         self.wake()
 
     def stop(self) -> None:
@@ -235,7 +232,7 @@ class SqlSource(Source):
             self.closed = True
             self._disconnect()
             self._outbox.clear()
-            self._unsettled.clear()
+            self._counts.clear()
             self._tags.clear()
             self._sizes.clear()
             self._waiter.close()
@@ -271,24 +268,15 @@ class SqlSource(Source):
         return not self.closed
 
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
-        """Return how many messages may be claimed from each queue. See capacity_by_queue."""
-        if self._stopped or self._bytes >= self._prefetch_bytes:
+        """Return how many messages may be claimed from each queue."""
+        if self._stopped or self._counts.free_bytes <= 0:
             return {}
-        room = None if self._room is None else self._room()
-        return capacity_by_queue(
-            self._order.names,
-            self._prefetch,
-            self._unsettled,
-            settling,
-            strict=self._strict,
-            room=room,
-            limits=self._queue_limits,
-        )
+        return self._counts.capacities(self._order.names, settling)
 
     def _transact(self) -> list[ClaimedMessage]:
         """Write the outbox and claim messages."""
         settlements = self._take_outbox()
-        if settlements and self._bytes >= self._prefetch_bytes:
+        if settlements and self._counts.free_bytes <= 0:
             # The next iteration sees how many bytes these free. Claiming in this one saves little for large messages.
             capacities, self._poll_again = {}, True
         else:
@@ -302,14 +290,13 @@ class SqlSource(Source):
         try:
             claimed = self._settle_and_claim(settlements, capacities, timeout)
         except BaseException:
-            self._outbox.extendleft(reversed(settlements))
+            self._outbox.put_back(settlements)
             raise
         for tag, _, queue in settlements:
             row = parse_tag(tag)[0]
             if self._tags.get(row) == tag:
                 del self._tags[row]
-                self._bytes -= self._sizes.pop(row)
-                self._unsettled[queue] -= 1
+                self._counts.remove(queue, self._sizes.pop(row))
         return claimed
 
     def _deliver_all(self, rows: Sequence[ClaimedMessage], fetched_from: str = "") -> None:
@@ -332,9 +319,8 @@ class SqlSource(Source):
         if not self._accepts(row, envelope):
             return
         if row.id not in self._tags:
-            self._unsettled[row.queue] += 1
+            self._counts.add(row.queue, len(row.body))
             self._sizes[row.id] = len(row.body)
-            self._bytes += len(row.body)
         self._tags[row.id] = tag
         self.on_delivery(
             Delivery(
@@ -352,10 +338,10 @@ class SqlSource(Source):
     # --- the outbox ---------------------------------------------------------------------------------------------
 
     def _take_outbox(self) -> list[Settled]:
-        count = min(len(self._outbox), self.batch_size)
-        if self._bytes > CLAIM_BYTES:  # deleting large messages takes as long as reading them
-            count = min(count, max(1, CLAIM_BYTES * len(self._tags) // self._bytes))
-        return [self._outbox.popleft() for _ in range(count)]
+        count = self.batch_size
+        if self._counts.bytes > CLAIM_BYTES:  # deleting large messages takes as long as reading them
+            count = min(count, max(1, CLAIM_BYTES * len(self._tags) // self._counts.bytes))
+        return self._outbox.take(count)
 
     def _write_outbox(self, timeout: float | None = None) -> None:
         while settlements := self._take_outbox():

@@ -199,7 +199,7 @@ class SqliteSource(SqlSource):
         self, tx: Transaction, queue: str, count: int, claimed: Sequence[ClaimedMessage]
     ) -> list[ClaimedMessage]:
         """Claim up to ``count`` messages within ``prefetch_bytes``, counting those already ``claimed``."""
-        capacity = self._prefetch_bytes - self._bytes - sum(len(row.body) for row in claimed)
+        capacity = self._counts.free_bytes - sum(len(row.body) for row in claimed)
         if capacity <= 0:
             return []
         return self._store.claim(tx, queue, self._maintenance.session.id, count, capacity)

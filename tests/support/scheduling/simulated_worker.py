@@ -28,9 +28,9 @@ import greenlet
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.replacer import Fate
-from greenworker.broker.source import capacity_by_queue
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.broker.task_stores import StartRecord
+from greenworker.broker.unsettled import PrefetchCounts
 from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.queues import Prefetch
 from greenworker.execution.executor import TaskExecutor
@@ -179,7 +179,8 @@ class Source:
     def deliver_next(self) -> bool:
         if not any(self.world.queues[name] for name in QUEUES):
             return False
-        room = capacity_by_queue(QUEUES, self.prefetch, self.counts, Counter(), strict=False, limits=self.limits)
+        counts = PrefetchCounts(max_messages=self.prefetch, queue_limits=self.limits, by_queue=self.counts)
+        room = counts.capacities(QUEUES, Counter())
         ready = [name for name in QUEUES if room[name] and self.world.queues[name]]
         if ready:
             name = next(each for each in self.turn if each in ready)

@@ -7,16 +7,16 @@ mean that the lease had expired: the first attempt may have settled it.
 
 from __future__ import annotations
 
-import sys
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.redis.consumer.connections import KeyErrorLog
 from greenworker.broker.redis.consumer.session import QueueQuota, RedisSession, TakeCall, TakenMessage, TakeResult
 from greenworker.broker.redis.message import RedisStoredMessage, unpack
-from greenworker.broker.source import capacity_by_queue
+from greenworker.broker.source import SourceOptions
+from greenworker.broker.unsettled import Outbox, PrefetchCounts
 
 BATCH = 200  # messages per take; tasks get to run between batches
 BATCH_BYTES = 2 * 1024 * 1024  # a batch ends at this size, which takes about 20 ms to decode
@@ -26,22 +26,17 @@ OUTBOX_CHUNK = 1_000  # settlements per script call
 class Prefetcher:
     """Decides how many messages to take, and tracks them until they are settled. Used only by the consumer's loop."""
 
-    def __init__(self, *, strict_order: bool, by_priority: bool = False) -> None:
-        self.prefetch = 1
-        self.prefetch_bytes = sys.maxsize
-        self.room: Callable[[], int] | None = None  # see SourceOptions.room
-        self.limits: Mapping[str, int] = {}  # see Source.set_queue_limits
+    def __init__(self, options: SourceOptions) -> None:
         self.stopped = False  # if True, no more messages are taken
         self.more = True  # whether the queues may have messages: there was a wakeup, or the last take was full
-        self._strict = strict_order
-        self._by_priority = by_priority
+        self._strict = options.strict_order
+        self._by_priority = options.by_priority
         # With a prefetch for each queue, low priorities would get in while the prefetch of the high ones is used up.
-        self._separate = strict_order and not by_priority
+        is_per_queue = options.strict_order and not options.by_priority
+        self.counts = PrefetchCounts(is_per_queue=is_per_queue, room=options.room, max_bytes=options.prefetch_bytes)
         self._specs: dict[str, QueueSpec] = {}  # the consumed queues, in order
         self._credits: dict[str, int] = {}  # queue -> credit in the weighted round robin (see scripts.TAKE)
         self._unsettled: dict[str, TakenMessage | RedisStoredMessage] = {}  # by tag
-        self._bytes = 0  # total size of the unsettled messages
-        self._unsettled_by_queue: Counter[str] = Counter()  # queue -> number of its unsettled messages
         self._arrived: deque[TakenMessage] = deque()  # taken from Redis, but not dispatched yet
         self._key_errors = KeyErrorLog("Cannot consume from a queue's key in Redis: %s")
 
@@ -79,7 +74,7 @@ class Prefetcher:
     @property
     def wanted(self) -> Sequence[str]:
         """The names of the queues from which the prefetch limits allow taking another message."""
-        if self.stopped or self._bytes >= self.prefetch_bytes:
+        if self.stopped or self.counts.free_bytes <= 0:
             return ()
         return tuple(name for name, capacity in self._capacities(Counter()).items() if capacity)
 
@@ -97,7 +92,7 @@ class Prefetcher:
         if self.stopped or not self.more:
             return None
         leaving = [self._unsettled[tag] for tag in settling if tag in self._unsettled]
-        free_bytes = self.prefetch_bytes - self._bytes
+        free_bytes = self.counts.free_bytes
         if free_bytes <= 0:
             free_bytes += sum(message.size for message in leaving)
             if free_bytes <= 0:
@@ -110,7 +105,8 @@ class Prefetcher:
         ]
         if not wanted:
             return None
-        capacity = sum(each.limit for each in wanted) if self._separate else max(each.limit for each in wanted)
+        limits = [each.limit for each in wanted]
+        capacity = sum(limits) if self.counts.is_per_queue else max(limits)
         return session.take(
             wanted,
             min(BATCH, capacity),
@@ -122,12 +118,12 @@ class Prefetcher:
 
     def record_take(self, take: TakeCall, result: TakeResult) -> None:
         """Record ``result``, the reply to ``take``."""
-        before = self._bytes
+        before = self.counts.bytes
         for message in result.taken:
             self._add(message)
         self._arrived += result.taken
         self._credits.update((name, credit) for name, credit in result.credits.items() if name in self._specs)
-        self.more = take.filled(result.taken) or self._bytes - before >= take.capacity_bytes
+        self.more = take.filled(result.taken) or self.counts.bytes - before >= take.capacity_bytes
         self._key_errors.report(result.problem)
 
     def fetched(self, taken: Sequence[TakenMessage], origin: str) -> None:
@@ -165,20 +161,11 @@ class Prefetcher:
 
     def _add(self, message: TakenMessage) -> None:
         self._unsettled[message.tag] = message
-        self._unsettled_by_queue[message.queue] += 1
-        self._bytes += len(message.raw)
+        self.counts.add(message.queue, len(message.raw))
 
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
-        room = None if self.room is None else 0 if self._arrived else self.room()
-        return capacity_by_queue(
-            self.names,
-            self.prefetch,
-            self._unsettled_by_queue,
-            settling,
-            strict=self._separate,
-            room=room,
-            limits=self.limits,
-        )
+        is_room_taken = self.counts.room is not None and self._arrived  # it does not count those messages yet
+        return {} if is_room_taken else self.counts.capacities(self.names, settling)
 
     # --- unsettled messages
 
@@ -203,14 +190,12 @@ class Prefetcher:
         for tag in tags:
             message = self._unsettled.pop(tag, None)
             if message is not None:
-                self._unsettled_by_queue[message.queue] -= 1
-                self._bytes -= message.size
+                self.counts.remove(message.queue, message.size)
 
     def clear(self) -> None:
         """Forget all messages, because the session has ended."""
-        for collection in (self._unsettled, self._unsettled_by_queue, self._arrived):
+        for collection in (self._unsettled, self.counts, self._arrived):
             collection.clear()
-        self._bytes = 0
 
 
 @dataclass(slots=True)
@@ -232,11 +217,11 @@ class Settled:
         }
 
 
-class Outbox:
+class RedisOutbox:
     """Unsent settlements. Any greenlet or thread may ``put`` one; only the loop calls the other methods."""
 
     def __init__(self) -> None:
-        self._waiting: deque[tuple[str, Settlement]] = deque()
+        self._waiting: Outbox[tuple[str, Settlement]] = Outbox()
         self._in_doubt = False  # whether the next batch starts with resent settlements
 
     def __bool__(self) -> bool:
@@ -250,8 +235,7 @@ class Outbox:
         """Remove and return the next batch."""
         batch, self._in_doubt = Settled(in_doubt=self._in_doubt), False
         lists = batch.by_settlement()
-        for _ in range(min(len(self._waiting), OUTBOX_CHUNK)):
-            tag, settlement = self._waiting.popleft()
+        for tag, settlement in self._waiting.take(OUTBOX_CHUNK):
             lists[settlement].append(tag)
         return batch
 
@@ -262,7 +246,7 @@ class Outbox:
         """
         again = [(tag, kind) for kind, tags in batch.by_settlement().items() for tag in tags if tag in unsettled]
         self._in_doubt = bool(again)
-        self._waiting.extendleft(reversed(again))
+        self._waiting.put_back(again)
 
     def clear(self) -> None:
         """Forget all settlements, because the session has ended."""

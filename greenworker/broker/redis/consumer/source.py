@@ -34,7 +34,7 @@ from greenworker.broker.redis.consumer.lease import (
     session_lost_error,
 )
 from greenworker.broker.redis.consumer.line import WaitingLine
-from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
+from greenworker.broker.redis.consumer.prefetch import Prefetcher, RedisOutbox, Settled
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
 from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
 from greenworker.broker.redis.message import priority_of, unpack
@@ -77,10 +77,8 @@ class RedisSource(Source):
         self._max_outage = options.lease_timeout  # seconds of outage after which this source fails
         if options.has_failover:
             self._max_outage = min(options.lease_timeout, FAILOVER_TIMEOUT)
-        self._outbox = Outbox()
-        self._prefetcher = Prefetcher(strict_order=options.strict_order, by_priority=options.by_priority)
-        self._prefetcher.prefetch_bytes = options.prefetch_bytes
-        self._prefetcher.room = options.room
+        self._outbox = RedisOutbox()
+        self._prefetcher = Prefetcher(options)
         self._refusal = RefusalBackoff()
         self._session = RedisSession(options.lease_timeout, options.visibility_timeout, Layout.of(connecting))
         self._on_reconnect = options.on_reconnect
@@ -137,24 +135,24 @@ class RedisSource(Source):
             renew_session(self.url, self._connecting, self._session)
 
     def set_prefetch(self, count: int) -> None:
-        self._prefetcher.prefetch = max(1, count)
+        self._prefetcher.counts.max_messages = max(1, count)
         self.wake()
 
     def set_queue_limits(self, limits: Mapping[str, int]) -> None:
-        self._prefetcher.limits = limits
+        self._prefetcher.counts.queue_limits = limits
         self.wake()
 
     def priority_level(self, queue: str, priority: int) -> int:
         return self._session.layout.step_of(priority_of({"priority": priority}))
 
     def set_prefetch_bytes(self, size: int) -> None:
-        self._prefetcher.prefetch_bytes = size
+        self._prefetcher.counts.max_bytes = size
         self.wake()
 
     # --- called by the consumer's boot steps
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
-        self._prefetcher.prefetch = max(1, prefetch)
+        self._prefetcher.counts.max_messages = max(1, prefetch)
         self._consume(queues)
         with self._handling_errors():
             _warn_of_eviction(self._connection, self.url)
