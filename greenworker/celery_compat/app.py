@@ -28,7 +28,7 @@ from greenworker.celery_compat.publishing import install_producers
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.store import CeleryResults, check_own_backend, share_backend
 from greenworker.celery_compat.signals import WorkerSignals, set_up_project_logging
-from greenworker.celery_compat.speedups import install_shortcuts
+from greenworker.celery_compat.speedups import speed_up_settings
 from greenworker.celery_compat.tasks import wrap_task
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.integrations.apm import connect_new_relic
@@ -104,7 +104,7 @@ class CeleryApp(CeleryClient):
         worker_signals.connect(settings)
         install_producers(self)
         if not reason_for_fallback():
-            install_shortcuts(self.celery)
+            speed_up_settings(self.celery)
         connect_new_relic()
         return settings
 

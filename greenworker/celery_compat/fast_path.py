@@ -25,6 +25,7 @@ from celery.canvas import maybe_signature
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
 from celery.states import FAILURE, IGNORED, REJECTED, RETRY, SUCCESS
+from celery.utils.saferepr import saferepr
 from celery.worker import state
 from celery.worker.request import Request as BaseRequest
 from kombu.exceptions import EncodeError, OperationalError
@@ -35,7 +36,6 @@ from greenworker.app.context import CURRENT
 from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, CeleryRequest, has_own_call
 from greenworker.celery_compat.results.backends import NoBackend
 from greenworker.celery_compat.running_tasks import patch_stacks
-from greenworker.celery_compat.speedups import quick_repr
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.protocol.message import TaskMessage
 from greenworker.service.logs import log_routine_line
@@ -278,7 +278,7 @@ def _log_success(task: Any, message: TaskMessage, value: Any, seconds: float) ->
     fields = {
         "id": message.id,
         "name": message.shadow or task.name,
-        "return_value": quick_repr(value, task.resultrepr_maxsize),
+        "return_value": saferepr(value, task.resultrepr_maxsize),
         "runtime": seconds,
         "args": message.argsrepr or safe_repr(message.args),  # type: ignore[no-untyped-call]
         "kwargs": message.kwargsrepr or safe_repr(message.kwargs),  # type: ignore[no-untyped-call]

@@ -24,13 +24,13 @@ from celery.app.task import Context
 from celery.app.task import Task as BaseTask
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_revoked
+from celery.utils.saferepr import saferepr
 from celery.worker.strategy import hybrid_to_proto2
 
 from greenworker.app.context import CURRENT
 from greenworker.app.retries import without_overridden
 from greenworker.app.task import Task
 from greenworker.celery_compat.client import CeleryClient
-from greenworker.celery_compat.speedups import quick_repr
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
 from greenworker.execution.request import RUNNING, Request, cache_run_options
@@ -142,7 +142,7 @@ class CeleryRequest(Request):
     def result_repr(self, value: Any) -> str:
         """See Request. This is Celery's text, which has the task's ``resultrepr_maxsize``."""
         try:
-            return self.trace.result_repr or quick_repr(value, self.task.celery.resultrepr_maxsize)
+            return self.trace.result_repr or saferepr(value, self.task.celery.resultrepr_maxsize)
         except Exception:  # the value's __repr__ is broken, which the other text says
             return super().result_repr(value)
 

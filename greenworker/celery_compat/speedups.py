@@ -1,4 +1,4 @@
-"""Faster replacements for the code in which Celery spends a third of each call, and for its Django fixup.
+"""Faster replacements for Celery's lookups of settings, which take a third of sending a task, and its Django fixup.
 
 Invariant: a shortcut only handles the common case and falls back to Celery's code for everything else. No values are
 cached, so a project can change its settings at any time.
@@ -7,31 +7,23 @@ cached, so a project can change its settings at any time.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 from weakref import ReferenceType
 
 from celery import signals
-from celery.app import amqp, trace
 from celery.app.utils import Settings
-from celery.utils.saferepr import saferepr
 
 from greenworker.integrations.django.release import uses_django
 
 MAX_CACHED_NAMES = 1_000  # setting names whose spellings are cached
-MAX_ARGUMENTS = 20
-_SCALARS = frozenset({int, float, bool, type(None)})
 
 
-def install_shortcuts(celery: Any) -> None:
-    """Install the shortcuts in the project's client, except where Celery's code has already been customized."""
+def speed_up_settings(celery: Any) -> None:
+    """Speed up the lookups of the project's settings, unless it has customized their class."""
     conf = celery.conf.finalize()
     if type(conf) is Settings and conf.key_t is None:
         object.__setattr__(conf, "__class__", QuickSettings)  # its own __setattr__ would store this as a setting
-    for module in (amqp, trace):
-        if module.saferepr is saferepr:
-            module.saferepr = quick_repr
 
 
 def bypass_django_fixup() -> None:
@@ -75,28 +67,3 @@ def _spellings(name: str, prefix: str | None, renamings: Any) -> tuple[str, ...]
     others = [rename(name) for rename in renamings or ()]
     prefixed = [f"{prefix}{name}".upper(), f"{prefix}{name}".lower()] if prefix else []
     return tuple(dict.fromkeys((name, *others, *prefixed)))
-
-
-def quick_repr(value: Any, maxlen: int | None = None, *more: Any, **options: Any) -> str:
-    """Return the same as ``saferepr``. For a few numbers and simple strings, ``repr`` is six times as fast."""
-    kind = type(value)
-    if (value is None or kind is bool or kind is float or (kind is int and abs(value) < 2**63)) and maxlen:
-        text = repr(value)
-        if len(text) < maxlen:
-            return text
-    if (
-        maxlen
-        and kind in (tuple, list, dict)
-        and len(value) <= MAX_ARGUMENTS
-        and _are_small(value, maxlen)
-        and (kind is not dict or _are_small(value.values(), maxlen))
-    ):
-        text = repr(value)
-        # The two functions quote and escape differently
-        if len(text) < maxlen and "\\" not in text and '"' not in text:
-            return text
-    return str(saferepr(value, maxlen, *more, **options))
-
-
-def _are_small(values: Iterable[Any], maxlen: int) -> bool:
-    return all(type(each) in _SCALARS or (type(each) is str and len(each) < maxlen) for each in values)
