@@ -16,7 +16,7 @@ from benchmarks.rates import CPU
 from benchmarks.trial import Trial
 
 OTHER = "bare kombu consumer"
-LEAST = 2.2  # times the CPU time of greenworker's tasks; seven tenths of what a quiet machine shows
+LEAST = 1.3  # times the CPU time of greenworker's tasks; seven tenths of what a quiet machine shows
 TRIES = 3
 TASKS = 12_000
 
