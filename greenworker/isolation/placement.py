@@ -58,6 +58,7 @@ class ChildLimits:
 
     ``may_spread`` means that the worker has more than one CPU. ``update`` refreshes the answer of ``children``.
     While fewer tasks than ``baseline`` run, none waits because of an estimate. ``sizes`` may allow fewer children.
+    With ``keeps_to_baseline``, names that have moved for computing get no more than ``baseline`` children together.
     """
 
     children: Callable[[], int]
@@ -66,6 +67,7 @@ class ChildLimits:
     update: Callable[[], None] | None = None
     baseline: int = 0
     sizes: ChildSizes | None = None
+    keeps_to_baseline: bool = False
 
 
 class Placement(Middleware):

@@ -125,6 +125,11 @@ class Profile:
         """Whether it needs a process to itself, however little it blocks."""
         return bool(self.uses) or self.pinned not in ("", WAIT)
 
+    @property
+    def only_computes(self) -> bool:
+        """Whether it runs in children only because of its CPU time, and not for its safety or a setting."""
+        return (self.moved or self.spread) and self.mode == AUTO and not (self.pinned or self.uses)
+
     def pin(self, cause: str, evidence: str = "") -> None:
         """Move the name until ``pin_expires_at``. ``cause`` is a key of PINS."""
         if self.uses_gevent:

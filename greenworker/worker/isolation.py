@@ -153,7 +153,8 @@ class Isolation:
             return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
         cpus = _share(cpu_count(), settings)
         if self._baseline.is_prefork:
-            limits = partial(limits, sizes=ChildSizes(baseline))
+            # Each further child of a real project costs 50 MiB or more, which nobody without flags has planned for.
+            limits = partial(limits, sizes=ChildSizes(baseline), keeps_to_baseline=not self._baseline.is_given)
         if not self._prefork_children:
             return limits(lambda: children, cpus)
         memory = TreeMemory(os.getpid())

@@ -191,6 +191,10 @@ class ChildGate(Gate, Middleware):
         sizes = self._limits.sizes
         if sizes is not None and not sizes.admits(profile.name, busy=busy, own=self._count_children_of(profile)):
             return False
+        if self._limits.keeps_to_baseline and profile.moved and profile.only_computes:
+            computing = sum(self._profiles[each.name].only_computes for each in list(self._loads))
+            if computing >= self._limits.baseline:
+                return False
         cpus = self._limits.cpus
         if cpus is None:
             return True

@@ -11,6 +11,7 @@ from greenworker.base.resources import cpu_count
 from greenworker.isolation.children import IDLE_TIMEOUT
 from greenworker.worker.isolation import CHILDREN_PER_CPU
 from tests.support.execution.isolation import isolation_of, pids, shop
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import run
 
@@ -69,6 +70,17 @@ def test_other_flags_leave_tasks_green(open_scene: OpenScene, flags: str) -> Non
     scene = open_scene("redis", results="redis")
     with shop(scene, "celery", *flags.split()) as worker:
         assert scene.run("where") == worker.pid
+
+
+@pytest.mark.parametrize("flags", ["", pytest.param("--min-concurrency 2", marks=full)])
+def test_tasks_that_compute_and_wait_get_more_children_than_in_prefork_only_with_a_flag(
+    open_scene: OpenScene, flags: str
+) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", *flags.split()) as worker:
+        wait_until(lambda: scene.run("compute_then_wait") != worker.pid, 60.0, "the move to a child")
+        places = {scene.outcome(each) for each in scene.send("compute_then_wait", count=10 * cpu_count())}
+        assert (len(places - {worker.pid}) > cpu_count()) == bool(flags)
 
 
 @full

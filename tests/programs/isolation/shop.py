@@ -109,6 +109,13 @@ def fetch_then_compute(self):
 
 
 @task
+def compute_then_wait(self):
+    burn(0.15)
+    time.sleep(0.4)
+    return os.getpid()
+
+
+@task
 def compute_in_pieces(self, pause=0.0001):
     for _ in range(4):
         time.sleep(pause)
