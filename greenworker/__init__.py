@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     )
     from greenworker.schedules import crontab
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "App",

@@ -23,6 +23,7 @@ BROKERS = ("rabbitmq", "redis", "sqlite")  # those that the last release has
 pytestmark = pytest.mark.full
 
 DELAY = 60.0  # seconds; time enough for the upgrade
+DEBOUNCE = 30  # likewise
 SECTIONS = {
     "task shop.*.child": {"isolation": "process"},
     "limit shop.limited*": {"shared": "yes", "max_running": "1 per argument account", "running_scope": "cluster"},
@@ -138,6 +139,36 @@ def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broke
     for task_id in imports:
         pages = scene.outcome(task_id)
         assert [line["page"] for line in scene.notes(task_id)] == list(range(pages))
+
+
+@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.parametrize("kind", ["celery", "own"])
+def test_debounced_calls_run_once_across_an_upgrade(kind: str, broker: str, open_scene: OpenScene) -> None:
+    limit = {"limit shop.debounced*": {"debounce": f"{DEBOUNCE}s per argument account"}}
+    scene = open_scene(broker, app="shop:app", results="redis", **SECTIONS, **limit)
+
+    def wait_until_superseded(ids: list[str]) -> None:
+        wait_until(lambda: {scene.client.AsyncResult(each).state for each in ids} == {"REVOKED"}, 60.0, "revocations")
+
+    old = start(scene, "old", kind)
+    sent_at = time.time()
+    superseded = send(scene, "debounced", 1, kwargs={"account": "acme"})
+    held_by_old = send(scene, "debounced", 1, kwargs={"account": "acme"})
+    never_repeated = send(scene, "debounced", 1, kwargs={"account": "other"})
+    assert scene.run("shop.plain") == "done"  # so the old worker has received them all
+    new = start(scene, "new", kind)
+    assert old.stop() == 0
+    last = send(scene, "debounced", 1, kwargs={"account": "acme"})
+    assert time.time() < sent_at + DEBOUNCE, "the upgrade took too long for this test"
+
+    runs = last + never_repeated
+    scene.wait_notes(2 * len(runs), *runs, timeout=DEBOUNCE + 60)
+    wait_until_superseded(superseded + held_by_old)
+    assert new.stop() == 0
+    assert Counter(line["id"] for line in starts(scene, superseded + held_by_old + runs)) == Counter(runs)
+    assert min(line["at"] for line in starts(scene, runs)) >= sent_at + DEBOUNCE
+    assert (scene.waiting(), scene.parked(), failed_ids(scene)) == (0, 0, set())
+    assert "Traceback" not in old.output + new.output
 
 
 def test_learned_limits_and_isolation_survive_an_upgrade_and_a_rollback(open_scene: OpenScene) -> None:

@@ -8,7 +8,7 @@ from urllib.request import urlopen
 import greenworker
 from tests.support.journal import note
 
-# Until the next release, both have the same __version__. The old one is unpacked in this folder.
+# Right after a release, both have the same __version__. The old one is unpacked in this folder.
 VERSION = "old" if Path(greenworker.__file__).is_relative_to(Path(__file__).parent) else "new"
 
 if os.environ["KIND"] == "own":
@@ -30,7 +30,7 @@ def work(self, needs=None, account=None):
     return "done"
 
 
-for name in ("plain", "paused", "limited", "metered"):
+for name in ("plain", "paused", "limited", "metered", "debounced"):
     app.task(name=f"shop.{name}", bind=True)(work)
     app.task(name=f"shop.{name}.child", bind=True)(work)
 

@@ -9,7 +9,14 @@ import pytest
 
 from tests.support.worker import REPOSITORY
 
-COMMITS = {"0.1.0": "e9318fd", "0.2.0": "f77a41f", "0.3.0": "5720cf40", "0.4.0": "e91f66e7", "0.5.0": "bdcba386"}
+COMMITS = {
+    "0.1.0": "e9318fd",
+    "0.2.0": "f77a41f",
+    "0.3.0": "5720cf40",
+    "0.4.0": "e91f66e7",
+    "0.5.0": "bdcba386",
+    "0.6.0": "be3a995b",
+}
 RELEASES = tuple(COMMITS)  # oldest first
 
 
