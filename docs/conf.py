@@ -32,6 +32,13 @@ highlight_language = "text"
 suppress_warnings = ["misc.highlighting_failure"]  # examples may leave parts out with "..."
 
 LINK_COLORS = ("color-brand-primary", "color-brand-content", "color-brand-visited")
+# The addresses that have no page of their own, and where they lead: the site's root, and pages that were merged.
+REDIRECTS = {
+    "index": root_doc,
+    "docs/how-to/one-customer": "docs/how-to/fairness",
+    "docs/how-to/shared-clients": "docs/how-to/http-clients",
+    "docs/reference/thresholds": "docs/explanation/concurrency",
+}
 
 html_theme = "furo"
 html_title = f"greenworker {release}"
@@ -43,7 +50,8 @@ html_theme_options = {
 html_static_path = ["_static"]
 html_css_files = ["manual.css"]
 templates_path = ["_templates"]
-html_additional_pages = {"index": "redirect.html"}  # from the site's root to docs/index.html
+html_additional_pages = dict.fromkeys(REDIRECTS, "redirect.html")
+html_context = {"redirects": REDIRECTS}
 html_search_scorer = str(Path(__file__).parent / "_templates" / "search-scorer.js")
 html_copy_source = False
 html_use_index = False

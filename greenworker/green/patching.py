@@ -2,6 +2,10 @@
 
 Rule: this module is imported before anything is patched, so it must not import anything that uses sockets, locks or
 threads. gevent and eventlet are imported inside functions.
+
+docs/reference/integrations.md lists how the patched library differs for tasks. Two rarer differences are that two
+threads cannot wait on the same buffered pipe of a subprocess, and that ``sni_callback`` fails in a TLS server that uses
+memory buffers, as asyncio's does.
 """
 
 from __future__ import annotations

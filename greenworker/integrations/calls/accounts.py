@@ -1,6 +1,9 @@
 """Tells the accounts of a service apart by the credentials in a request's headers.
 
 Rule: a credential is hashed at once, and is never kept or logged. The hash means nothing outside this worker.
+
+A credential in the query string, the body or a cookie is not seen. Neither is one that aiohttp takes from the URL, from
+``.netrc`` or from a middleware.
 """
 
 from __future__ import annotations

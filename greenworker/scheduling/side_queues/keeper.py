@@ -7,6 +7,10 @@ Rules:
 * Workers announce in the store which side queues their limits serve. One that no worker has announced is abandoned:
   its limit was removed, or has another name after an edit. Its messages return to their own queue.
 * A side queue is unlisted only after it was deleted as empty.
+
+Running workers keep using the side queues, as a safeguard against a RabbitMQ policy with ``expires``. It has two gaps:
+the quorum queue of a limit is used only when one of its tasks starts, and no queue is used while all workers are
+stopped. Operators must therefore exclude side queues from such a policy.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ Rules:
 * Held messages use up the prefetch, which bounds them. Whenever their move may be tried again, they are delivered
   afresh. That also ends the wait of those that are revoked, or whose limit is gone.
 * Whoever can do without a move first asks whether the broker ``accepts`` it.
+
+Each key with a backlog has a side queue. Redis copes with 10,000, but on RabbitMQ, creating more than about 1,000
+delays the other tasks. Commands neither show nor count held messages, and after 30 minutes of holding them, RabbitMQ's
+``consumer_timeout`` makes the worker reconnect.
 """
 
 from __future__ import annotations

@@ -48,6 +48,20 @@ def test_site_has_the_navigation_of_the_index_and_the_files_that_pages_link_to(c
 
 
 @pytest.mark.full
+def test_root_and_addresses_of_merged_pages_lead_to_pages_of_the_manual(clone: Path) -> None:
+    done = build(clone)
+    assert done.returncode == 0, done.stderr
+    for old, new in (
+        ("index.html", "docs/index.html"),
+        ("docs/how-to/one-customer.html", "fairness.html"),
+        ("docs/how-to/shared-clients.html", "http-clients.html"),
+        ("docs/reference/thresholds.html", "../explanation/concurrency.html"),
+    ):
+        assert f'http-equiv="refresh" content="0; url={new}"' in (clone / "build" / "site" / old).read_text()
+        assert ((REPOSITORY / old).parent / new).with_suffix(".md").exists()
+
+
+@pytest.mark.full
 def test_broken_links_and_unlisted_pages_fail_the_build(clone: Path) -> None:
     (clone / "conf" / "shop.ini").unlink()
     (clone / "CHANGELOG.md").write_text("# Changelog\n")
