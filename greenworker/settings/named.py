@@ -308,7 +308,7 @@ class LimitSettings:
     log_keys: bool | None = optional(
         Boolean(),
         "Whether the JSON log lines of these tasks have the field task_keys, with the headers and arguments that their "
-        "limits are counted per. See docs/how-to/one-customer.md.",
+        "limits are counted per. See docs/how-to/fairness.md.",
         default_note="no",
     )
     unique: str | None = optional(

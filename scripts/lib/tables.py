@@ -32,15 +32,17 @@ def _filled(page: Path) -> str:
 
 
 def _metrics() -> Iterator[str]:
-    yield from ("| Metric | Labels | Description |", "|---|---|---|")
-    yield from (f"| `{row.name}` | {', '.join(row.labels)} | {row.help} |" for row in METRICS)
+    yield from ("| Metric and labels | Description |", "|---|---|")
+    for row in METRICS:
+        labels = f"{{{', '.join(row.labels)}}}" if row.labels else ""
+        yield f"| `{row.name}{labels}` | {row.help} |"
 
 
 def _integrations() -> Iterator[str]:
-    yield from ("| Name | What it changes | Without it | Tested with | In children |", "|---|---|---|---|---|")
+    yield from ("| Name | What it changes | Tested with | In children |", "|---|---|---|---|")
     for row in INTEGRATIONS.values():
         tested = _versions(row.tested) if row.tested else f"Python's `{row.module}`"
-        yield f"| `{row.name}` | {row.change} | {row.loss}. | {tested} | {'yes' if row.in_children else 'no'} |"
+        yield f"| `{row.name}` | {row.change} | {tested} | {'yes' if row.in_children else 'no'} |"
 
 
 def _versions(tested: Versions) -> str:
