@@ -7,6 +7,7 @@ processes. The supervisor (``supervisor/template``) sends the environment variab
 Rules:
 
 * The threads that the project has started so far run here, and in no fork. So do its exit handlers.
+* A value that must differ between workers cannot be computed when a module is imported.
 * It exits once the supervisor has closed its socket and all its forks have exited.
 """
 
