@@ -352,7 +352,8 @@ class SecuritySettings:
         _KEYS,
         "Signing keys. Outgoing tasks are signed with the first one. A message that is not signed with any of them is "
         "dead-lettered instead of run. To rotate keys, deploy each step everywhere before the next: add the new key "
-        "last, then move it to the front, and remove the old key once its messages have run.",
+        "last, then move it to the front, and remove the old key once its messages have run. See "
+        "docs/how-to/deployment.md.",
         secret=True,
         default_note="messages are neither signed nor verified",
     )

@@ -101,16 +101,17 @@ class WorkerSettings:
     concurrency: int = setting(
         1_000,
         SlotCount(1, MAX_SLOTS),
-        "Number of tasks that may run at once, which is the number of slots in the pool. With auto, there are 1000 "
-        "slots, and on green threads each task name also gets a limit of its own. That limit starts at one task per "
-        "core, grows while runs succeed, and shrinks if they fail or slow down. See docs/explanation/concurrency.md.",
+        "Number of tasks that may run at once (the slots in the pool), or auto. With auto, there are 1000 slots, and "
+        "on green threads each task name also gets a limit of its own. That limit starts at one task per core, grows "
+        "while runs succeed, and shrinks if they fail or slow down. See docs/explanation/concurrency.md.",
         flags=("-c", "--concurrency"),
     )
     min_concurrency: int | None = optional(
         Integer(1, 1_000),
         "Number of tasks at once that you know to be safe, such as the -c of your prefork worker. While fewer run in "
         "all, no limit of concurrency = auto holds a task. It selects auto, also over a Celery project's "
-        "worker_concurrency, and provides as many child processes and database connections as -c would.",
+        "worker_concurrency, and provides as many child processes and database connections as -c would. See "
+        "docs/explanation/concurrency.md.",
         flags=("--min-concurrency",),
         default_note="one per core",
     )
@@ -118,7 +119,7 @@ class WorkerSettings:
         Size(units.MIB, 1_024 * units.GIB),
         "The memory that the worker may use in total, counting its child processes and the programs that tasks start. "
         "With concurrency = auto, concurrency stops growing near this amount, but each task name may still run one "
-        "task per core. No task is killed for exceeding it.",
+        "task per core. No task is killed for exceeding it. See docs/explanation/concurrency.md.",
         default_note="three quarters of the cgroup's limit, or else half of the memory available at startup",
     )
     observe_calls: bool = setting(
@@ -127,19 +128,19 @@ class WorkerSettings:
         "Watch the tasks' HTTP and SMTP calls, and the errors that they log. concurrency = auto uses this to notice "
         "an overloaded service, and greenworker inspect services shows it. With no, the worker does not notice a "
         "refused call if the task catches the error, and does not limit how many tasks use a mail server at once. "
-        "Requires the gevent or eventlet pool.",
+        "Requires the gevent or eventlet pool. See docs/explanation/concurrency.md.",
     )
     time_breakdown: bool = setting(
         True,
         Boolean(),
         "Split each run's time into CPU time, queries, calls and waits, for greenworker top, the dashboard and the "
-        "metrics. It costs a few microseconds for each run, query and wait.",
+        "metrics. It costs a few microseconds for each run, query and wait. See docs/how-to/history.md.",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
-        "Number of worker processes, to use more cores. A supervisor starts them, replaces any that exit, and restarts "
-        "them one by one on HUP. concurrency, min_concurrency, autoscale, children, prefetch_bytes, "
-        "database_connections and task limits are totals across all processes.",
+        "Number of worker processes, or auto for one per core. A supervisor starts them, replaces any that exit, and "
+        "restarts them one by one on HUP. concurrency, min_concurrency, autoscale, children, prefetch_bytes, "
+        "database_connections and task limits are totals across all processes. See docs/how-to/several-workers.md.",
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
     )
@@ -155,7 +156,7 @@ class WorkerSettings:
         Boolean(),
         "Import the project once and fork the worker processes, which then share its memory, as prefork does. If this "
         "is not set and the import leaves something that breaks in a fork, the log names it, and each process imports "
-        "the project. Has no effect with fewer than two processes, or with reload.",
+        "the project. Has no effect with fewer than two processes, or with reload. See docs/how-to/several-workers.md.",
         default_note="yes for a Celery project, unless a pool other than prefork or the spawn method is named",
     )
     max_tasks: int | None = optional(
@@ -176,7 +177,7 @@ class WorkerSettings:
         "process. If this is not set, a concurrency of up to 64 allows that many children, as far as the memory "
         "budget has room. Beyond the number that prefork would start, only one child per core may compute, and a "
         "Celery project's children must be small. If it is not set and isolation = process, a concurrency that you "
-        "set is the number of children.",
+        "set is the number of children. See docs/how-to/cpu-bound.md.",
         flags=("--children",),
         default_note="four per core",
     )
@@ -207,7 +208,7 @@ class WorkerSettings:
         Choice(("shared", "weighted", "strict")),
         "How queues share the starts: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in "
         "the order listed (strict). On Redis with shared, a message of higher priority comes first, whichever queue "
-        "it is in. For a Celery project on Redis, that is so with all three values.",
+        "it is in. For a Celery project on Redis, that is so with all three values. See docs/how-to/routing.md.",
     )
     name: str = setting(
         "greenworker@%h",
@@ -259,7 +260,7 @@ class WorkerSettings:
         Boolean(),
         "Keep context variables and threading.local values from task to task in each slot, as a thread pool does, so "
         "that clients cached in them are reused. Most idle slots give them up after about a minute. Needs "
-        "reuse_greenlets. A Celery project's children always keep them.",
+        "reuse_greenlets. A Celery project's children always keep them. See docs/how-to/shared-state.md.",
     )
     lazy_ca_certificates: bool = setting(
         True,
@@ -271,7 +272,7 @@ class WorkerSettings:
         (),
         _INTEGRATIONS,
         "The integrations to turn off, so that the worker leaves their libraries unchanged. greenworker doctor lists "
-        "the active ones.",
+        "the active ones. See docs/reference/integrations.md.",
     )
     strict: bool = setting(
         False,
