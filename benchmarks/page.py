@@ -56,32 +56,19 @@ TEXT = """\
 ## A Django project
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
-It sets `CONN_MAX_AGE` and `CELERY_DB_REUSE_MAX`, so that Celery reuses its database connections. Celery's gevent pool
-runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults, so one
-process. The other columns are Celery's pools, with the best `-c` that was tried for prefork: up to {most_children}
-over plain HTTP, and fewer in the other rows, where it runs out of CPU time sooner.
-Tasks per second, and the memory of all processes (PSS):
+Celery reuses its database connections, and prefork has the best `-c` that was tried, up to {most_children}. greenworker
+uses its defaults, so one process. The figures are tasks per second, and the memory of all processes (PSS).
 
 {django}
 
 ![{drawn}](performance.svg)
 
-The column "times Celery's best" has two figures: for one process, and with `--processes auto`. One process of
-greenworker runs these tasks on one core, while Celery's prefork and thread pools use both. With more cores and enough
-memory, prefork overtakes one process, so set `--processes auto` there. On these two cores it does not double the rate,
-because the web server, PostgreSQL and Redis need the second core too.
+"Times Celery's best" is for one process, and for `--processes auto`. The web server and the databases share the two
+cores with the workers, which is why a second process does not double the rate.
 
-The web server takes 200 ms. Celery's concurrency stays below PostgreSQL's limit of 100 connections. Over HTTPS, the CA
-bundle is certifi's plus the server's own CA. Celery parses it for each call, and greenworker
-[does not](../how-to/http-clients.md). A project that shares one client avoids that cost in Celery too. OpenSSL 3.0, as
-in Debian 12 and Ubuntu 24.04, is especially slow at it.
-
-Every worker runs with OpenSSL's default configuration, so the key exchange is X25519, and the server sends one P-256
-certificate. Costlier handshakes narrow the lead, as with an `OPENSSL_CONF` that prefers P-384.
-
-About a quarter of the worker's CPU time in the plain HTTP row is greenworker's own code, by a sampling profile. The
-largest parts are the database pool, the timing of greenlet switches for `isolation = auto`, and the Redis client. The
-rest is Django, requests, psycopg and gevent.
+The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for each call, and greenworker
+[does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that. A project
+that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow the lead.
 {cores}{named}{kept}{overload}{hazards}{live}{fair}
 ## Overhead, latency and memory
 
@@ -89,20 +76,9 @@ One process with a concurrency of 1,000, unless the row says otherwise. Lower is
 
 {table}
 
-`isolation = auto` adds about 10 µs to a task, roughly half of it for timing greenlet switches. Redis counts the
-commands inside scripts, and so does this page. On an idle fleet, one command publishes a task, eight fetch it, four ack
-it, and the rest choose the worker to wake next and renew leases. A backlog is fetched and acked in batches.
-
-## Serialization
-
-Encoding or decoding blocks the event loop. CPU time per MB, measured separately as the median of five runs on a 10 MB
-list of five-field dicts, or a hundredth of it for YAML: JSON takes 15 ms (4 ms for one long string), pickle and msgpack
-4 to 28 ms, and YAML several seconds. Compressing adds 8 (gzip) to 600 ms (lzma).
-
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
-`scripts/bench --help` lists more benchmarks than are published here.
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
 - Ratios carry over to other machines better than values, but they vary too. This virtual machine's speed drifts, and
@@ -110,7 +86,8 @@ list of five-field dicts, or a hundredth of it for YAML: JSON takes 15 ms (4 ms 
 - Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
-  and the Django projects.
+  and the Django projects. The counts of Redis commands include those inside scripts.
+- Rows that leave the CPUs mostly idle were measured up to four at a time.
 
 Measured on {places}.
 """
@@ -118,8 +95,8 @@ CORES = """
 ## Eight processes
 
 The worker [imports the project once](../how-to/several-workers.md#using-all-cores-of-one-machine) and forks its
-processes. Forks share less memory as they run, so it is measured again after 20,000 ORM updates. It is that of all
-processes (PSS). "Tasks in children" gives each of the eight a child process, which runs all its tasks.
+processes. They share less memory as they run, so it is measured again after 20,000 ORM updates.
+"Tasks in children" gives each of the eight a child process, which runs all its tasks.
 
 {table}
 """
@@ -129,7 +106,7 @@ NAMED = """
 The project with 100 MB more to import runs beat and several workers, each with its own queue and `-c 2`. greenworker
 runs them as [one service](../how-to/named-workers.md). Celery runs them as separate programs, which is usual, or forked
 from one import by a small launcher, which neither restarts nor reloads them. The tasks are ORM updates, divided equally
-between the workers. These rows were measured on a busy machine.
+between the workers.
 
 {table}
 """
@@ -152,23 +129,15 @@ without flags, so with early acks, and Celery with one child per core. The figur
 that greenworker needs to adapt.
 
 {table}
-
-In `invoice`, greenworker loses about half a second of the run until it has found that the task computes, and has
-started children for it. After that, its main process takes 2.2 to 2.7 ms of CPU time for a task, where that of Celery
-takes 2.0 ms (single runs).
 """
 HAZARDS = """
 ## Services with limits
 
-The tasks of that project below catch their errors, so a refused call is lost work that looks like a success. A call
+These tasks of that project catch their errors, so a refused call is lost work that looks like a success. A call
 takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
 learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
-In this table and the one above, rows that leave the CPUs mostly idle were measured up to four at a time.
 
 {table}
-
-`notify-workers` loses more on a busy machine: 19 to 70 calls in nine rounds beside the test suite, with a median of 32.
-A [shared `max_running`](../how-to/rate-limits.md) avoids that.
 """
 LIVE = """
 ## Live traffic
@@ -176,7 +145,7 @@ LIVE = """
 Here the tasks of that project arrive over time, for twenty accounts. The figures are the seconds from sending a task to
 its start, after a warm-up of 10 to 90 s and without the tasks of a refused account. A task that has not started
 {grace:.0f} s after the last was sent counts with its wait until then. Celery without flags runs one task per core,
-which most of this traffic exceeds. These rounds leave the CPUs mostly idle, and ran side by side.
+which most of this traffic exceeds.
 
 {table}
 """
@@ -186,9 +155,7 @@ FAIR = """
 A Celery project runs {slots} tasks at once with [`fair`](../how-to/fairness.md). A small customer's wait is measured
 once the backlog is sorted.
 
-| Benchmark | Figure | greenworker | `scripts/bench` |
-|---|---|---:|---|
-{rows}
+{table}
 """
 
 
@@ -228,7 +195,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
         live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
-        fair=FAIR.format(rows="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
+        fair=FAIR.format(table="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         cores=CORES.format(table="\n".join(eight_rows)) if eight else "",
         named=NAMED.format(table="\n".join(named_rows)) if named else "",
@@ -296,12 +263,19 @@ def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
 
 
 def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    """A row for each case and figure, and a column for each broker."""
+    brokers = list(dict.fromkeys(name.rpartition("-")[2] for name in measured))
+    rows: dict[tuple[str, str, str], dict[str, str]] = {}
     for name, cell in measured.items():
-        title = _title(name, cell)
+        case, _, broker = name.rpartition("-")
+        title = CELLS[name].title.partition(": ")[2].capitalize()
         for medians in cell.medians().values():
             for unit, figure in medians.items():
-                yield f"| {title} | {unit} | {number(figure)} | `{name}` |"
-                title = ""
+                rows.setdefault((case, title, unit), {})[broker] = number(figure)
+    yield f"| Case | Figure | {' | '.join(brokers)} | `scripts/bench` |"
+    yield f"|---|---|{'---:|' * len(brokers)}---|"
+    for (case, title, unit), figures in rows.items():
+        yield f"| {title} | {unit} | {' | '.join(figures.get(each, '') for each in brokers)} | `{case}-BROKER` |"
 
 
 def _overload_rows(
