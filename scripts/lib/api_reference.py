@@ -84,13 +84,11 @@ IN_FULL = {
     "App.autodiscover_tasks",
     "App.bulk",
     "Task.apply_async",
-    "Task.retry",
     "AsyncResult.get",
     "Control",
     "Control.broadcast",
     "TaskMiddleware",
     "TaskOutcome",
-    "StartStopStep",
     "ConsumerStep.get_consumers",
     "sign_before_publish",
     "BulkError",
@@ -159,9 +157,10 @@ def _signals() -> Iterator[str]:
 
 
 def _exceptions() -> Iterator[str]:
-    yield "## Exceptions\n\nImport them from `greenworker.errors`. The base classes are in parentheses.\n"
+    yield "## Exceptions\n\nImport them from `greenworker.errors`.\n"
+    yield from ("| Exception | Bases | Meaning |", "|---|---|---|")
     for name, value in vars(errors).items():
         if inspect.isclass(value) and issubclass(value, BaseException) and not name.startswith("_"):
             bases = ", ".join(base.__name__ for base in value.__bases__)
             meaning = _excerpt(name, _docstring(value, name))
-            yield f"- `{name}({bases})`: {' '.join(meaning.split())}"
+            yield f"| `{name}` | {bases} | {' '.join(meaning.split())} |"
