@@ -58,7 +58,10 @@ def test_every_library_has_tests():
 @pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("age", ["oldest", "newest"])
-@pytest.mark.parametrize("package", TESTS)
+@pytest.mark.parametrize(
+    "package",
+    [pytest.param(name, marks=[pytest.mark.timing] if PARTS in tests else []) for name, tests in TESTS.items()],
+)
 def test_integration(package, age, tmp_path):
     rows = [row for row in INTEGRATIONS.values() if row.tested and row.tested.package == package]
     requirement = package

@@ -52,6 +52,7 @@ from store import models
 from store.models import Item
 
 app = Celery(broker=BROKER, backend=BROKER)
+app.conf.worker_proc_alive_timeout = 60  # or on a busy machine, prefork keeps killing its 50 children as they start
 urlpatterns = []
 store = redis.Redis.from_url(BROKER)
 
