@@ -79,6 +79,7 @@ One process with a concurrency of 1,000, unless the row says otherwise. Lower is
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
+`scripts/bench --help` lists many more.
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
 - Ratios carry over to other machines better than values, but they vary too. This virtual machine's speed drifts, and
