@@ -118,7 +118,8 @@ def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.skip("old releases support only the oldest Python")
     folder = tmp_path_factory.mktemp("oldest")
     pins = [f"{name}=={version}" for name, version in floors().items()]
-    pip(folder, "install", *pins, "sqlalchemy")
+    psycopg = requirements("postgresql")[-1].replace(">=", "==")
+    pip(folder, "install", *pins, psycopg, "sqlalchemy")
     return folder
 
 
