@@ -271,6 +271,7 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
 
 
 @pytest.mark.full
+@pytest.mark.timing  # on a busy machine, refusals are reported later, and more calls follow them
 def test_two_workers_share_a_small_service(shop):
     with (
         Service(seconds=0.1, capacity=8 * cpu_count()).running(free_port()) as host,
