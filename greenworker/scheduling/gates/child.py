@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 
 SAMPLE_WEIGHT = 0.3  # the weight of one sample in a running task's load; one short wait must not give its CPU away
 SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
+STALLED_LOAD = 0.001  # what is left of a load after two seconds without computing
 SAMPLE_CHILDREN = 2  # that one name takes for Place.SAMPLE
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
 
@@ -184,6 +185,11 @@ class ChildGate(Gate, Middleware):
     def _count_children_of(self, profile: Profile) -> int:
         return sum(each.name == profile.name for each in list(self._loads))
 
+    def _count_computing(self) -> int:
+        """Count the tasks that have a child for computing, without those that may be waiting for the next task."""
+        loads = list(self._loads.items())
+        return sum(self._profiles[request.name].only_computes and load > STALLED_LOAD for request, load in loads)
+
     def _has_room(self, profile: Profile, *, needs_child: bool = True) -> bool:
         busy = len(self._loads)
         if busy >= self._limits.children() or time.monotonic() < self._retry_at:
@@ -191,10 +197,9 @@ class ChildGate(Gate, Middleware):
         sizes = self._limits.sizes
         if sizes is not None and not sizes.admits(profile.name, busy=busy, own=self._count_children_of(profile)):
             return False
-        if self._limits.keeps_to_baseline and profile.moved and profile.only_computes:
-            computing = sum(self._profiles[each.name].only_computes for each in list(self._loads))
-            if computing >= self._limits.baseline:
-                return False
+        keeps_to_baseline = self._limits.keeps_to_baseline and profile.moved and profile.only_computes
+        if keeps_to_baseline and self._count_computing() >= self._limits.baseline:
+            return False
         cpus = self._limits.cpus
         if cpus is None:
             return True
