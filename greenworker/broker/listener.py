@@ -125,10 +125,13 @@ class Listener:
 
     def reconnect_now(self, timeout: float) -> None:
         """If the connection is lost, reconnect now and wait until the attempt has succeeded or failed."""
-        if self._thread.running and self._connection is None:
+        for _ in range(2):  # the first attempt to end may have begun while the broker was still away
+            if not self._thread.running or self._connection is not None:
+                return
             self._attempted.clear()
             self._thread.notify()
-            self._attempted.wait(timeout)
+            if not self._attempted.wait(timeout):
+                return
 
     def reopen(self) -> None:
         """Reconnect at once, because the queue of a subscription has changed. Does not wait."""

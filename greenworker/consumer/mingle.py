@@ -72,6 +72,7 @@ class Mingle(ConsumerStep[Consumer]):
         self._fetched: list[Any] = []  # the checksums of the lists fetched in this sync
         self._proofs: dict[str, list[Proof]] = {}  # from the replies of this sync, by task name
         self._synced = threading.Event()  # set when tasks need not wait for more replies
+        self._syncs = 0  # how many have been begun
         mailbox = node_queue(consumer.parts.hostname)
         consumer.listener.count_others(mailbox, self._begin)
 
@@ -99,20 +100,23 @@ class Mingle(ConsumerStep[Consumer]):
         self._others = others
         if others != 0:
             self._revocations.is_syncing = True
+            self._syncs += 1
             self._synced.clear()
             self._thread.start()
 
     # --- in the thread ------------------------------------------------------------------------------------------
 
     def _run(self, consumer: Consumer) -> None:
+        number = self._syncs
         try:
             self._ask(consumer)
         except (BrokerError, StateFolderError) as exc:
             if not self._thread.stopping:
                 logger.warning("Cannot sync revoked tasks from other nodes: %s", exc)
         finally:
-            self._revocations.is_syncing = False
-            self._synced.set()
+            if number == self._syncs:  # otherwise the listener has reconnected, and tasks wait for the next sync
+                self._revocations.is_syncing = False
+                self._synced.set()
 
     def _ask(self, consumer: Consumer) -> None:
         self._unshared, self._fetched = consumer.parts.revocations.listing()[-MAX_SHARED:], []
