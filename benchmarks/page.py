@@ -67,8 +67,9 @@ uses its defaults, so one process. The figures are tasks per second, and the mem
 cores with the workers, which is why a second process does not double the rate.
 
 The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for each call, and greenworker
-[does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that. A project
-that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow the lead.
+[does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
+A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
+the lead.
 {cores}{named}{kept}{overload}{hazards}{live}{fair}
 ## Overhead, latency and memory
 

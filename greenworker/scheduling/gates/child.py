@@ -185,20 +185,19 @@ class ChildGate(Gate, Middleware):
     def _count_children_of(self, profile: Profile) -> int:
         return sum(each.name == profile.name for each in list(self._loads))
 
-    def _count_computing(self) -> int:
-        """Count the tasks that have a child for computing, without those that may be waiting for the next task."""
-        loads = list(self._loads.items())
-        return sum(self._profiles[request.name].only_computes and load > STALLED_LOAD for request, load in loads)
+    def _has_used_baseline(self, profile: Profile) -> bool:
+        """See ``ChildLimits.keeps_to_baseline``. A task that has stalled does not count: it may wait for the next."""
+        if not (self._limits.keeps_to_baseline and profile.moved and profile.only_computes):
+            return False
+        active = [request for request, load in list(self._loads.items()) if load > STALLED_LOAD]
+        return sum(self._profiles[request.name].only_computes for request in active) >= self._limits.baseline
 
     def _has_room(self, profile: Profile, *, needs_child: bool = True) -> bool:
         busy = len(self._loads)
-        if busy >= self._limits.children() or time.monotonic() < self._retry_at:
+        if busy >= self._limits.children() or time.monotonic() < self._retry_at or self._has_used_baseline(profile):
             return False
         sizes = self._limits.sizes
         if sizes is not None and not sizes.admits(profile.name, busy=busy, own=self._count_children_of(profile)):
-            return False
-        keeps_to_baseline = self._limits.keeps_to_baseline and profile.moved and profile.only_computes
-        if keeps_to_baseline and self._count_computing() >= self._limits.baseline:
             return False
         cpus = self._limits.cpus
         if cpus is None:
