@@ -72,7 +72,7 @@ class Mingle(ConsumerStep[Consumer]):
         self._fetched: list[Any] = []  # the checksums of the lists fetched in this sync
         self._proofs: dict[str, list[Proof]] = {}  # from the replies of this sync, by task name
         self._synced = threading.Event()  # set when tasks need not wait for more replies
-        self._syncs = 0  # how many have been begun
+        self._syncs = 0  # counts the syncs, so that one can tell whether a later one has begun
         mailbox = node_queue(consumer.parts.hostname)
         consumer.listener.count_others(mailbox, self._begin)
 

@@ -85,6 +85,28 @@ def test_mingle_step_keeps_start_stop_contract(make_consumer: MakeConsumer, monk
         stress_step(Mingle, make_consumer, asks)
 
 
+def test_tasks_wait_for_a_new_sync_although_the_broken_one_ends(
+    make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step = make_consumer().blueprint.step("mingle")
+    has_begun, may_end = threading.Semaphore(0), threading.Semaphore(0)
+
+    def ask(consumer: Consumer) -> None:
+        has_begun.release()
+        may_end.acquire(timeout=30)
+
+    monkeypatch.setattr(step, "_ask", ask)
+    step._begin(1)
+    assert has_begun.acquire(timeout=30)
+    step._begin(1)  # the listener has reconnected
+    may_end.release()
+    assert has_begun.acquire(timeout=30)
+    was_synced_early = step._synced.is_set()
+    may_end.release()
+    assert step._synced.wait(30)
+    assert not was_synced_early
+
+
 @pytest.mark.parametrize("counted", [1, None], ids=["counted", "not counted"])
 def test_mingle_waits_for_a_node_that_has_synced(counted: int | None, make_consumer: MakeConsumer) -> None:
     """A node that started after the count replies first, and knows neither the old node nor its revoke."""
