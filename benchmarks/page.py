@@ -89,7 +89,8 @@ One process with a concurrency of 1,000, unless the row says otherwise. Lower is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
   and the Django projects. The counts of Redis commands include those inside scripts.
-- Rows that leave the CPUs mostly idle were measured up to four at a time.
+- Rows that leave the CPUs mostly idle were measured up to four at a time, and the named workers on a busy machine.
+- The rows for RabbitMQ were measured with a C extension that greenworker does not have. Add about 20 µs to each task.
 
 Measured on {places}.
 """
