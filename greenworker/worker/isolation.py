@@ -153,7 +153,7 @@ class Isolation:
             return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
         cpus = _share(cpu_count(), settings)
         if self._baseline.is_prefork:
-            # Each further child of a real project costs 50 MiB or more, which nobody without flags has planned for.
+            # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
             limits = partial(limits, sizes=ChildSizes(baseline), keeps_to_baseline=not self._baseline.is_given)
         if not self._prefork_children:
             return limits(lambda: children, cpus)

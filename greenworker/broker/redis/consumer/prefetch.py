@@ -164,8 +164,9 @@ class Prefetcher:
         self.counts.add(message.queue, len(message.raw))
 
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
-        is_room_taken = self.counts.room is not None and self._arrived  # it does not count those messages yet
-        return {} if is_room_taken else self.counts.capacities(self.names, settling)
+        if self.counts.room is not None and self._arrived:  # ``room`` does not know of undispatched messages
+            return {}
+        return self.counts.capacities(self.names, settling)
 
     # --- unsettled messages
 
