@@ -246,7 +246,7 @@ class Profile:
         if self.pinned:
             return PINS[self.pinned]
         if self.spread and not self.moved:
-            return "it mostly computes, and its backlog needs more than one core"
+            return "its backlog needs more than one core"
         return f"its average run keeps other tasks from running for {self.mean_blocked * 1000:.0f} ms"
 
 

@@ -2,12 +2,13 @@
 
 Rules:
 
-* A name is *spread* when the event loop is saturated, a core is idle, and much of the loop's time goes to that name's
-  runs, which do little else than compute. In a saturated loop, a wait for the other runs looks like any other. So if
-  the runs seem to wait, a sample in a child decides, by the same share of CPU time that it takes to stay there.
-* It stays so only while the children finish more of its runs than the loop did, and compute for most of their
-  time or, if they take turns at a lock, as much as the loop could. So the end of a backlog, runs that hang and children
-  that are busy with other names all bring it back.
+* A name is *spread* when the event loop is saturated, a core is idle, and as many children as prefork would have could
+  compute more for it than the loop can. In a saturated loop, a wait for the other runs looks like any other. So if the
+  runs seem to wait, a sample in a child decides, by the same share of CPU time that it takes to stay there.
+* The other names that compute in the loop follow it. Otherwise the children would idle while they wait for the loop.
+* The names are judged together. They stay only while the children finish more of their work than the loop did, and
+  have that share or, if they take turns at a lock, compute as much as the loop could. So the end of a backlog, runs that
+  hang and children that are busy with other names all bring them back.
 """
 
 from __future__ import annotations
@@ -25,20 +26,21 @@ from greenworker.isolation.profiles import OVERRULE, Profile
 logger = logging.getLogger(__name__)
 
 # All in seconds
-INTERVAL = 0.25  # between looks at the loop
+INTERVAL_PER_CHILD = 1 / 12  # between looks at the loop. The more children would start, the longer a burst must last
 MIN_CPU = 0.003  # of a run; below that, handing it to a child saves the loop too little
-JUDGE_INTERVAL = 2.0  # between looks at a spread name
+JUDGE_INTERVAL = 2.0  # between looks at the spread names
 RETRY_DELAY = 30.0  # after children did no better with a backlog
 RESAMPLE_DELAY = 600.0  # after a sample has mostly waited
 ADVICE_DELAY = 30.0
 
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 FULL_LOOP = 0.8  # cores; about the most that the loop can give to tasks
-MIN_LOOP_SHARE = 0.25
-MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
-MAX_RUNNING = 6  # tasks of a name at once; with more, they mostly wait, even if too few have ended to show it
-MIN_CPU_SHARE = 0.4  # a run's CPU time over its time
-SAMPLE_RUNS = 5  # of which most must have that share. A child's first run also imports and connects
+MIN_CORES = 1.2  # that the children must be able to use together
+MIN_LOOP_SHARE = 0.25  # of the names together
+MAX_STRETCH = 4  # how much longer than in a child a run may take in a saturated loop, where it waits for the others
+MAX_RUNNING = 2  # tasks of a name for each child; with more, they mostly wait, even if too few have ended to show it
+CLEAR_CPU_SHARE = 0.4  # a run's CPU time over its time, from which it needs no sample
+SAMPLE_RUNS = 5  # of which most must compute enough. A child's first run also imports and connects
 
 
 @dataclass(slots=True)
@@ -53,14 +55,13 @@ class RunTotals:
 
 @dataclass(slots=True)
 class SpreadName:
-    """A spread name: the runs a second that the loop did, and those in children in the ``period`` from ``since``."""
+    """A spread name, with what its runs took in the loop, and its ``runs`` in children since it was last judged."""
 
-    green_rate: float
-    period: float
-    since: float
-    runs: RunTotals
-    was_busy: bool = False  # the children had work for all of the period. In the first, they have to start
-    sample: list[bool] = field(default_factory=list)  # before it is spread: whether each run mostly computed
+    loop_share: float
+    loop_cpu: float  # seconds for each run
+    period: float  # the seconds that it takes to judge it
+    runs: RunTotals = field(default_factory=RunTotals)
+    sample: list[bool] = field(default_factory=list)  # before it is spread: whether each run computed enough
 
 
 def measure() -> tuple[float, float]:
@@ -81,14 +82,24 @@ class Spreader:
     """Sets ``Profile.spread``. Use only in the thread of the hub. It has no timer, so that an idle worker sleeps."""
 
     def __init__(
-        self, profiles: Mapping[str, Profile], now: float, measure: Callable[[], tuple[float, float]] = measure
+        self,
+        profiles: Mapping[str, Profile],
+        children: int,
+        now: float,
+        measure: Callable[[], tuple[float, float]] = measure,
     ) -> None:
+        """``children`` is the most that spread tasks may have."""
         self.sampled: dict[str, RunTotals] = {}  # the names that the loop was seen running in this interval
-        self.needs_extra_child = False  # one for each core has left gaps; otherwise another would only slow the runs
+        self.needs_extra_child = False  # prefork's number has left gaps; otherwise another would only slow the runs
         self._profiles = profiles
         self._measure = measure
-        self.review_at, self._measured = now + INTERVAL, measure()
-        self._spread: dict[str, SpreadName] = {}
+        self._children = children
+        self._min_cpu_share = min(MIN_CORES / children, CLEAR_CPU_SHARE)
+        self._interval = INTERVAL_PER_CHILD * children
+        self.review_at, self._measured = now + self._interval, measure()
+        self.spread: dict[str, SpreadName] = {}
+        self._judged_at = now
+        self._was_busy = False  # the children have had work ever since. In the first period, they have to start
         self._candidates: dict[str, SpreadName] = {}  # the names whose sample is under way
         self._warm: set[str] = set()  # names whose first runs, which import and connect, are over
         self._retry_at: dict[str, float] = {}
@@ -105,56 +116,63 @@ class Spreader:
             runs.seconds += seconds
 
     def add_child_run(self, name: str, seconds: float, cpu: float) -> None:
-        if (spread := self._spread.get(name)) is not None:
+        if (spread := self.spread.get(name)) is not None:
             spread.runs.count += 1
             spread.runs.seconds += seconds
             spread.runs.cpu += cpu
         elif (candidate := self._candidates.get(name)) is not None:
-            candidate.sample.append(cpu >= MIN_CPU_SHARE * seconds)
+            candidate.sample.append(cpu >= self._min_cpu_share * seconds)
 
     def review(self, now: float, *, has_backlog: bool) -> None:
-        """Spread names and bring them back, if that is due. ``has_backlog``: spread tasks wait for a child."""
+        """Spread names and bring them back, if that is due. ``has_backlog``: spread tasks wait for a child or slot."""
         if not has_backlog:
-            for spread in self._spread.values():
-                spread.was_busy = False
+            self._was_busy = False
         if now < self.review_at:
             return
-        elapsed, before, sampled = now - self.review_at + INTERVAL, self._measured, self.sampled
-        self.review_at, self._measured, self.sampled = now + INTERVAL, self._measure(), {}
+        elapsed, before, sampled = now - self.review_at + self._interval, self._measured, self.sampled
+        self.review_at, self._measured, self.sampled = now + self._interval, self._measure(), {}
         busy, idle = ((new - old) / elapsed for old, new in zip(before, self._measured, strict=True))
         could_use_cores = busy >= SATURATED and idle >= IDLE_CORES
-        if not self._spread:
+        if not self.spread:
             self.needs_extra_child = False
-        elif idle >= IDLE_CORES and any(spread.was_busy for spread in self._spread.values()):
+        elif idle >= IDLE_CORES and self._was_busy:
             self.needs_extra_child = True
-        for name, spread in list(self._spread.items()):
-            if now - spread.since >= spread.period:
-                self._judge(name, spread, now, has_backlog)
         for name, candidate in list(self._candidates.items()):
-            if len(candidate.sample) >= SAMPLE_RUNS:
+            if len(candidate.sample) >= SAMPLE_RUNS or 2 * sum(candidate.sample) > SAMPLE_RUNS:
                 self._judge_sample(self._profiles[name], now)
-        if could_use_cores:
-            loop_cpu = sum(runs.cpu for runs in sampled.values())
-            for name, runs in sampled.items():
-                if name in self._warm and runs.cpu >= MIN_LOOP_SHARE * loop_cpu:
-                    self._consider(self._profiles[name], runs, now, elapsed)
+        if could_use_cores or self.spread:
+            self._consider(sampled, now, elapsed)
+        if self.spread and now - self._judged_at >= max(each.period for each in self.spread.values()):
+            self._judge(now, has_backlog)
         self._warm.update(name for name, runs in sampled.items() if runs.count)
-        self._advise(now, could_use_cores and not self._spread)
+        self._advise(now, could_use_cores and not self.spread)
 
-    def _consider(self, profile: Profile, runs: RunTotals, now: float, elapsed: float) -> None:
-        if _is_placed_otherwise(profile):
+    def _consider(self, sampled: Mapping[str, RunTotals], now: float, elapsed: float) -> None:
+        total_cpu = sum(runs.cpu for runs in sampled.values())
+        suitable = {name: runs for name, runs in sampled.items() if self._may_gain(self._profiles[name], runs, now)}
+        if sum(runs.cpu for runs in suitable.values()) < MIN_LOOP_SHARE * total_cpu:
             return
-        if profile.needs_sample or profile.spread or now < self._retry_at.get(profile.name, 0.0) or not runs.count:
-            return
-        if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu and runs.running <= MAX_RUNNING:
-            period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
+        for name, runs in suitable.items():
             whole_runs = max(1, runs.count - 1)  # the first has begun earlier, which matters if there are few
-            spread = SpreadName(whole_runs / elapsed, period, now, RunTotals())
-            if runs.cpu >= MIN_CPU_SHARE * runs.seconds:
-                self._begin(profile, spread)
+            period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
+            spread = SpreadName(runs.cpu / elapsed, runs.cpu / whole_runs, period)
+            if self.spread or runs.cpu >= CLEAR_CPU_SHARE * runs.seconds:
+                self._begin(self._profiles[name], spread, now)
             else:
-                self._candidates[profile.name] = spread
-                profile.needs_sample = True
+                self._candidates[name] = spread
+                self._profiles[name].needs_sample = True
+
+    def _may_gain(self, profile: Profile, runs: RunTotals, now: float) -> bool:
+        if _is_placed_otherwise(profile) or profile.spread or now < self._retry_at.get(profile.name, 0.0):
+            return False
+        may_be_first = profile.name in self._warm and not profile.needs_sample
+        if not runs.count or not (self.spread or may_be_first):
+            return False
+        return self._may_compute(runs) and runs.running <= MAX_RUNNING * self._children
+
+    def _may_compute(self, runs: RunTotals) -> bool:
+        is_long_enough = min(runs.cpu, runs.seconds) >= MIN_CPU * runs.count  # a brief run may get a whole sample
+        return is_long_enough and MAX_STRETCH * runs.cpu >= self._min_cpu_share * runs.seconds
 
     def _judge_sample(self, profile: Profile, now: float) -> None:
         spread = self._candidates.pop(profile.name)
@@ -162,33 +180,46 @@ class Spreader:
         if 2 * sum(spread.sample) <= len(spread.sample):
             self._retry_at[profile.name] = now + RESAMPLE_DELAY
         elif not _is_placed_otherwise(profile):
-            spread.since = now
-            self._begin(profile, spread)
+            self._begin(profile, spread, now)
 
-    def _begin(self, profile: Profile, spread: SpreadName) -> None:
-        self._spread[profile.name] = spread
+    def _begin(self, profile: Profile, spread: SpreadName, now: float) -> None:
+        self._candidates.pop(profile.name, None)
+        self.spread[profile.name] = spread
+        self._begin_period(now, is_busy=False)
         profile.spread = True
+        profile.needs_sample = False
         profile.load = 1.0
         _log("Task %s moves to child processes: %s. %s", profile.name, profile.reason(), OVERRULE)
 
-    def _judge(self, name: str, spread: SpreadName, now: float, has_backlog: bool) -> None:
-        runs, profile = spread.runs, self._profiles[name]
-        is_faster = runs.count > spread.green_rate * (now - spread.since)
-        is_undecided = has_backlog and not spread.was_busy
-        cores = runs.cpu / (now - spread.since)
-        spread.since, spread.runs, spread.was_busy = now, RunTotals(), has_backlog
-        computes = runs.cpu >= MIN_CPU_SHARE * runs.seconds
-        would_fill_loop = has_backlog and cores >= (FULL_LOOP / 2 if is_undecided else FULL_LOOP)
+    def _begin_period(self, now: float, *, is_busy: bool) -> None:
+        self._judged_at = now
+        self._was_busy = is_busy
+        for spread in self.spread.values():
+            spread.runs = RunTotals()
+
+    def _judge(self, now: float, has_backlog: bool) -> None:
+        elapsed, names = now - self._judged_at, self.spread.values()
+        loop_share = min(1.0, sum(each.loop_share for each in names))
+        is_faster = sum(each.runs.count * each.loop_cpu for each in names) > loop_share * elapsed
+        is_undecided = has_backlog and not self._was_busy
+        cpu = sum(each.runs.cpu for each in names)
+        computes = cpu >= self._min_cpu_share * sum(each.runs.seconds for each in names)
+        would_fill_loop = has_backlog and cpu / elapsed >= (FULL_LOOP / 2 if is_undecided else FULL_LOOP)
         gains = (is_faster or is_undecided) and (computes or would_fill_loop)
-        if gains and runs.cpu >= MIN_CPU * runs.count and not profile.moved:
-            return
-        del self._spread[name]
+        for name, spread in list(self.spread.items()):
+            profile = self._profiles[name]
+            if not (gains and self._may_compute(spread.runs)) or profile.moved:
+                self._bring_back(profile, now, has_backlog)
+        self._begin_period(now, is_busy=has_backlog)
+
+    def _bring_back(self, profile: Profile, now: float, has_backlog: bool) -> None:
+        del self.spread[profile.name]
         profile.spread = False
         if has_backlog:
-            self._retry_at[name] = now + RETRY_DELAY
+            self._retry_at[profile.name] = now + RETRY_DELAY
         if not (profile.moved or profile.uses_gevent):
             reason = "it is no faster there" if has_backlog else "its backlog has ended"
-            _log("Task %s moves back from child processes: %s", name, reason)
+            _log("Task %s moves back from child processes: %s", profile.name, reason)
 
     def _advise(self, now: float, applies: bool) -> None:
         if self._advise_at is None:

@@ -30,7 +30,7 @@ from greenworker.isolation.spreading import Spreader
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import Statistics, TaskStats
-from greenworker.scheduling.waits import CHILD, LOOP, SPARE_CORE, Wait
+from greenworker.scheduling.waits import CHILD, LOOP, SLOT, SPARE_CORE, Wait
 from greenworker.settings.named import AUTO, PROCESS
 
 logger = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class ChildGate(Gate, Middleware):
         self._restart = restart
         self._spreader: Spreader | None = None
         if may_spread:
-            self._spreader = Spreader(placement.profiles, time.monotonic())
+            self._spreader = Spreader(placement.profiles, self._count_spread_children(extra=True), time.monotonic())
         placement.block_timer.on_sample = self._on_sample
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
         self._acked: deque[threading.Event] = deque()  # wake the tasks that wait in their slots
@@ -110,6 +110,16 @@ class ChildGate(Gate, Middleware):
         names = list(self._statistics.by_name.values())
         return sum(stats.waiting for stats in names if stats.waiting and stats.held_by(now) is wait)
 
+    def _count_spread_children(self, *, extra: bool) -> int:
+        """Return how many children spread tasks may have: as many as prefork, and at least one for each CPU."""
+        baseline = self._limits.baseline
+        return max(baseline, (self._limits.cpus or baseline) + extra)
+
+    def _has_backlog(self, spreader: Spreader, now: float) -> bool:
+        """Return whether spread tasks wait for a child. If each slot has one, they wait for a slot instead."""
+        names = [self._statistics.by_name[name] for name in spreader.spread]
+        return any(stats.waiting and stats.held_by(now) in (SPARE_CORE, SLOT) for stats in names)
+
     # --- the gate ---------------------------------------------------------------------------------------------------
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
@@ -149,7 +159,7 @@ class ChildGate(Gate, Middleware):
         if now < self._sample_at:
             return
         self._sample_at = now + SAMPLE_INTERVAL
-        if self._spreader is not None and self._count_waiting(SPARE_CORE):  # the runs in children may all hang
+        if self._spreader is not None and self._has_backlog(self._spreader, now):  # the runs in children may all hang
             self._spreader.review(now, has_backlog=True)
         if self._limits.cpus is None:
             return
@@ -205,7 +215,7 @@ class ChildGate(Gate, Middleware):
         is_only_spread = profile.spread and not profile.moved
         if is_only_spread:
             has_extra_child = self._spreader is not None and self._spreader.needs_extra_child
-            return busy < cpus + has_extra_child
+            return busy < self._count_spread_children(extra=has_extra_child)
         if needs_child and busy < self._limits.baseline:
             return True
         return sum(self._loads.values()) + profile.load <= cpus + 0.5
@@ -294,7 +304,7 @@ class ChildGate(Gate, Middleware):
         elif isinstance(child, ChildProcess) and child.usage is not None:
             spreader.add_child_run(profile.name, child.usage.total, child.usage.cpu)
         if profile.spread or now >= spreader.review_at:
-            spreader.review(now, has_backlog=bool(self._count_waiting(SPARE_CORE)))
+            spreader.review(now, has_backlog=self._has_backlog(spreader, now))
 
     def on_release(self, request: Request) -> None:
         if request not in self._loads:

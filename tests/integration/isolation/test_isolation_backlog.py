@@ -61,6 +61,21 @@ def test_short_cpu_bound_tasks_use_other_cores(scene: Scene) -> None:
         return {scene.outcome(each) for each in scene.send("compute_in_pieces", count=150)} != {worker.pid}
 
     wait_until(runs_in_children, 60)
-    worker.wait_for_line("Task tests.compute_in_pieces moves to child processes: it mostly computes")
+    worker.wait_for_line("Task tests.compute_in_pieces moves to child processes: its backlog needs more than one core")
     wait_until(lambda: scene.run("compute_in_pieces", 0.05) == worker.pid, 30, "a green run", lambda: worker.output)
     worker.wait_for_line("Task tests.compute_in_pieces moves back from child processes")
+
+
+@pytest.mark.full
+@pytest.mark.skipif(cpu_limit() < 2, reason="needs two CPUs")
+def test_tasks_that_partly_wait_get_preforks_children_if_they_fill_the_loop(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    (scene.folder / "backlog_shop.py").write_text(load_program("isolation/backlog_shop"))
+    with shop(scene, "celery", "--include", "backlog_shop", "-c", "8") as worker:
+
+        def uses_all_children() -> bool:
+            ids = [each for _ in range(50) for number in range(3) for each in scene.send(f"export{number}")]
+            return len({scene.outcome(each) for each in ids} - {worker.pid}) == 8
+
+        wait_until(uses_all_children, 120, "runs in eight children", lambda: worker.output)
+        worker.wait_for_line("moves to child processes: its backlog needs more than one core")

@@ -1,5 +1,6 @@
 """More for the Celery project of ``shop.py``, on a machine that always seems to have an idle core."""
 
+import os
 import time
 
 from celery import signals
@@ -24,3 +25,14 @@ def compute_after(self, seconds, gate):
 
 for name in "by_priority", "by_queue":  # each learns anew: one that has waited at the gate needs no child
     app.task(name=f"tests.{name}", bind=True)(compute_after)
+
+
+def export():
+    for _ in range(10):
+        burn(0.003)
+        time.sleep(0.007)
+    return os.getpid()
+
+
+for number in range(3):
+    app.task(name=f"tests.export{number}")(export)

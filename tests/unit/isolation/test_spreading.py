@@ -9,14 +9,18 @@ import pytest
 
 from greenworker.base.resources import idle_seconds
 from greenworker.isolation.profiles import Profile
-from greenworker.isolation.spreading import ADVICE_DELAY, INTERVAL, JUDGE_INTERVAL, RETRY_DELAY, Spreader
+from greenworker.isolation.spreading import ADVICE_DELAY, JUDGE_INTERVAL, RETRY_DELAY, Spreader
+
+INTERVAL = 0.25  # between looks at the loop, with three children
 
 
 class Machine:
-    def __init__(self) -> None:
+    def __init__(self, children=3) -> None:
         self.now = self.busy = self.idle = 0.0
         self.report, self.other = Profile("report", "auto"), Profile("other", "auto")
-        self.spreader = Spreader({"report": self.report, "other": self.other}, 0.0, lambda: (self.busy, self.idle))
+        self.exports = [Profile(f"export{number}", "auto") for number in range(5)]
+        profiles = {each.name: each for each in (self.report, self.other, *self.exports)}
+        self.spreader = Spreader(profiles, children, 0.0, lambda: (self.busy, self.idle))
 
     def green(self, seconds=2 * INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0, running=2) -> bool:
         """Run ``report`` green for ``share`` of the loop's busy time. Return whether it is spread afterwards."""
@@ -33,6 +37,22 @@ class Machine:
             self.spreader.add_child_run("report", wall, cpu)
         self._advance(JUDGE_INTERVAL, 0.1, idle, has_backlog)
         return self.report.spread
+
+    def green_exports(self) -> None:
+        """Have five names share the loop equally, which finishes 100 of their runs a second."""
+        for _ in range(2):
+            for profile in self.exports:
+                self.spreader.add_sample(profile.name, INTERVAL / 5, 1)
+                for _ in range(5):
+                    self.spreader.add_green_run(profile.name, 0.02)
+            self._advance(INTERVAL, 1.0, 0.8, has_backlog=False)
+
+    def exports_in_children(self, *rates) -> list[bool]:
+        for profile, rate in zip(self.exports, rates, strict=True):
+            for _ in range(int(rate * JUDGE_INTERVAL)):
+                self.spreader.add_child_run(profile.name, 0.012, 0.01)
+        self._advance(JUDGE_INTERVAL, 0.1, 0.0, has_backlog=True)
+        return [each.spread for each in self.exports]
 
     def _advance(self, seconds, busy, idle, has_backlog) -> None:
         self.now, self.busy, self.idle = self.now + seconds, self.busy + busy * seconds, self.idle + idle * seconds
@@ -82,6 +102,39 @@ def test_sample_in_a_child_shows_whether_runs_have_only_waited_for_each_other(wa
     assert machine.report.needs_sample
     assert machine.in_children(3, cpu=0.016, wall=wall) == is_spread
     assert not machine.report.needs_sample
+
+
+def test_names_that_fill_the_loop_together_are_spread_and_judged_together() -> None:
+    machine = Machine()
+    machine.green_exports()
+    assert all(machine.exports_in_children(30, 30, 30, 30, 30))
+    assert all(machine.exports_in_children(150, 0, 0, 0, 0))  # the backlog's mix has changed
+    assert not any(machine.exports_in_children(15, 15, 15, 15, 15))
+
+
+@pytest.mark.parametrize(("children", "is_spread"), [(3, False), (8, True)])
+def test_task_that_partly_waits_is_spread_if_prefork_has_enough_children(children: int, is_spread: bool) -> None:
+    machine = Machine(children)
+    assert not machine.green(2, cpu=0.02, wall=0.12, running=6)
+    machine.in_children(3, cpu=0.02, wall=0.1)
+    assert machine.report.spread == is_spread
+    assert all(machine.in_children(80, cpu=0.02, wall=0.1) == is_spread for _ in range(5))
+
+
+def test_task_stays_green_if_all_of_preforks_children_would_need_only_one_core() -> None:
+    machine = Machine(32)
+    machine.green(6, cpu=0.01, wall=0.32, running=32)
+    assert machine.report.needs_sample
+    assert not machine.in_children(3, cpu=0.01, wall=0.3) and not machine.in_children(3, cpu=0.01, wall=0.3)
+    assert not machine.report.needs_sample
+
+
+def test_short_bursts_do_not_start_many_children() -> None:
+    machine = Machine(32)
+    for _ in range(10):
+        machine.green(1.5, running=32)
+        machine.green(1.5, busy=0.1, running=32)
+    assert not (machine.report.spread or machine.report.needs_sample)
 
 
 def test_runs_that_take_turns_at_a_lock_stay_in_children() -> None:

@@ -97,8 +97,7 @@ def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path, name: str, 
     assert ask(gate, Task(name)) is wait
 
 
-def test_spread_tasks_that_wait_for_a_core_hold_no_other_below_the_baseline(tmp_path: Path) -> None:
-    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, may_spread=False, baseline=6))
-    batch = Batch(time.monotonic())
-    assert [ask(gate, Task("spread"), batch) for _ in range(2)] == [None, SPARE_CORE]
-    assert ask(gate, Task("heavy"), batch) is None
+@pytest.mark.parametrize(("cpus", "baseline", "children"), [(1, 6, 6), (4, 2, 4)])
+def test_spread_tasks_get_preforks_children_or_one_per_cpu(tmp_path: Path, cpus, baseline, children) -> None:
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, cpus, may_spread=False, baseline=baseline))
+    assert [ask(gate, Task("spread")) for _ in range(children + 1)] == [None] * children + [SPARE_CORE]
