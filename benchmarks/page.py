@@ -9,6 +9,7 @@ from html import escape
 from benchmarks import fairness, live, record
 from benchmarks.cells import (
     ALL_CORES,
+    BROKERS,
     CELLS,
     DJANGO,
     DJANGO_POOLS,
@@ -89,8 +90,7 @@ One process with a concurrency of 1,000, unless the row says otherwise. Lower is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
   and the Django projects. The counts of Redis commands include those inside scripts.
-- Rows that leave the CPUs mostly idle were measured up to four at a time, and the named workers on a busy machine.
-- The rows for RabbitMQ were measured with a C extension that greenworker does not have. Add about 20 µs to each task.
+- Rows that leave the CPUs mostly idle were measured several at a time.
 
 Measured on {places}.
 """
@@ -156,7 +156,7 @@ FAIR = """
 ## Customers take turns
 
 A Celery project runs {slots} tasks at once with [`fair`](../how-to/fairness.md). A small customer's wait is measured
-once the backlog is sorted.
+once the backlog is sorted. `BROKER` is `rabbitmq`, `redis` or `embedded`.
 
 {table}
 """
@@ -267,7 +267,7 @@ def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
 
 def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
     """A row for each case and figure, and a column for each broker."""
-    brokers = list(dict.fromkeys(name.rpartition("-")[2] for name in measured))
+    brokers = {broker: title for title, broker in BROKERS.items()}
     rows: dict[tuple[str, str, str], dict[str, str]] = {}
     for name, cell in measured.items():
         case, _, broker = name.rpartition("-")
@@ -275,10 +275,13 @@ def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         for medians in cell.medians().values():
             for unit, figure in medians.items():
                 rows.setdefault((case, title, unit), {})[broker] = number(figure)
-    yield f"| Case | Figure | {' | '.join(brokers)} | `scripts/bench` |"
+    yield f"| Case | Figure | {' | '.join(brokers.values())} | `scripts/bench` |"
     yield f"|---|---|{'---:|' * len(brokers)}---|"
+    last_case = ""
     for (case, title, unit), figures in rows.items():
-        yield f"| {title} | {unit} | {' | '.join(figures.get(each, '') for each in brokers)} | `{case}-BROKER` |"
+        values = " | ".join(figures.get(each, "") for each in brokers)
+        yield f"| {'' if case == last_case else title} | {unit} | {values} | `{case}-BROKER` |"
+        last_case = case
 
 
 def _overload_rows(

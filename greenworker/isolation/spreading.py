@@ -7,8 +7,8 @@ Rules:
   runs seem to wait, a sample in a child decides, by the same share of CPU time that it takes to stay there.
 * The other names that compute in the loop follow it. Otherwise the children would idle while they wait for the loop.
 * The names are judged together. They stay only while the children finish more of their work than the loop did, and
-  have that share or, if they take turns at a lock, compute as much as the loop could. So the end of a backlog, runs that
-  hang and children that are busy with other names all bring them back.
+  have that share or, if they take turns at a lock, compute as much as the loop could. So the end of a backlog, runs
+  that hang and children that are busy with other names all bring them back.
 """
 
 from __future__ import annotations
