@@ -91,6 +91,7 @@ One process with a concurrency of 1,000, unless the row says otherwise. Lower is
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
   and the Django projects. The counts of Redis commands include those inside scripts.
 - Rows that leave the CPUs mostly idle were measured several at a time.
+- The row `project-auto` was measured with a C extension that greenworker does not have.
 
 Measured on {places}.
 """
