@@ -138,9 +138,8 @@ class ChildGate(Gate, Middleware):
             return None
         if not needs_child:
             return None
+        batch.lacks_child = True
         is_only_spread = profile.spread and not profile.moved
-        if not is_only_spread or len(self._loads) >= self._limits.baseline:
-            batch.lacks_child = True
         return SPARE_CORE if is_only_spread else CHILD
 
     def room(self, stats: TaskStats, now: float) -> int:

@@ -112,6 +112,19 @@ def test_names_that_fill_the_loop_together_are_spread_and_judged_together() -> N
     assert not any(machine.exports_in_children(15, 15, 15, 15, 15))
 
 
+def test_name_follows_a_spread_one_although_no_core_is_idle() -> None:
+    machine = Machine()
+    machine.green_exports()
+    assert machine.green(INTERVAL, busy=0.3, idle=0.0, wall=0.05)
+
+
+def test_all_names_move_back_if_the_runs_of_one_hang_in_the_children() -> None:
+    machine = Machine()
+    machine.green_exports()
+    assert all(machine.exports_in_children(30, 30, 30, 30, 30))
+    assert not any(machine.exports_in_children(0, 1, 1, 1, 1))
+
+
 @pytest.mark.parametrize(("children", "is_spread"), [(3, False), (8, True)])
 def test_task_that_partly_waits_is_spread_if_prefork_has_enough_children(children: int, is_spread: bool) -> None:
     machine = Machine(children)
