@@ -145,9 +145,9 @@ def test_task_stays_green_if_all_of_preforks_children_would_need_only_one_core()
 def test_short_bursts_do_not_start_many_children() -> None:
     machine = Machine(32)
     for _ in range(10):
-        machine.green(1.5, running=32)
-        machine.green(1.5, busy=0.1, running=32)
-    assert not (machine.report.spread or machine.report.needs_sample)
+        assert not machine.green(1.5, running=32)
+        assert not machine.green(1.5, busy=0.1, running=32)
+    assert any(machine.green(1.5, running=32) for _ in range(4))  # without the pauses
 
 
 def test_runs_that_take_turns_at_a_lock_stay_in_children() -> None:
