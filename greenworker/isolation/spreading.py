@@ -36,6 +36,9 @@ ADVICE_DELAY = 30.0
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 FULL_LOOP = 0.8  # cores; about the most that the loop can give to tasks
 MIN_CORES = 1.2  # that the children must be able to use together
+# No more children than this count towards those cores. Tasks that need more mostly wait, and the children cost what they
+# add: on two CPUs, starting 32 made a backlog of webhooks a quarter slower, in six times the memory.
+CHILDREN_PER_CPU = 5
 MIN_LOOP_SHARE = 0.25  # of the names together
 MAX_STRETCH = 4  # how much longer than in a child a run may take in a saturated loop, where it waits for the others
 MAX_RUNNING = 2  # tasks of a name for each child; with more, they mostly wait, even if too few have ended to show it
@@ -85,16 +88,18 @@ class Spreader:
         self,
         profiles: Mapping[str, Profile],
         children: int,
+        cpus: int,
         now: float,
         measure: Callable[[], tuple[float, float]] = measure,
     ) -> None:
-        """``children`` is the most that spread tasks may have."""
+        """``children`` is the most that spread tasks may have, and ``cpus`` how many CPUs they share."""
         self.sampled: dict[str, RunTotals] = {}  # the names that the loop was seen running in this interval
         self.needs_extra_child = False  # prefork's number has left gaps; otherwise another would only slow the runs
         self._profiles = profiles
         self._measure = measure
         self._children = children
-        self._min_cpu_share = min(MIN_CORES / children, CLEAR_CPU_SHARE)
+        useful_children = min(children, CHILDREN_PER_CPU * cpus)
+        self._min_cpu_share = min(MIN_CORES / useful_children, CLEAR_CPU_SHARE)
         self._interval = INTERVAL_PER_CHILD * children
         self.review_at, self._measured = now + self._interval, measure()
         self.spread: dict[str, SpreadName] = {}

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from greenworker.base.clock import Timer
+from greenworker.base.resources import cpu_count
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
@@ -66,7 +67,8 @@ class ChildGate(Gate, Middleware):
         self._restart = restart
         self._spreader: Spreader | None = None
         if may_spread:
-            self._spreader = Spreader(placement.profiles, self._count_spread_children(extra=True), time.monotonic())
+            children = self._count_spread_children(extra=True)
+            self._spreader = Spreader(placement.profiles, children, self._limits.cpus or cpu_count(), time.monotonic())
         placement.block_timer.on_sample = self._on_sample
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
         self._acked: deque[threading.Event] = deque()  # wake the tasks that wait in their slots

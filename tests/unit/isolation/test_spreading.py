@@ -15,12 +15,12 @@ INTERVAL = 0.25  # between looks at the loop, with three children
 
 
 class Machine:
-    def __init__(self, children=3) -> None:
+    def __init__(self, children=3, cpus=2) -> None:
         self.now = self.busy = self.idle = 0.0
         self.report, self.other = Profile("report", "auto"), Profile("other", "auto")
         self.exports = [Profile(f"export{number}", "auto") for number in range(5)]
         profiles = {each.name: each for each in (self.report, self.other, *self.exports)}
-        self.spreader = Spreader(profiles, children, 0.0, lambda: (self.busy, self.idle))
+        self.spreader = Spreader(profiles, children, cpus, 0.0, lambda: (self.busy, self.idle))
 
     def green(self, seconds=2 * INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0, running=2) -> bool:
         """Run ``report`` green for ``share`` of the loop's busy time. Return whether it is spread afterwards."""
@@ -135,11 +135,20 @@ def test_task_that_partly_waits_is_spread_if_prefork_has_enough_children(childre
 
 
 def test_task_stays_green_if_all_of_preforks_children_would_need_only_one_core() -> None:
-    machine = Machine(32)
+    machine = Machine(32, cpus=8)
     machine.green(6, cpu=0.01, wall=0.32, running=32)
     assert machine.report.needs_sample
     assert not machine.in_children(3, cpu=0.01, wall=0.3) and not machine.in_children(3, cpu=0.01, wall=0.3)
     assert not machine.report.needs_sample
+
+
+@pytest.mark.parametrize(("cpus", "is_spread"), [(2, False), (8, True)])
+def test_webhooks_do_not_get_dozens_of_children_on_few_cpus(cpus: int, is_spread: bool) -> None:
+    machine = Machine(32, cpus)
+    machine.green(6, cpu=0.009, wall=0.28, running=32)
+    for _ in range(2):
+        machine.in_children(3, cpu=0.012, wall=0.215)
+    assert machine.report.spread == is_spread
 
 
 def test_short_bursts_do_not_start_many_children() -> None:
