@@ -36,8 +36,8 @@ ADVICE_DELAY = 30.0
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 FULL_LOOP = 0.8  # cores; about the most that the loop can give to tasks
 MIN_CORES = 1.2  # that the children must be able to use together
-# No more children than this count towards those cores. Tasks that need more mostly wait, and the children cost what they
-# add: on two CPUs, starting 32 made a backlog of webhooks a quarter slower, in six times the memory.
+# No more children than this count towards those cores. Tasks that need more mostly wait, and the children cost what
+# they add: on two CPUs, starting 32 made a backlog of webhooks a quarter slower, in six times the memory.
 CHILDREN_PER_CPU = 5
 MIN_LOOP_SHARE = 0.25  # of the names together
 MAX_STRETCH = 4  # how much longer than in a child a run may take in a saturated loop, where it waits for the others
