@@ -101,7 +101,7 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
     texts = {name: text() for name, text in page.files(record.read(path)).items()}
     assert "| CPU µs a task | 90.9 | 500 |  | `amqp-noop` |" in texts[page.PAGE]
     assert "| at 10,000 | 8.9 | 23.8 |  | `memory` |" in texts[page.PAGE]
-    assert "\n|  | MB (PSS) | 111 | 888 |  | `mixed` |" in texts[page.PAGE]
+    assert "\n|  | MB (PSS) | 111 | 888 |  |  |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
     assert {CELLS[page.DRAWN].contenders[0], "11,000"} <= {text.text for text in drawn}
 
@@ -126,6 +126,18 @@ def test_row_shows_openssl_and_memory_and_needs_three_rounds(rounds: int) -> Non
     assert (row in text) == (rounds == 3)
 
 
+def test_page_names_the_rows_from_another_machine() -> None:
+    machine = "a server, Debian"
+    cells = {name: Measured("2026-01-02", machine, "", cell.contenders) for name, cell in record.read().items()}
+    assert page.files(cells)[page.PAGE]().endswith("\nThe benchmarks ran on a server, Debian, 2026-01-02.\n")
+    cells[page.DRAWN].machine = cells["idle"].machine = "a laptop, Debian"
+    cells["idle"].date = "2026-01-01"
+    assert page.files(cells)[page.PAGE]().endswith(
+        "\nThe benchmarks ran on a server, Debian, 2026-01-02.\n"
+        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `django-https`, `idle`.\n"
+    )
+
+
 def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     ours, celery = overload.summarize([0.1, 0.2, 0.6, -9.0], seconds=2), overload.summarize([0.1], seconds=1)
     cell = curve({NO_FLAGS: ours, CELERY_NO_FLAGS: celery})
@@ -133,7 +145,7 @@ def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     assert not list(goals("crawl", cell))
     assert [value for _, value in goals("crawl", curve({NO_FLAGS: ours, f"{NO_FLAGS}@abc": celery}))] == [1.5]
     text = page.files({**record.read(), "invoice": cell})[page.PAGE]()
-    assert "| greenworker | 1.5 | 25 | 200 | `invoice` |\n|  | celery | 1 | 0 | 100 | `invoice` |" in text
+    assert "| greenworker | 1.5 | 25 | 200 | `invoice` |\n|  | celery | 1 | 0 | 100 |  |" in text
 
 
 def test_a_goal_whose_peer_did_not_run_is_left_out() -> None:
