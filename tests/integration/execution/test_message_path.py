@@ -19,7 +19,8 @@ ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",
 }  # only where RabbitMQ limits prefetch per consumer: version 4 and later
-PERIODIC = {"consumer/queues"}  # entered every 20 ms, which on a busy machine is between any two messages
+# The prefetch update reads these every 20 ms, which on a busy machine is between any two messages.
+PERIODIC = {"consumer/queues", "broker/mover"}
 
 # Each run records the package files that were entered since the previous run. Those are the files that settle one
 # message and deliver the next.
