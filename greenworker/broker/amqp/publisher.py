@@ -46,6 +46,7 @@ WRITE_BYTES = 131_072  # flush threshold; the last message may exceed it
 # refused for its size (RabbitMQ 4 accepts 16 MiB by default) is sent alone.
 LARGE_BYTES = 1_048_576
 ALARM_INTERVAL = 10.0  # seconds per wait during an alarm, and the minimum allowed for the confirms afterwards
+QUEUE_START_TIMEOUT = 2.0  # seconds; a new quorum queue usually has its leader within milliseconds
 NO_MORE: Iterator[list[Outgoing]] = iter(())
 
 
@@ -297,6 +298,8 @@ class AmqpPublisherConnection:
             self._returned.clear()
             self._send(again)
             self._confirm()
+        if self._nacked:
+            self._resend_to_starting_queues()
         if self._returned:
             exchange, routing_key = min(self._returned)
             raise _refusal(
@@ -309,6 +312,28 @@ class AmqpPublisherConnection:
             refusal.temporary = True
             raise refusal
         self._reset()  # so that an idle connection does not keep the messages alive
+
+    def _resend_to_starting_queues(self) -> None:
+        """Send the nacked messages again for a short time, unless one of their queues is full.
+
+        While one connection creates a quorum queue, RabbitMQ already confirms another's declaration, and then nacks its
+        messages. Such a queue counts as empty. A message that went through an exchange is not sent again, because other
+        queues may have taken it.
+        """
+        if any(message.queue is None or self._route(message)[0] for message in self._nacked):
+            return
+        deadline = time.monotonic() + min(self._timeout, QUEUE_START_TIMEOUT)
+        has_started = False
+        while self._nacked and not has_started and time.monotonic() < deadline:
+            queues = {message.routing_key for message in self._nacked}
+            reply_deadline = time.monotonic() + min(self._timeout, self._reply_timeout)
+            # A queue with messages gets one more attempt, because it may have started since the nack.
+            has_started = any(self.queue_depth(queue, reply_deadline) for queue in queues)
+            if not has_started:
+                time.sleep(RETRY_DELAY)
+            again, self._nacked = self._nacked, []
+            self._send(again)
+            self._confirm()
 
     def queue_depth(self, queue: str, deadline: float) -> int:
         """Return the number of ready messages in ``queue``, or 0 if it does not exist. Raises AMQPError and OSError."""
