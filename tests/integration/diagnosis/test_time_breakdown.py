@@ -91,7 +91,7 @@ def check_parts(rows, port, processes=1):
     assert 0 <= first_queries <= 5 * processes
 
 
-@pytest.mark.timing
+@pytest.mark.timing  # on a busy machine, psycopg's wake-ups move time from its queries to the event loop
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet"], "gevent"))
 def test_parts_of_100_tasks_at_once(shop, port, pool):
     settings = {"concurrency": 100, "database_connections": 50, "pool": pool}
