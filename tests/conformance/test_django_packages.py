@@ -73,7 +73,7 @@ def test_effects(request: pytest.FixtureRequest, tmp_path: Path, redis_url: str,
         environ = make_project(tmp_path, redis_url, server, package)
         arguments = ["-c", str(TASKS)]
         if pool == "prefork":
-            worker = CeleryWorker(tmp_path, "project", environ, arguments, pool="prefork")
+            worker = CeleryWorker(tmp_path, "project", environ, arguments, pool="prefork", start_timeout=TIMEOUT)
         else:
             ini = {"worker": {"database_connections": 20}}
             worker = Worker(tmp_path, app="project", ini=ini, environ=environ, arguments=arguments)

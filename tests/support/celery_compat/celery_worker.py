@@ -28,8 +28,10 @@ class CeleryWorker:
         *,
         pool: str = "threads",  # a second -P does not work: Celery patches for the first one
         alone: bool = True,
+        start_timeout: float = START_TIMEOUT,
     ) -> None:
         self._folder = folder
+        self._start_timeout = start_timeout
         self._output = folder / "celery.log"
         self._offset = 0  # byte offset of this worker's output: earlier workers may have written to the file
         self._environ = {**os.environ, "PYTHONPATH": str(REPOSITORY), "PYTHONUNBUFFERED": "1", **environ}
@@ -60,7 +62,7 @@ class CeleryWorker:
                 self._command, cwd=self._folder, env=self._environ, stdout=output, stderr=output
             )
         try:
-            wait_until(lambda: " ready." in self.output, START_TIMEOUT, "the Celery worker to be ready")
+            wait_until(lambda: " ready." in self.output, self._start_timeout, "the Celery worker to be ready")
         except BaseException:
             self.kill()
             print(self.output, file=sys.stderr)
