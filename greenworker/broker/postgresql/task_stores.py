@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextlib import closing
 
+from greenworker.broker.postgresql.connection import Row
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.task_stores import MAX_REVOKES, START_RECORD_TTL, RevokedTasks, StartRecord
+from greenworker.errors import BrokerError
 
-START_TIMEOUT = 2.0  # maximum seconds that a task waits for its start to be recorded
+START_TIMEOUT = 2.0  # seconds for a statement on start records
+TURN_TIMEOUT = 10.0  # seconds for those of other tasks that come first
 
 _WRITE_START = """
     WITH expired AS (DELETE FROM greenworker.starts WHERE expires_at < greenworker.unix_time() AND key <> $1)
@@ -41,22 +45,35 @@ class PostgresRevokes:
 
 
 class PostgresStarts:
-    """Implements StartLog."""
+    """Implements StartLog.
+
+    After a crash, hundreds of tasks use it at once. They take turns at a lock, because in the connection pool they
+    would keep the event loop busy with their timers, and leave no connection for anything else.
+    """
 
     def __init__(self, database: Database) -> None:
         self._database = database
+        self._lock = threading.Lock()
 
     def find(self, key: str) -> StartRecord | None:
         query = "SELECT deaths, is_alone, process FROM greenworker.starts WHERE key = $1"
-        rows = self._database.call(query, key, timeout=START_TIMEOUT)
+        rows = self._call(query, key)
         return StartRecord(*rows[0]) if rows else None
 
     def write(self, key: str, start: StartRecord) -> None:
         row = key, start.deaths, start.alone, start.process, START_RECORD_TTL
-        self._database.call(_WRITE_START, *row, timeout=START_TIMEOUT)
+        self._call(_WRITE_START, *row)
 
     def delete(self, key: str) -> None:
-        self._database.call("DELETE FROM greenworker.starts WHERE key = $1", key, timeout=START_TIMEOUT)
+        self._call("DELETE FROM greenworker.starts WHERE key = $1", key)
 
     def close(self) -> None:
         self._database.close()
+
+    def _call(self, statement: str, *parameters: object) -> list[Row]:
+        if not self._lock.acquire(timeout=TURN_TIMEOUT):
+            raise BrokerError(f"PostgreSQL is slow or away: other tasks' start records took over {TURN_TIMEOUT:g} s")
+        try:
+            return self._database.call(statement, *parameters, timeout=START_TIMEOUT)
+        finally:
+            self._lock.release()

@@ -46,7 +46,8 @@ def _crash_until_dead_lettered(trial: Trial, between: Callable[[Scene], None] = 
     assert letter.headers["id"] == deadly
     assert letter.headers["x-greenworker-kind"] == "crashed"
     tries = letter.headers["x-greenworker-tries"]
-    assert 3 <= tries <= deaths <= trial.pick(3, 4)  # with many neighbors, all are suspects at first
+    # With many neighbors, all are suspects at first.
+    assert 3 <= tries <= deaths <= trial.pick(3, 4), f"{deaths} deaths, of which {tries} were counted"
     assert isinstance(error, WorkerLostError)
     assert f"its process died {tries} times while it ran" in str(error)
     trial.assert_drained()
