@@ -71,7 +71,7 @@ def measure(shop, counts):
     def rows():
         reply = shop.scene.client.control.inspect(NODE, 20.0).task_costs()
         found.update({row["name"].removeprefix("shop."): row for row in describe_tasks(reply["tasks"])})
-        return {name: row["runs"] for name, row in found.items()}
+        return {name: row["runs"] for name, row in found.items() if name in counts}
 
     wait_until(lambda: rows() == counts, 30.0, state=lambda: (rows(), shop.scene.workers[0].output[-3000:]))
     return found
@@ -117,8 +117,9 @@ def test_parts_of_100_tasks_at_once(shop, port, pool):
 @pytest.mark.full
 @pytest.mark.timing
 def test_parts_in_children_and_commands(shop, port):
-    shop.start(worker={"concurrency": 24}, task={"isolation": "process"})
-    rows = measure(shop, dict.fromkeys(KNOWN, 6))
+    shop.start(worker={"concurrency": 6}, task={"isolation": "process"})
+    for name in KNOWN:  # in turn: a child's first run takes some milliseconds more CPU time than ``compute`` allows
+        rows = measure(shop, {name: 6})
     check_parts(rows, port, processes=6)
     assert {row["parts"]["loop"] for row in rows.values()} == {0}
 
