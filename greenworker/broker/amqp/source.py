@@ -37,6 +37,9 @@ STOP_TIMEOUT = 10.0  # seconds for the broker to cancel our consumers
 IDLE_STOP_TIMEOUT = 2.0  # used instead if there was nothing to ack for STOP_TIMEOUT, so no ack can be lost
 CLOSE_TIMEOUT = 10.0  # seconds for the broker to confirm the close
 QUORUM_CLOSE_PAUSE = 0.05  # quorum queues lost 467 of 500 acks sent just before a close; none after 20 ms
+# Seconds from the last ack to a close. RabbitMQ's channel holds acks back while 32 wait for a quorum queue's disk, and
+# drops them if it closes. Nothing confirms an ack, and 0.15 s was too short on a busy machine.
+QUORUM_ACK_TIME = 0.5
 
 
 class AmqpSource(Source):
@@ -157,7 +160,7 @@ class AmqpSource(Source):
         self.stop()
         self._write()
         if self._consumption.scheduler is not None:  # the queues may be quorum queues
-            time.sleep(QUORUM_CLOSE_PAUSE)
+            time.sleep(max(QUORUM_CLOSE_PAUSE, self._settled_at + QUORUM_ACK_TIME - time.monotonic()))
             self._write()
         self._mark_closed()
         self._kombu.release()
