@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 STOP_TIMEOUT = 10.0  # seconds for the broker to cancel our consumers
 IDLE_STOP_TIMEOUT = 2.0  # used instead if there was nothing to ack for STOP_TIMEOUT, so no ack can be lost
 CLOSE_TIMEOUT = 10.0  # seconds for the broker to confirm the close
-QUORUM_CLOSE_PAUSE = 0.05  # quorum queues lost 467 of 500 acks sent just before a close; none after 20 ms
+QUORUM_CLOSE_PAUSE = 0.05  # the shortest pause; without one, quorum queues lost 467 of 500 acks sent before a close
 # Seconds from the last ack to a close. RabbitMQ's channel holds acks back while 32 wait for a quorum queue's disk, and
 # drops them if it closes. Nothing confirms an ack, and 0.15 s was too short on a busy machine.
 QUORUM_ACK_TIME = 0.5

@@ -13,7 +13,7 @@ from greenworker.broker.task_stores import MAX_REVOKES, START_RECORD_TTL, Revoke
 from greenworker.errors import BrokerError
 
 START_TIMEOUT = 2.0  # seconds for a statement on start records
-TURN_TIMEOUT = 10.0  # seconds for those of other tasks that come first
+TURN_TIMEOUT = 10.0  # seconds that a task waits for the statements of other tasks
 
 _WRITE_START = """
     WITH expired AS (DELETE FROM greenworker.starts WHERE expires_at < greenworker.unix_time() AND key <> $1)
