@@ -40,7 +40,7 @@ def test_early_module_holding_unpatched_objects_is_reported(pool: str, tmp_path:
     lines = out.splitlines()
     for name in ("socket.socket", "socket.create_connection", "time.sleep as 'nap'", "the native lock 'LOCK'"):
         assert sum(name in line and line.startswith("early: ") for line in lines) == 1, (name, out)
-    assert not [line for line in lines if "early.time" in line], out
+    assert "'time'" not in out, "a module is patched in place, so holding it is harmless"
 
 
 @green_pools
