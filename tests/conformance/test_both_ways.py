@@ -155,9 +155,7 @@ def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             cell.forget()
 
 
-@pytest.mark.parametrize(
-    "case", [pytest.param(case, id=case.name, marks=pytest.mark.timing if case.timed else ()) for case in CASES]
-)
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_celery_and_greenworker_interoperate(cell: Cell, case: Case) -> None:
     case.check(cell.see(case))
 

@@ -16,6 +16,7 @@ import celery.exceptions
 import pytest
 
 from greenworker.errors import ResultTimeoutError
+from tests.support import speed
 from tests.support.celery_compat.either_tasks import ShopError
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
@@ -142,14 +143,13 @@ def test_result_metadata(pair: Pair) -> None:
     assert result.traceback is None
 
 
-@pytest.mark.timing
 def test_a_task_that_never_ran_is_pending_and_times_out(pair: Pair) -> None:
     result = pair.client.AsyncResult("nobody-sent-this")
     assert result.state == "PENDING" and not result.ready() and result.result is None
     begun = time.monotonic()
     with pytest.raises((ResultTimeoutError, celery.exceptions.TimeoutError)):
         result.get(timeout=0.3)
-    assert time.monotonic() - begun < 5
+    speed.at_most(time.monotonic() - begun, 5, "seconds to time out")
 
 
 @pytest.mark.quick_cases("celery reads ours")

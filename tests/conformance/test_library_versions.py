@@ -6,7 +6,9 @@ import sys
 import pytest
 
 from greenworker.integrations.catalog import INTEGRATIONS
+from tests.support import speed
 from tests.support.celery_compat.celery_versions import install, python_with
+from tests.support.repository.reruns import RERUN
 from tests.support.worker import REPOSITORY
 
 CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
@@ -58,10 +60,7 @@ def test_every_library_has_tests():
 @pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("age", ["oldest", "newest"])
-@pytest.mark.parametrize(
-    "package",
-    [pytest.param(name, marks=[pytest.mark.timing] if PARTS in tests else []) for name, tests in TESTS.items()],
-)
+@pytest.mark.parametrize("package", TESTS)
 def test_integration(package, age, tmp_path):
     rows = [row for row in INTEGRATIONS.values() if row.tested and row.tested.package == package]
     requirement = package
@@ -76,6 +75,8 @@ def test_integration(package, age, tmp_path):
 
     names = [f"unit/integrations/test_catalog.py::test_names_resolve[{row.name}]" for row in rows]
     tests = [f"tests/{each}" for each in names + TESTS[package]]
-    command = [python, "-m", "pytest", "-qx", "--tb=short", "-p", "no:cacheprovider", "-m", "full or not full", *tests]
+    command = [python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-m", "full or not full", *tests]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=550, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode in {0, RERUN}, done.stdout + done.stderr
+    if done.returncode == RERUN:
+        speed.miss(done.stdout)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import speed
 from tests.support.beat import BROKERS, LEADS, STANDS_BY, BeatNode, broker_url, is_whole, take_ids
 from tests.support.polling import wait_until
 from tests.support.tiers import quick_only
@@ -45,7 +46,6 @@ def sent_by(node: BeatNode) -> int:
     return node.output.count("sent tick:")
 
 
-@pytest.mark.timing
 def test_another_takes_over_within_two_leases_of_a_kill(make_node: MakeNode, url: str) -> None:
     nodes = [make_node("first"), make_node("second")]
     for node in nodes:
@@ -56,9 +56,8 @@ def test_another_takes_over_within_two_leases_of_a_kill(make_node: MakeNode, url
     assert not second.leads
     first.wait_for_line("sent tick:")
     first.kill()
-    killed_at = time.monotonic()
-    second.wait_for_line(LEADS, 10.0)
-    assert time.monotonic() - killed_at <= 2 * LEASE
+    with speed.within(2 * LEASE, "seconds to take over"):
+        second.wait_for_line(LEADS)
     second.wait_for_line("sent tick:", count=3)
     assert second.stop() == 0
     assert is_whole(take_ids(url))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import speed
 from tests.support.broker.dead_letters import wait_dead_letters
 from tests.support.polling import wait_until
 from tests.support.scheduling.limits import LimitScene, open_limit_scene, peak_concurrency
@@ -17,7 +18,6 @@ LEASE = 3.0  # seconds
 SLACK = 1.0  # for a machine that is busy
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(
     "broker", ["sqlite", *(pytest.param(name, marks=pytest.mark.full) for name in ("redis", "rabbitmq"))]
 )
@@ -27,18 +27,17 @@ def test_other_workers_take_over_within_a_lease(broker: str, request: pytest.Fix
         other.stop()
         scene.send_for("tenant", [0, 1], None)
         locked = scene.app.tasks["limits.once"].delay("locked")
-        wait_until(lambda: len(scene.lines()) == 3, 10.0, "the first worker has all there is")
+        wait_until(lambda: len(scene.lines()) == 3, 30.0, "the first worker has all there is")
         scene.send_for("tenant", range(2, 12), 0.01)
-        wait_until(lambda: scene.waiting_in_side_queue("tenant") == 10, 10.0, "the rest is put aside")
+        wait_until(lambda: scene.waiting_in_side_queue("tenant") == 10, 30.0, "the rest is put aside")
         other.start()
         one.kill()
         killed_at = time.time()
         scene.release("tenant")  # its tasks are redelivered, and may come first
-        wait_until(
-            lambda: len(scene.lines(tenant="tenant", begins=False)) == 12, 4 * LEASE, "all have run", scene.lines
-        )
+        wait_until(lambda: len(scene.lines(tenant="tenant", begins=False)) == 12, 30.0, "all have run", scene.lines)
         later = [line for line in scene.lines(tenant="tenant") if line["at"] > killed_at]
-        assert min(line["at"] for line in later if line["number"] >= 2) - killed_at < LEASE + SLACK
+        resumed_at = min(line["at"] for line in later if line["number"] >= 2)
+        speed.at_most(resumed_at - killed_at, LEASE + SLACK, "seconds until the permits are free")
         assert peak_concurrency(later) <= 2
         the_lock_is_free_or_its_task_runs_again(scene, locked.id, killed_at)
 
@@ -67,8 +66,8 @@ def the_lock_is_free_or_its_task_runs_again(scene: LimitScene, task_id: str, kil
     def is_over() -> bool:
         return len(scene.lines(id=task_id)) == 2 or once.delay("locked").id != task_id
 
-    wait_until(is_over, LEASE + SLACK - (time.time() - killed_at) + LEASE, "one of both")
-    assert time.time() - killed_at < LEASE + SLACK
+    wait_until(is_over, what="one of both")
+    speed.at_most(time.time() - killed_at, LEASE + SLACK, "seconds until the lock is free or its task runs")
 
 
 @pytest.mark.full

@@ -8,18 +8,17 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from greenworker.broker.delivery import QueueSpec
 from tests.support.broker.redis_scenes import Keys, consuming
 from tests.support.polling import wait_until
+from tests.support.reliability.trial import Tally
 from tests.support.scene import Scene, counted
 from tests.support.servers.redis_server import RedisServer
 
 CONCURRENCY = 20
-UNPROVEN = 0.1  # seconds before a kill in which a task may have ended whose ack was not written yet
 full = pytest.mark.full
 
 
@@ -61,34 +60,24 @@ def nothing_left(scene: Scene) -> None:
     wait_until(lambda: keys.unacked == 0 and scene.waiting() == 0, what="nothing is left on the broker")
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
 @full  # the quick tier has the promise killed_worker
 def test_killed_workers_lose_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
     """Three workers in a row are killed mid-batch, and a fourth finishes the work."""
     scene = make_scene(tmp_path, redis_url, pool=pool)
     ids = scene.send("work", 0.02, count=900)
-    flying: set[str] = set()
+    tally = Tally(scene.journal.path)
     for kill in range(1, 4):
         with scene.worker() as worker:
             wait_until(lambda kill=kill: len(set(scene.ids("end"))) >= kill * 200, 30.0)  # type: ignore[misc]
-            worker.kill()
-        flying |= in_flight(scene.journal.lines())
+            tally.kill(worker)
     with scene.worker():
         all_ended(scene, ids)
         nothing_left(scene)
     twice = set(counted(scene.ids("begin")))
-    assert twice <= flying, f"{len(twice - flying)} tasks ran again that were not in flight"
+    tally.check_repeats()
     assert len(twice) <= 3 * 4 * CONCURRENCY
     scene.close()
-
-
-def in_flight(lines: list[dict[str, Any]]) -> set[str]:
-    """Return the tasks that were running at the last journal line, or had finished too recently to be acked."""
-    killed_at = max(line["at"] for line in lines)
-    ended = {line["id"]: line["at"] for line in lines if line["event"] == "end"}
-    begun = {line["id"] for line in lines if line["event"] == "begin"}
-    return {each for each in begun if ended.get(each, killed_at) >= killed_at - UNPROVEN}
 
 
 @pytest.mark.full  # the quick tier has the promise outlasted_lease

@@ -15,6 +15,7 @@ from benchmarks.services import SPENT, Service
 from greenworker.base.resources import cpu_count
 from greenworker.base.tree_memory import TreeMemory
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.monitoring import browser
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -271,14 +272,15 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
 
 
 @pytest.mark.full
-@pytest.mark.timing  # on a busy machine, refusals are reported later, and more calls follow them
 def test_two_workers_share_a_small_service(shop):
     with (
         Service(seconds=0.1, capacity=8 * cpu_count()).running(free_port()) as host,
         shop.worker(),
         shop.worker(name="second"),
     ):
-        assert shop.run("green.notify", host, count=1_000).count(False) < 30
+        refused = shop.run("green.notify", host, count=1_000).count(False)
+        # On a busy machine, refusals are reported later, and more calls follow them.
+        speed.at_most(refused, 29, "refused calls")
 
 
 @pytest.mark.full

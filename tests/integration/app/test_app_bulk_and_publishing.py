@@ -10,6 +10,7 @@ import pytest
 
 from greenworker import App
 from greenworker.settings import load_settings
+from tests.support import speed
 from tests.support.app.bulk_bench import measure
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
@@ -73,9 +74,8 @@ def test_publishing_tasks_wait_for_broker_without_blocking_loop(
 
 
 @pytest.mark.full
-@pytest.mark.timing
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_bulk_is_faster_than_a_loop(request: pytest.FixtureRequest, broker: str) -> None:
     """Measured at three to five times faster. The lower bound allows for a busy machine."""
     rates = measure(request.getfixturevalue(f"{broker}_url"), 500)
-    assert rates["bulk"] > 1.3 * rates["delay"], rates
+    speed.at_least(rates["bulk"], 1.3 * rates["delay"], "messages a second in bulk")

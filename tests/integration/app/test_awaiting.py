@@ -21,6 +21,7 @@ from greenworker.errors import PublishError, ResultsAwayError, ResultsError, Res
 from greenworker.protocol.results import ResultMeta
 from greenworker.results.watcher import Subscription
 from greenworker.settings import load_settings
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -177,7 +178,6 @@ def test_2000_waiters_share_threads_and_connections_and_leak_nothing(app: App) -
 
 
 @pytest.mark.full
-@pytest.mark.timing
 def test_result_arrives_within_100_ms_among_2000_waiters(app: App) -> None:
     async def main() -> list[float]:
         results = [unsent(app) for _ in range(2_000)]
@@ -190,7 +190,7 @@ def test_result_arrives_within_100_ms_among_2000_waiters(app: App) -> None:
             delays.append(time.monotonic() - stored_at)
         return delays
 
-    assert statistics.quantiles(asyncio.run(main()), n=10)[-1] < 0.1
+    speed.at_most(statistics.quantiles(asyncio.run(main()), n=10)[-1], 0.1, "p90 of the seconds until a result arrives")
 
 
 @pytest.mark.full

@@ -10,6 +10,7 @@ from greenworker.app.app import App
 from greenworker.beat.scheduler import MAX_BATCHES, Scheduler, beat_store
 from greenworker.broker.amqp.beat import AmqpBeatStore
 from greenworker.settings import load_settings
+from tests.support import speed
 from tests.support.clocks import FakeClock
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program
@@ -37,6 +38,6 @@ def test_progress_is_published_in_bounded_number_of_batches(rabbitmq_url: str, t
         store.close()
 
 
-@pytest.mark.timing
 def test_thousands_of_due_tasks_do_not_block_event_loop(redis_url: str) -> None:
-    assert float(run_patched("gevent", load_program("beat_many/many_due"), redis_url)) < 0.4
+    printed = run_patched("gevent", load_program("beat_many/many_due"), redis_url)
+    speed.at_most(float(printed), 0.4, "seconds that the event loop was blocked")

@@ -23,6 +23,7 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.errors import PublishError
 from greenworker.settings.urls import BROKERS, KOMBU, broker_of
 from tests.conftest import new_broker_url
+from tests.support import speed
 from tests.support.broker.amqp_scenes import envelope, number_of
 from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
@@ -223,7 +224,6 @@ def test_two_sources_get_each_message_once(broker):
     assert sorted(numbers) == list(range(200))
 
 
-@pytest.mark.timing
 def test_wake_and_settlements_interrupt_the_pump(broker):
     broker.publish([1])
     consumer = broker.consume()
@@ -235,7 +235,7 @@ def test_wake_and_settlements_interrupt_the_pump(broker):
     threading.Timer(0.02, delivery.ack).start()
     while delivery.settled is None:
         consumer.source.pump(60.0)
-    assert time.monotonic() - began < 5.0
+    speed.at_most(time.monotonic() - began, 5.0, "seconds for both interruptions")
 
 
 # --- queues

@@ -19,6 +19,7 @@ from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import PublishError, UsageError
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task
 from tests.conftest import new_broker_url
+from tests.support import speed
 from tests.support.broker.queue_file import Consumer
 from tests.support.polling import wait_until
 from tests.support.scene import amqp_channel, sqlite_url, waiting_on
@@ -127,7 +128,6 @@ def test_released_messages_can_be_reacquired(place: tuple[str, QueueSpec], opene
     assert "id-7" not in ids(place, opened().browse())
 
 
-@pytest.mark.timing
 @pytest.mark.full
 def test_first_message_of_large_queue_is_read_quickly(rabbitmq_url: str) -> None:
     """The other messages stay available to the next reader."""
@@ -140,7 +140,7 @@ def test_first_message_of_large_queue_is_read_quickly(rabbitmq_url: str) -> None
     began = time.monotonic()
     assert next(queue.browse()).envelope.headers["id"] == "id-0"
     queue.release()
-    assert time.monotonic() - began < 3.0
+    speed.at_most(time.monotonic() - began, 3.0, "seconds to read the first message")
     assert sum(1 for _ in queue.browse()) == count
     queue.close()
     wait_until(lambda: waiting_on(rabbitmq_url, "mail.dead") == count, what="all back")

@@ -18,6 +18,7 @@ import greenworker.broker.sqlite  # noqa: F401 - registers the transport
 from greenworker.broker.sql.store import QueueDeclaration
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import MessageRow, QueueStore
+from tests.support import speed
 from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -37,7 +38,6 @@ def spawn(pool: str, code: str, *args: object) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", list(PATCH))
 def test_idle_worker_wakes_within_milliseconds_without_blocking_greenlets(pool: str, tmp_path: Path) -> None:
     path, count = tmp_path / "queue.db", 40
@@ -52,18 +52,17 @@ def test_idle_worker_wakes_within_milliseconds_without_blocking_greenlets(pool: 
     found = json.loads(worker.stdout.readline())
     elapsed = time.monotonic() - started
     publisher.close()
-    assert worker.wait(10) == 0
-    assert statistics.median(found["took"]) < 0.010, found["took"]
-    assert found["ticks"] > elapsed / 0.01 / 10
+    assert worker.wait(30) == 0
+    speed.at_most(statistics.median(found["took"]), 0.010, "median seconds to wake up")
+    speed.at_least(found["ticks"], elapsed / 0.01 / 10, "ticks of another green thread")
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_locked_database_does_not_block_green_threads(pool: str, tmp_path: Path) -> None:
     code = load_program("sqlite_processes/locked_database")
     process = spawn(pool, code, tmp_path / "queue.db")
     out, _ = process.communicate(timeout=30)
-    assert float(out) < 0.5  # a busy timeout in C would block for the whole second
+    speed.at_most(float(out), 0.5, "seconds blocked")  # a busy timeout in C would block for the whole second
 
 
 PIDBOX = load_program("sqlite_processes/pidbox")

@@ -22,6 +22,7 @@ import zstandard
 
 from greenworker import App
 from greenworker.protocol.results import FAILURE, PENDING, REVOKED, SUCCESS
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.tasks import plain
@@ -221,7 +222,6 @@ def zstd_as_kombu_has_it() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.timing
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 @pytest.mark.parametrize("count", [500, pytest.param(10_000, marks=pytest.mark.full)])
@@ -252,7 +252,7 @@ def test_every_task_runs_as_its_message_specifies(pool: str, count: int, open_sc
             check_run(call, line, number)
     late = [lines[call.id][0]["at"] - call.eta.timestamp() for call in sent if call.eta is not None]
     # ETAs beyond deferred_limit wait on the broker, whose resolution is one second.
-    assert statistics.median(late) < 1.5, "ETA tasks are late"
+    speed.at_most(statistics.median(late), 1.5, "median seconds that ETA tasks are late")
 
     states = Counter(check_result(call, scene.client) for call in sent)
     assert states[SUCCESS] > count / 3

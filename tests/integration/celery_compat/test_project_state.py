@@ -183,10 +183,9 @@ def test_terminate_kills_only_the_tasks_own_subprocesses(project: Project) -> No
     second.get(TIMEOUT)
 
 
-@pytest.mark.timing
 def test_a_hard_time_limit_kills_subprocesses_unless_they_are_detached(project: Project) -> None:
     results = [
-        project.client.send_task("spawns", [name], {"start_new_session": name == "detached"}, time_limit=2)
+        project.client.send_task("spawns", [name], {"start_new_session": name == "detached"}, time_limit=4)
         for name in ("limited", "detached")
     ]
     limited, detached = spawned(project, "limited"), spawned(project, "detached")

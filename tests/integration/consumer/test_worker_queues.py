@@ -13,6 +13,7 @@ from itertools import accumulate
 import psutil
 import pytest
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, LIGHT, Marks, OpenScene, Scene
 
@@ -142,7 +143,6 @@ def check_taken(scene: Scene, arguments: list[str], taken: set[str]) -> None:
 
 
 @pytest.mark.quick_cases("redis")
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
 def test_idle_worker_wakes_promptly_without_polling(
@@ -153,7 +153,7 @@ def test_idle_worker_wakes_promptly_without_polling(
     with scene.worker(worker={"pool": pool, "concurrency": SLOTS}) as worker:
         for number in range(count):
             scene.send("mark_latency", time.monotonic())
-            wait_until(lambda number=number: marks.count == number + 1, 10.0, "the task has run")  # type: ignore[misc]
+            wait_until(lambda number=number: marks.count == number + 1, 30.0, "the task has run")  # type: ignore[misc]
         spent = cpu_seconds(worker.pid)
         began = time.monotonic()
         wait_until(lambda: time.monotonic() > began + 2.0, 5.0)
@@ -161,24 +161,23 @@ def test_idle_worker_wakes_promptly_without_polling(
         assert worker.stop() == 0
     median = statistics.median(float(mark) for mark in marks.lines())
     told(f"{broker}, {pool}: woken within {median * 1e3:.1f} ms (median), idle at {load:.1%} of a core")
-    assert median < 0.050
-    assert load < 0.15
+    speed.at_most(median, 0.050, "median seconds to wake up")
+    speed.at_most(load, 0.15, "share of a core when idle")
 
 
-@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.parametrize("pool", POOLS)
 def test_idle_worker_uses_almost_no_cpu(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:
     """Under 2% of a core. This measures CPU time, which other processes do not affect."""
     with scene.worker(worker={"pool": pool}) as worker:
         scene.send("mark", "x", count=100)
-        wait_until(lambda: marks.count == 100, 15.0, "all have run")
+        wait_until(lambda: marks.count == 100, 30.0, "all have run")
         spent, began = cpu_seconds(worker.pid), time.monotonic()
         wait_until(lambda: time.monotonic() > began + 5.0, 10.0)
         load = (cpu_seconds(worker.pid) - spent) / (time.monotonic() - began)
         assert worker.stop() == 0
     told(f"{broker}, {pool}: idle at {load:.2%} of a core")
-    assert load < 0.02
+    speed.at_most(load, 0.02, "share of a core when idle")
 
 
 def cpu_seconds(pid: int) -> float:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from greenworker.app.remote.control import Control
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, LIGHT, OpenScene
 
@@ -32,7 +33,6 @@ def busy_worker(broker: str, open_scene: OpenScene, seconds: float = 2.0) -> Ite
         worker.kill()
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
 def test_ping_is_fast_while_all_slots_are_busy(broker: str, open_scene: OpenScene) -> None:
     with busy_worker(broker, open_scene) as control:
@@ -43,7 +43,7 @@ def test_ping_is_fast_while_all_slots_are_busy(broker: str, open_scene: OpenScen
             took.append(time.monotonic() - began)
     percentiles = statistics.quantiles(took, n=100)
     print(f"{broker}: ping p50 {percentiles[49] * 1e3:.0f} ms, p99 {percentiles[98] * 1e3:.0f} ms")
-    assert percentiles[98] < 0.2
+    speed.at_most(percentiles[98], 0.2, "p99 of the seconds for a ping")
 
 
 @pytest.mark.parametrize("broker", BROKERS)

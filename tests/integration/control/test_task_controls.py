@@ -143,7 +143,13 @@ def test_max_running_is_set_lowered_and_removed(shop: Incident) -> None:
     assert not counted(shop.seen("start", first + rest + last))
 
 
-@pytest.mark.timing  # the worker has one second to answer the purge
+@pytest.fixture
+def patient_purge(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the worker more than one second to answer the ping that precedes a purge."""
+    monkeypatch.setattr("greenworker.app.remote.purge.DEFAULT_TIMEOUT", 5.0)
+
+
+@pytest.mark.usefixtures("patient_purge")
 def test_purge_deletes_one_task_wherever_it_waits(shop: Incident, capsys: pytest.CaptureFixture[str]) -> None:
     scene, gate = shop.scene, shop.gate()
     shop.control("pause_task", LATE)
@@ -307,7 +313,7 @@ def ids_in_queue(scene: Scene) -> list[str]:
 
 
 @pytest.mark.full
-@pytest.mark.timing
+@pytest.mark.usefixtures("patient_purge")
 def test_purge_works_on_a_redis_that_is_out_of_memory(
     tmp_path: Path, redis_url: str, open_scene: OpenScene, capsys: pytest.CaptureFixture[str]
 ) -> None:

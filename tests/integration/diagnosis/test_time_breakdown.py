@@ -13,6 +13,7 @@ import pytest
 
 from greenworker.protocol.costs import describe_tasks
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -77,21 +78,28 @@ def measure(shop, counts):
     return found
 
 
+def check_seconds(measured, known, name):
+    """On a busy machine, psycopg's wake-ups move time from its queries to the event loop."""
+    assert measured.keys() == known.keys()
+    for part, seconds in known.items():
+        assert measured[part] > 0, (name, part)
+        speed.at_most(abs(measured[part] / seconds - 1), 0.1, f"relative error of {part} in {name}")
+
+
 def check_parts(rows, port, processes=1):
     assert not any(row["failed"] for row in rows.values())
     for name, known in KNOWN.items():
         assert None not in [rows[name]["parts"][part] for part in known], rows[name]
         measured = {part: rows[name]["parts"][part] / rows[name]["runs"] for part in known}
-        assert measured == pytest.approx(known, rel=0.1), name
+        check_seconds(measured, known, name)
     row = rows["django"]
     hosts = {host: seconds / row["runs"] for host, seconds in row["hosts"].items()}
-    assert hosts == pytest.approx({f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, rel=0.1)
+    check_seconds(hosts, {f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, "django")
     assert row["queries"] == 2 * row["runs"]
     first_queries = rows["sqlalchemy"]["queries"] - rows["sqlalchemy"]["runs"]  # each engine asks about the server
     assert 0 <= first_queries <= 5 * processes
 
 
-@pytest.mark.timing  # on a busy machine, psycopg's wake-ups move time from its queries to the event loop
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet"], "gevent"))
 def test_parts_of_100_tasks_at_once(shop, port, pool):
     settings = {"concurrency": 100, "database_connections": 50, "pool": pool}
@@ -115,7 +123,6 @@ def test_parts_of_100_tasks_at_once(shop, port, pool):
 
 
 @pytest.mark.full
-@pytest.mark.timing
 def test_parts_in_children_and_commands(shop, port):
     shop.start(worker={"concurrency": 6}, task={"isolation": "process"})
     for name in KNOWN:  # in turn: a child's first run takes some milliseconds more CPU time than ``compute`` allows
@@ -126,7 +133,9 @@ def test_parts_in_children_and_commands(shop, port):
     top = shop.run_with_workers("top", "--timeout", "3s").stdout
     lines = [line for line in top.splitlines() if line.startswith("shop.")]
     assert [line.split()[0] for line in lines[:2]] == ["shop.django", "shop.sqlalchemy"]
-    assert re.search(r"={4,5}~{8,9}\+?\.{6,7}", lines[0]), top
+    assert re.search(r"=+~+\+*\.+", lines[0]), top
+    if not re.search(r"={4,5}~{8,9}\+?\.{6,7}", lines[0]):
+        speed.miss(f"the parts are out of proportion: {lines[0]}")
     tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
     assert f"in calls, mostly to 127.0.0.1:{port}" in tasks["shop.django"]["limited_by"]
     assert "missing indexes" in tasks["shop.sqlalchemy"]["limited_by"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import re
 import statistics
+import time
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -18,7 +19,7 @@ import pytest
 from greenworker import MaxRetriesExceededError, Reject
 from greenworker.errors import TaskRevokedError, UnstorableResultError
 from greenworker.protocol.results import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS
-from tests.support import tasks
+from tests.support import speed, tasks
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.rabbitmq import RabbitMQ
@@ -126,19 +127,19 @@ def test_exhausted_retries_without_exception_raise_max_retries_exceeded(cell: Sc
     assert [note["retries"] for note in cell.notes(result)] == [0, 1, 2]
 
 
-@pytest.mark.timing
 def test_backoff_doubles_and_jitter_shortens(cell: Scene) -> None:
     doubling, jittered = cell.call("backoff"), [cell.call("jitter") for _ in range(3)]
     with pytest.raises(ConnectionError, match="again"):
         doubling.get(15)
-    assert pauses(cell.notes(doubling)) == [pytest.approx(1.0, abs=0.7), pytest.approx(2.0, abs=0.7)]
-    assert all(pause >= due for pause, due in zip(pauses(cell.notes(doubling)), (1.0, 2.0), strict=True))
+    for pause, due in zip(pauses(cell.notes(doubling)), (1.0, 2.0), strict=True):
+        assert pause >= due
+        speed.at_most(pause, due + 0.7, "seconds until the retry")
     for result in jittered:
         with pytest.raises(ConnectionError):
             result.get(15)
     gaps = [pause for result in jittered for pause in pauses(cell.notes(result))]
     assert len(gaps) == 12
-    assert statistics.median(gaps) < 0.4 + PROMPT, "retry_backoff_max is 0.4 s"
+    speed.at_most(statistics.median(gaps), 0.4 + PROMPT, "median seconds until a retry, with retry_backoff_max = 0.4")
     assert max(gaps) - min(gaps) > 0.05, "without jitter they would all be alike"
 
 
@@ -263,15 +264,19 @@ def test_started_and_custom_states_are_stored(cell: Scene) -> None:
     gate.unlink()
 
 
-@pytest.mark.timing
 def test_rate_limit_does_not_delay_other_tasks(cell: Scene) -> None:
+    sent_at = time.time()
     limited = [cell.call("limited") for _ in range(15)]
     others = [cell.call("add", number) for number in range(10)]
     for result in others:
         result.get(15)
     starts = sorted(note["at"] for note in cell.wait_notes(15, *limited))
-    assert starts[-1] - starts[0] > 14 * 0.1 - 0.15, "faster than 10 a second"
-    assert max(note["at"] for note in cell.notes(*others)) < starts[-1], "they had to wait for all of the limited ones"
+    assert starts[-1] - sent_at > 14 * 0.1 - 0.15, "faster than 10 a second"
+    speed.at_least(
+        starts[-1] - starts[0], 14 * 0.1 - 0.15, "seconds from the first start, which may be late, to the last"
+    )
+    others_at = max(note["at"] for note in cell.notes(*others))
+    speed.at_most(others_at - sent_at, starts[-1] - sent_at, "seconds until the others had started")
 
 
 # --- custom strategies and requests -----------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from greenworker.errors import SoftTimeLimitExceeded, TimeLimitExceeded
+from tests.support import speed
 from tests.support.scene import Scene
 from tests.support.task_modules.hard_tasks import WAITS
 
@@ -29,18 +30,16 @@ def lateness(notes: list[dict[str, Any]], limit: float, sent_at: float) -> float
     return statistics.median(late)
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("task", ["soft", "async_soft"])
 def test_soft_limit_fires_on_time_and_can_be_caught(cell: Scene, task: str) -> None:
     sent_at = time.time()
     caught = [cell.call(task) for _ in range(ROUNDS)]
     assert {result.get(15) for result in caught} == {"cleaned up"}
-    assert lateness(cell.notes(*caught), 0.3, sent_at) < PROMPT
+    speed.at_most(lateness(cell.notes(*caught), 0.3, sent_at), PROMPT, "median seconds late")
     with pytest.raises(SoftTimeLimitExceeded):
         cell.run(task, False)
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("swallow", [False, True])
 def test_hard_limit_fires_on_time(cell: Scene, swallow: bool) -> None:
     sent_at = time.time()
@@ -50,11 +49,10 @@ def test_hard_limit_fires_on_time(cell: Scene, swallow: bool) -> None:
             result.get(15)
         assert "time.sleep(30)" in (result.traceback or ""), "where it was is told"
     notes = cell.notes(*results)
-    assert lateness(notes, 0.3, sent_at) < PROMPT
+    speed.at_most(lateness(notes, 0.3, sent_at), PROMPT, "median seconds late")
     assert {note["raised"] for note in notes} == {"StopTask"}
 
 
-@pytest.mark.timing
 def test_hard_limit_stops_coroutine_on_time(cell: Scene) -> None:
     sent_at = time.time()
     results = [cell.call("async_hard") for _ in range(ROUNDS)]
@@ -62,7 +60,7 @@ def test_hard_limit_stops_coroutine_on_time(cell: Scene) -> None:
         with pytest.raises(TimeLimitExceeded):
             result.get(15)
         assert "asyncio.sleep(30)" in (result.traceback or ""), "where it was is told"
-    assert lateness(cell.wait_notes(ROUNDS, *results), 0.3, sent_at) < PROMPT
+    speed.at_most(lateness(cell.wait_notes(ROUNDS, *results), 0.3, sent_at), PROMPT, "median seconds late")
 
 
 def test_hard_limit_fires_after_soft_limit_was_caught(cell: Scene) -> None:
@@ -72,7 +70,6 @@ def test_hard_limit_fires_after_soft_limit_was_caught(cell: Scene) -> None:
     assert [note["raised"] for note in cell.notes(result)] == ["SoftTimeLimitExceeded"]
 
 
-@pytest.mark.timing
 def test_limits_interrupt_every_kind_of_wait(cell: Scene) -> None:
     """Whatever the task is waiting for, it fails with the limit's own exception."""
     for options, raised in (
@@ -84,7 +81,7 @@ def test_limits_interrupt_every_kind_of_wait(cell: Scene) -> None:
         for result in results.values():
             with pytest.raises(raised):
                 result.get(15)
-        assert lateness(cell.notes(*results.values()), 0.3, sent_at) < PROMPT
+        speed.at_most(lateness(cell.notes(*results.values()), 0.3, sent_at), PROMPT, "median seconds late")
 
 
 def test_time_limits_from_message_apply(cell: Scene) -> None:

@@ -9,6 +9,7 @@ import pytest
 from greenworker.app.app import App
 from greenworker.errors import EXIT_OK
 from greenworker.settings import load_settings
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.worker import Worker, write_ini
@@ -29,7 +30,6 @@ EXPECTED = {
 
 
 @pytest.mark.full
-@pytest.mark.timing  # the event loop is never blocked for a second
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_tasks_start_processes(pool: str, tmp_path: Path) -> None:
     urls = {
@@ -47,7 +47,7 @@ def test_tasks_start_processes(pool: str, tmp_path: Path) -> None:
         sent = {call: client.send_task(call[0], call[1:]) for call in EXPECTED}
         assert {call: result.get(timeout=40) for call, result in sent.items()} == EXPECTED
         assert Path(f"/proc/{worker.pid}/comm").read_text().startswith("python"), "a green thread renamed the process"
-        assert "Event loop" not in worker.output
+        speed.at_most(worker.output.count("Event loop"), 0, "reports that the event loop was blocked for a second")
         assert worker.output.count("received") == len(EXPECTED), "no child has run tasks"
 
         client.send_task("shop.naps", [str(naps)])

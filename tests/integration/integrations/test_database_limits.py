@@ -11,6 +11,7 @@ import pytest
 from tests.conftest import skip_or_fail
 from tests.integration.celery_compat.test_web_projects import SHARED, server
 from tests.integration.integrations.test_database_sessions import TENANTS, make_worker, orders, outcomes
+from tests.support import speed
 from tests.support.celery_compat.celery_versions import install
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -175,17 +176,15 @@ def test_always_is_refused_with_django_tenants(open_scene: OpenScene, server: Po
     assert "database 'default' uses django_tenants.postgresql_backend.base" in worker.output
 
 
-@pytest.mark.timing  # a task must not take three times as long as it should
 def test_waiting_for_a_connection_does_not_use_up_the_time_limit(open_scene: OpenScene, server: Postgres) -> None:
-    """All start before any has used the database. The last then waits for seven others."""
+    """All start before any has used the database. The last then waits for eleven others."""
     scene = open_scene("redis", results="redis", worker={"database_connections": 1})
-    ids = scene.send("call_then_hold", 0.4, count=8, soft_time_limit=2, time_limit=2.5)
+    ids = scene.send("call_then_hold", 0.4, count=12, soft_time_limit=4, time_limit=4.5)
     with make_worker(scene, server, "-c", "100", "--isolation", "green"):
-        assert [scene.outcome(each) for each in ids] == [None] * 8
+        assert [scene.outcome(each) for each in ids] == [None] * 12
         assert "SoftTimeLimitExceeded" in repr(scene.outcome(*scene.send("call_then_hold", 0.8, soft_time_limit=1)))
 
 
-@pytest.mark.timing  # others must not wait long
 @pytest.mark.parametrize(
     ("mode", "driver"),
     quick_only([("session", "psycopg"), ("session", "psycopg2"), ("transaction", "psycopg")], ("session", "psycopg")),
@@ -214,7 +213,7 @@ def test_behind_pgbouncer_nobody_starves(
         waits.append(timed_query(port))
     assert results.result() == [1] * 60
     assert len(orders(server)) == 60
-    assert max(waits) < 4
+    speed.at_most(max(waits), 4, "seconds for the web server's slowest query")
 
 
 @pytest.mark.full

@@ -74,22 +74,19 @@ def empty_table(server: Postgres) -> None:
     server.execute("DELETE FROM shop_order")
 
 
-@pytest.mark.timing  # the limit must expire during the query
 def test_a_soft_limit_commits_the_transaction_or_raises(project: Project, server: Postgres) -> None:
     """psycopg2 finishes its query first. psycopg 3 is interrupted, and the commit fails."""
-    saved = project.scene.run("save_despite_limit", soft_time_limit=1)
+    saved = project.scene.run("save_despite_limit", soft_time_limit=2)
     assert saved == len(orders(server)) == (5 if project.driver == "psycopg2" else 0)
 
 
-@pytest.mark.timing  # the limit must expire during the query
 def test_a_soft_limit_keeps_sqlalchemys_transaction(project: Project, server: Postgres) -> None:
-    assert project.scene.run("save_with_sqlalchemy", soft_time_limit=1) == len(orders(server)) == 5
+    assert project.scene.run("save_with_sqlalchemy", soft_time_limit=2) == len(orders(server)) == 5
 
 
-@pytest.mark.timing  # the limit must expire during the query
 def test_a_soft_limit_does_not_replace_the_session(project: Project) -> None:
     is_broken = project.driver == "psycopg" and not project.is_green  # as in prefork
-    assert project.scene.run("search_path_after_limit", soft_time_limit=1) == ("error" if is_broken else "tenant")
+    assert project.scene.run("search_path_after_limit", soft_time_limit=2) == ("error" if is_broken else "tenant")
 
 
 def test_threads_do_not_deadlock_with_their_task(project: Project) -> None:

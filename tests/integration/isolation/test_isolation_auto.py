@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import speed
 from tests.support.execution.isolation import isolation_of, shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -86,15 +87,16 @@ def test_only_first_three_of_backlog_that_blocks_in_c_run_green(scene: Scene) ->
     assert isolation_of(scene)["tasks"]["tests.block_in_c"] == "it has waited inside a C library"
 
 
-@pytest.mark.timing
 def test_backlog_that_fetches_before_computing_does_not_all_start_green(scene: Scene) -> None:
     ran_in = [scene.outcome(each) for each in scene.send("fetch_then_compute", count=10)]
-    assert ran_in.count(scene.workers[0].pid) <= 3
+    assert all(isinstance(pid, int) for pid in ran_in), ran_in
+    speed.at_most(ran_in.count(scene.workers[0].pid), 3, "runs that started green before the first had been measured")
 
 
-@pytest.mark.timing
 def test_slow_first_import_does_not_move_task(scene: Scene) -> None:
-    assert [scene.run("import_slowly") for _ in range(2)] == [scene.workers[0].pid] * 2
+    assert scene.run("import_slowly") == scene.workers[0].pid
+    if scene.run("import_slowly") != scene.workers[0].pid:
+        speed.miss("the first run was measured as blocking the event loop")
 
 
 @full

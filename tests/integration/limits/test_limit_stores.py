@@ -221,7 +221,6 @@ def test_held_permit_keeps_side_queue_listed(store: LimitStore, monkeypatch: pyt
     assert not store.forget(SIDE, answer.mark)
 
 
-@pytest.mark.timing
 def test_starts_are_reserved_ahead_without_overlap(store: LimitStore) -> None:
     rate = 100.0
     began = time.monotonic()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS
 from tests.support.scheduling.limits import LimitScene, open_limit_scene
@@ -34,7 +35,6 @@ def percentile(values: list[float], part: float) -> float:
     return sorted(values)[int(len(values) * part)]
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
 def test_four_workers_share_one_rate_limit(
     broker: str, request: pytest.FixtureRequest, tmp_path: Path, told: Told
@@ -44,7 +44,7 @@ def test_four_workers_share_one_rate_limit(
     with open_limit_scene(broker, tmp_path, request, workers=4) as scene:
         idle = waits_of_free_tasks(scene, 500)
         scene.app.bulk(("limits.steady",) for _ in range(RATE * (seconds + 10)))
-        wait_until(lambda: len(scene.lines(task="limits.steady")) > RATE, 10.0, "it has begun")
+        wait_until(lambda: len(scene.lines(task="limits.steady")) > RATE, 30.0, "it has begun")
         busy = waits_of_free_tasks(scene, 1_500)
         at = sorted(line["at"] for line in scene.lines(task="limits.steady"))
         wait_until(lambda: time.time() > at[0] + seconds + 1.5, seconds + 5.0, "all of the time is over")
@@ -54,8 +54,9 @@ def test_four_workers_share_one_rate_limit(
             f"{broker}: {measured:.2f} a second of {RATE}; others' p99 wait {percentile(idle, 0.99) * 1e3:.1f} ms, "
             f"{percentile(busy, 0.99) * 1e3:.1f} ms beside it"
         )
-        assert measured == pytest.approx(RATE, rel=0.02)
-        assert percentile(busy, 0.99) < 2 * max(percentile(idle, 0.99), 0.01)
+        assert measured < RATE * 1.1, "more than a stall can shift into the measured time"
+        speed.at_most(abs(measured / RATE - 1), 0.02, "relative error of the rate")
+        speed.at_most(percentile(busy, 0.99), 2 * max(percentile(idle, 0.99), 0.01), "p99 of the others' wait")
 
 
 def waits_of_free_tasks(scene: LimitScene, count: int) -> list[float]:
@@ -68,7 +69,6 @@ def waits_of_free_tasks(scene: LimitScene, count: int) -> list[float]:
     return [line["waited"] for line in scene.lines(task="limits.free")][before:]
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(("broker", "workers"), [*((broker, 4) for broker in BROKERS), ("redis", 1)])
 def test_backlog_of_one_tenant_does_not_delay_another(
     broker: str, workers: int, request: pytest.FixtureRequest, tmp_path: Path, told: Told
@@ -89,7 +89,7 @@ def test_backlog_of_one_tenant_does_not_delay_another(
             f"{broker}, {workers} workers: p95 wait {percentile(idle, 0.95) * 1e3:.1f} ms idle, "
             f"{percentile(busy, 0.95) * 1e3:.1f} ms beside a backlog; {late:.1f} s until that was out of the way"
         )
-        assert percentile(busy, 0.95) < 2 * max(percentile(idle, 0.95), 0.01)
+        speed.at_most(percentile(busy, 0.95), 2 * max(percentile(idle, 0.95), 0.01), "p95 of the small tenant's wait")
 
 
 PACE = 0.07  # seconds between the small tenant's tasks

@@ -25,6 +25,7 @@ from greenworker.app.services import limit_store
 from greenworker.errors import EXIT_CONFIG, EXIT_OK
 from greenworker.limits.store import ANY_AGE
 from tests.conftest import new_broker_url, skip_or_fail
+from tests.support import speed
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
 from tests.support.polling import wait_until
@@ -277,7 +278,6 @@ def test_run_from_before_the_breaker_opened_does_not_block_the_probe(scene: Serv
 
 
 @pytest.mark.full
-@pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
 def test_long_calls_resume_soon_after_a_short_pause(
     broker: str, tmp_path: Path, request: pytest.FixtureRequest, busy_url: str
@@ -287,7 +287,8 @@ def test_long_calls_resume_soon_after_a_short_pause(
         scene.send("wait.plain", "slow", 0, f"{busy_url}briefly", "urllib")
         wait_until(lambda: "for slow is open" in scene.log())
         scene.send("wait.plain", "slow", 20, count=60)
-        wait_until(lambda: len(scene.starts("slow")) == 61, 15.0, state=lambda: scene.starts("slow"))
+        with speed.within(15.0, "seconds until all have started"):
+            wait_until(lambda: len(scene.starts("slow")) == 61, 60.0, state=lambda: scene.starts("slow"))
         starts = scene.starts("slow")
         print(f"all started after {starts[-1] - starts[0]:.1f} s")
         assert starts[-1] - starts[0] > 5
@@ -400,7 +401,6 @@ def test_combined_limits_work_in_other_pools(flags: str, tmp_path: Path, request
 
 
 @pytest.mark.full
-@pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
 def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     limit = {"rate_limit": "20/s per argument account", "rate_scope": "cluster"}
@@ -411,7 +411,8 @@ def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request
             scene.ended(account, 240)
             starts = scene.starts(account)[20:]  # by then the children have started, or the tasks stay green
             print(rate := (len(starts) - 1) / (starts[-1] - starts[0]))
-            assert rate == pytest.approx(20, rel=0.05)
+            assert rate < 25, "more than late first starts explain"
+            speed.at_most(abs(rate / 20 - 1), 0.05, "relative error of the rate")
 
 
 @pytest.mark.full

@@ -17,6 +17,7 @@ from celery import Celery
 from greenworker.errors import ResultTimeoutError
 from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
 from greenworker.results import writer as writer_module
+from tests.support import speed
 from tests.support.broker.redis_results import Make, making, meta, stored
 from tests.support.polling import wait_until
 
@@ -93,7 +94,6 @@ def test_other_states_are_not_mistaken_for_success(serializer: str, make: Make) 
             assert found is not None and found.result == "good", (value, status)
 
 
-@pytest.mark.timing
 def test_wait_ends_on_notification_and_ignores_intermediate_states(make: Make) -> None:
     results, reader = make(), make()
     got: list[Any] = []
@@ -105,7 +105,7 @@ def test_wait_ends_on_notification_and_ignores_intermediate_states(make: Make) -
     stored(results, meta("1", {"done": 1}, "PROGRESS"), meta("1", "good"))
     thread.join(10)
     assert got == ["good"]
-    assert time.monotonic() - begun < 4, "that was the poll, not the message"
+    speed.at_most(time.monotonic() - begun, 4, "seconds until the wait ends, which a poll would exceed")
 
 
 def test_wait_timeout_reports_last_state(make: Make) -> None:

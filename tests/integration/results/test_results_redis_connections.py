@@ -17,6 +17,7 @@ from greenworker.errors import ResultsAwayError, ResultsError, UnstorableResultE
 from greenworker.protocol.results import FAILURE, SUCCESS, ResultMeta
 from greenworker.settings import Settings
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.broker.redis_results import Make, making, meta, stored
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
@@ -105,7 +106,6 @@ def test_hung_connection_is_replaced(own: RedisServer, make: Make, monkeypatch: 
         assert called.wait(10)
 
 
-@pytest.mark.timing
 def test_wait_times_out_when_redis_hangs(own: RedisServer, make: Make) -> None:
     """A one-second wait must not block a web request for much longer, whatever the fault."""
     with Proxy(own.port) as proxy:
@@ -115,7 +115,7 @@ def test_wait_times_out_when_redis_hangs(own: RedisServer, make: Make) -> None:
         begun = time.monotonic()
         with pytest.raises(ResultsAwayError):
             results.wait("1", 1.0)
-        assert time.monotonic() - begun < 5
+        speed.at_most(time.monotonic() - begun, 5, "seconds to time out")
 
 
 def huge_between_two(results: RedisResults) -> ResultMeta:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import BROKERS, QUEUE, OpenScene, Scene
@@ -171,13 +172,13 @@ def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(open_scene: Ope
 
 
 @pytest.mark.full
-@pytest.mark.timing  # a stall of the machine looks like one of the tasks
 def test_tasks_whose_subtasks_run_elsewhere_leave_their_backlog_on_the_broker(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq", results="redis")
     start(scene, "first", result_backend=scene.results_url)
     scene.send("ask_elsewhere", count=BACKLOG)
     wait_until(lambda: len(scene.ids("answered")) >= 80, 60)
-    assert scene.waiting() > BACKLOG / 2
+    # A stall of the machine looks like one of the tasks, and makes the worker fetch more.
+    speed.at_least(scene.waiting(), BACKLOG // 2 + 1, "messages left on the broker")
 
 
 @pytest.mark.full

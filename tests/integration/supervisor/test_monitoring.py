@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from greenworker.errors import EXIT_OK
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene, node
@@ -118,7 +119,6 @@ def test_invalid_requests_are_rejected_with_reason(visitor: httpx.Client, operat
     assert operator.get("/running?limit=many").status_code == 400
 
 
-@pytest.mark.timing
 def test_api_responds_and_names_task_while_worker_is_blocked(
     scene: Scene, visitor: httpx.Client, operator: httpx.Client
 ) -> None:
@@ -136,7 +136,7 @@ def test_api_responds_and_names_task_while_worker_is_blocked(
         began = time.perf_counter()
         visitor.get(path)
         times.append(time.perf_counter() - began)
-    assert sorted(times)[20] < 0.1, "it takes 2 ms where nothing else runs"
+    speed.at_most(sorted(times)[20], 0.1, "median seconds for a request")
     with gate.open("w"):
         pass
     wait_until(lambda: not status(visitor)["processes"][0]["blocked_by"])

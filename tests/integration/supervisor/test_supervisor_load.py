@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from greenworker.errors import EXIT_OK
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 
@@ -55,7 +56,6 @@ def processes(marks: Marks) -> set[str]:
     return {line.split()[2] for line in marks.lines()}
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "rabbitmq"])
 def test_recycling_and_reloading_cause_no_loss_delay_or_duplicates(
     open_scene: OpenScene, kind: str, capsys: pytest.CaptureFixture[str]
@@ -85,4 +85,4 @@ def test_recycling_and_reloading_cause_no_loss_delay_or_duplicates(
     with capsys.disabled():
         print(f"\n{kind}: {len(sent):,} tasks, {rate:,.0f}/s; latest starts after {late[:3]} s", end="", flush=True)
     assert sorted(number for number, _ in runs) == sent, "each ran once"
-    assert late[0] < LATEST_START
+    speed.at_most(late[0], LATEST_START, "seconds until the latest start")

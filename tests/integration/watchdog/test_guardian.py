@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 
 from greenworker.errors import TimeLimitExceeded
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import block_all
 from tests.support.scene import Scene, sqlite_url
@@ -50,20 +52,23 @@ def worker(scene: Scene) -> Iterator[Worker]:
         yield worker
 
 
-@pytest.mark.timing
 def test_time_limits_stop_blocking_tasks_and_spare_others(scene: Scene, worker: Worker) -> None:
     neighbours = scene.send("work", 3.0, count=200)
     wait_until(lambda: len(scene.ids("begin")) == 200, what="the neighbours run")
     for task in "spin", "async_spin":
         (hard,) = scene.send(task, time_limit=LIMIT)
         assert isinstance(outcome(scene, hard), TimeLimitExceeded)
+    sent_at = time.time()
     for task in "compute", "async_compute":
         (soft,) = scene.send(task, 60.0, soft_time_limit=LIMIT, time_limit=30.0)
         assert outcome(scene, soft) == "soft limit"
     (in_c,) = scene.send("wait_in_c", 60.0, time_limit=LIMIT)
     assert isinstance(outcome(scene, in_c), TimeLimitExceeded)
     computed = moments(scene, "compute")
-    assert LIMIT - 0.02 <= computed["end"] - computed["begin"] < 1.0
+    assert computed["end"] - sent_at >= LIMIT - 0.02
+    took = computed["end"] - computed["begin"]
+    speed.at_least(took, LIMIT - 0.02, "seconds that the body ran, which may start after its timer")
+    speed.at_most(took, 1.0, "seconds until the soft limit")
     wait_until(lambda: {*neighbours} <= {*scene.ids("end")}, what="each neighbour has ended")
     assert [outcome(scene, id) for id in neighbours] == [3.0] * 200
 

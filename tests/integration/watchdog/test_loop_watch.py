@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker
@@ -51,7 +52,6 @@ def test_running_tasks_are_reported_with_age_and_stack(scene: Scene, worker: Wor
     waiting.get(timeout=20)
 
 
-@pytest.mark.timing
 def test_blocking_task_is_reported_with_duration_and_location(scene: Scene, pool: str, worker: Worker) -> None:
     for task in ("compute", "compute_late", "async_compute"):
         scene.run(task, BLOCK)
@@ -69,8 +69,9 @@ def test_blocking_task_is_reported_with_duration_and_location(scene: Scene, pool
     all_three = {"tests.compute", "tests.compute_late", "tests.async_compute"}
     wait_until(lambda: all_three <= seen().keys(), what="all blocks to be known, as they are soon after", state=seen)
     blocks = seen()
-    assert BLOCK - 0.15 < blocks["tests.compute"]["seconds"] < BLOCK + 0.5
-    assert BLOCK - 0.15 < blocks["tests.compute_late"]["seconds"] < BLOCK + 0.5
+    for name in ("tests.compute", "tests.compute_late"):
+        speed.at_least(blocks[name]["seconds"], BLOCK - 0.15, f"seconds of {name} that the watchdog saw")
+        speed.at_most(blocks[name]["seconds"], BLOCK + 0.5, f"seconds that {name} blocked")
     assert "(compute)" in blocks["tests.compute"]["place"]
     assert "(compute_late), in " in blocks["tests.compute_late"]["place"]
     assert "(async_compute), in " in blocks["tests.async_compute"]["place"]

@@ -8,6 +8,7 @@ import time
 import pytest
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded
+from tests.support import speed
 from tests.support.greenproc import green_pools
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -66,7 +67,6 @@ def test_time_limit_of_one_task_preempts_no_other(pool: str, open_scene: OpenSce
 
 
 @pytest.mark.quick_cases("15")
-@pytest.mark.timing
 @pytest.mark.parametrize(
     ("pool", "signum", "timeout"),
     [("gevent", signal.SIGTERM, 1.0), ("eventlet", signal.SIGTERM, 1.0), ("gevent", signal.SIGQUIT, 0.0)],
@@ -83,6 +83,8 @@ def test_a_shutdown_ends_on_time_with_many_tasks_that_never_yield(
         open_gate(scene, 22)
         began = time.monotonic()
         assert worker.stop(signum) == EXIT_PUT_BACK
-        assert timeout <= time.monotonic() - began < timeout + 8.0
+        took = time.monotonic() - began
+        assert took >= timeout
+        speed.at_most(took, timeout + 8.0, "seconds to stop")
     assert scene.waiting() == 22
     assert "Stopped; 22 running task(s) requeued" in worker.output

@@ -12,6 +12,7 @@ from itertools import product
 import pytest
 
 from greenworker.pool.base import CAPABILITIES
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.tiers import quick_only
@@ -48,12 +49,11 @@ def check_cell(scene: Scene, cell: list[str]) -> None:
     many = scene.send("add", 1, count=100) + scene.send("work", 0.002, count=100)
     at = [note["at"] for note in scene.wait_notes(300, *many, timeout=60.0)]
     each = (at[-1] - at[0]) / len(many)
-    assert each < SHORTEST_POLL / 4, "they take milliseconds each"
+    speed.at_most(each, SHORTEST_POLL / 4, "seconds a task")
     cell[2] = loop + (", kombu's hub" if loop == "asynloop" else ", no hub")
 
 
 @pytest.mark.quick_cases("eventlet-redis", "threads-rabbitmq")
-@pytest.mark.timing
 @pytest.mark.parametrize(("pool", "broker"), quick_only(product(POOLS, SERVERS), *QUICK_CELLS))
 def test_pool_runs_tasks_on_broker(
     pool: str, broker: str, open_scene: OpenScene, request: pytest.FixtureRequest
@@ -82,7 +82,6 @@ def skip_without(pool: str, capability: str) -> None:
         pytest.skip(f"pool/base.CAPABILITIES[{pool!r}]: {capability}=False")
 
 
-@pytest.mark.timing
 def test_pool_runs_tasks_on_embedded_broker(embedded: tuple[str, Scene], request: pytest.FixtureRequest) -> None:
     pool, scene = embedded
     cell = [pool, "sqlite", ""]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -10,6 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from greenworker.watchdog.lag import percentile
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.task_modules.worker_parts import WATCH
@@ -41,26 +43,26 @@ class Watched:
 @pytest.mark.parametrize(
     "broker", ["rabbitmq", *(pytest.param(broker, marks=pytest.mark.full) for broker in ("redis", "sqlite"))]
 )
-@pytest.mark.timing  # the client must send faster than the worker runs them
 def test_burst_grows_pool_and_is_measured_as_backlog(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker)
     watched = Watched(scene, {"class": AGENT}, autoscale="200,5")
     with watched.worker as worker:
         scene.send("counted", 0.5, count=1_000)
-        wait_until(lambda: watched.state["busy"] == 200, 15.0, "all slots are taken", lambda: watched.state)
-        wait_until(lambda: watched.state["done"] == 1_000, 30.0, "all have run", lambda: watched.state)
+        wait_until(lambda: watched.state["done"] == 1_000, 60.0, "all have run", lambda: watched.state)
         states = watched.states
         assert worker.stop() == 0
         assert "gevent, 5 to 200 slots" in worker.output
     assert states[0]["slots"] == 5
-    assert max(state["slots"] for state in states) == 200
+    assert 5 < max(state["slots"] for state in states) <= 200
+    # There is a backlog only if the client sends faster than the worker runs them.
+    speed.at_least(max(state["busy"] for state in states), 200, "busy slots")
     gauges = [state["agents"][AGENT] for state in states if state["agents"][AGENT]]
-    assert max(gauge["depths"]["celery"] for gauge in gauges) > 200
-    assert max(gauge["ages"]["celery"] or 0.0 for gauge in gauges) >= 1.0
-    assert states[-1]["pressure"] == max(gauge["pressure"] for gauge in gauges) > 1.0
+    speed.at_least(max(gauge["depths"]["celery"] for gauge in gauges), 201, "messages in the backlog")
+    speed.at_least(max(gauge["ages"]["celery"] or 0.0 for gauge in gauges), 1.0, "age of the backlog")
+    assert states[-1]["pressure"] == max(gauge["pressure"] for gauge in gauges)
+    speed.at_least(states[-1]["pressure"], 1.001, "pressure")
 
 
-@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("broker", BROKERS)
@@ -73,20 +75,19 @@ def test_pool_grows_to_500_slots_within_two_seconds_and_shrinks_without_interrup
         assert watched.state["slots"] == 10
         began = time.monotonic()
         scene.send("counted", 1.0, count=5_000)
-        wait_until(lambda: watched.state["done"] == 5_000, 30.0, "all have run", lambda: watched.state)
+        wait_until(lambda: watched.state["done"] == 5_000, 60.0, "all have run", lambda: watched.state)
         scene.send("counted", 35.0, count=60)  # run while the pool shrinks
         wait_until(lambda: watched.state["slots"] < 100, 40.0, "slots are given up", lambda: watched.state)
-        assert watched.state["busy"] == 60
+        speed.at_least(watched.state["busy"], 60, "tasks that still run when the pool has shrunk")
         wait_until(lambda: watched.state["done"] == 5_060, 40.0, "those that ran meanwhile end", lambda: watched.state)
         states = watched.states
         assert worker.stop() == 0
-    grown_after = next(state["at"] for state in states if state["busy"] == 500) - began
+    grown_after = next((state["at"] for state in states if state["busy"] == 500), math.inf) - began
     with capsys.disabled():
         print(f"\n{broker}: 500 tasks run {grown_after:.2f} s after the burst began", end="", flush=True)
-    assert grown_after < 2.0
+    speed.at_most(grown_after, 2.0, "seconds to grow")
 
 
-@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.timeout(400)
 def test_throttle_keeps_loop_lag_low_at_little_cost(open_scene: OpenScene, capsys: pytest.CaptureFixture[str]) -> None:
@@ -95,9 +96,9 @@ def test_throttle_keeps_loop_lag_low_at_little_cost(open_scene: OpenScene, capsy
     throttled = measure_mix(open_scene("rabbitmq"), {"class": "throttle"})
     with capsys.disabled():
         print(f"\nfree: {free}\nthrottled: {throttled}", end="", flush=True)
-    assert throttled.p99 < 0.05
-    assert throttled.rate >= 0.8 * free.rate
-    assert throttled.resizes <= 6
+    speed.at_most(throttled.p99, 0.05, "p99 of the lag")
+    speed.at_least(throttled.rate, 0.8 * free.rate, "tasks a second")
+    speed.at_most(throttled.resizes, 6, "resizes")
 
 
 class Measured(NamedTuple):

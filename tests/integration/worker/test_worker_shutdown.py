@@ -13,6 +13,7 @@ import pytest
 from greenworker.broker.amqp.source import STOP_TIMEOUT
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
 from greenworker.worker.shutdown import HANG_TIMEOUT
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.rabbitmq import free_port
@@ -100,7 +101,6 @@ def test_eta_messages_received_in_last_iteration_are_not_parked_twice(open_scene
     assert there.waiting() + there.waiting("celery_delayed_12") == 21
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(("pool", "broker"), GREEN_CELLS)
 def test_tasks_exceeding_shutdown_timeout_are_cancelled_and_requeued(
     pool: str, broker: str, open_scene: OpenScene
@@ -111,7 +111,8 @@ def test_tasks_exceeding_shutdown_timeout_are_cancelled_and_requeued(
         begun(there, 2)
         code, took = timed_stop(worker)
         assert code == EXIT_PUT_BACK
-        assert 0.5 <= took < 0.5 + 2.0
+        assert took >= 0.5
+        speed.at_most(took, 0.5 + 2.0, "seconds to stop")
     assert sorted(there.ids("cleaned")) == sorted(ids), "the bodies could clean up"
     assert there.waiting() == 2
     with there.worker("next") as following:
@@ -150,7 +151,6 @@ def test_signal_sequence_selects_warm_or_cold_shutdown(
     assert (len(there.ids("end")), there.waiting()) == ((0, 1) if cold else (1, 0))
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(
     "pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=pytest.mark.full)]
 )
@@ -162,10 +162,9 @@ def test_task_that_swallows_its_interruption_is_requeued(pool: str, open_scene: 
         begun(there, 2)
         code, took = timed_stop(worker)
     assert (code, there.waiting()) == (EXIT_PUT_BACK, 2), worker.output
-    assert took < 0.5 + 5.0
+    speed.at_most(took, 0.5 + 5.0, "seconds to stop")
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads", pytest.param("solo", marks=full)])
 def test_task_that_never_yields_does_not_prevent_shutdown(pool: str, open_scene: OpenScene) -> None:
     """With solo, only the guardian's native thread can run."""
@@ -176,12 +175,12 @@ def test_task_that_never_yields_does_not_prevent_shutdown(pool: str, open_scene:
         code, took = timed_stop(worker)
     assert code == EXIT_PUT_BACK
     if pool == "solo":
-        assert took < 0.5 + HANG_TIMEOUT + 1.0
+        speed.at_most(took, 0.5 + HANG_TIMEOUT + 1.0, "seconds to stop")
         assert "hard_tasks.py" in worker.output.partition("terminating the process")[2], (
             "it says where the process is stuck"
         )
         return
-    assert took < 0.5 + 5.0
+    speed.at_most(took, 0.5 + 5.0, "seconds to stop")
     assert there.waiting() == 1
 
 
@@ -230,7 +229,6 @@ def test_quiet_mode_cancelled_before_loop_handles_it_is_not_logged(open_scene: O
     assert "Quiet" not in worker.output
 
 
-@pytest.mark.timing
 def test_thread_left_by_a_task_does_not_keep_the_process(open_scene: OpenScene) -> None:
     there = open_scene("sqlite", worker=worker_settings("threads"))
     with there.worker() as worker:
@@ -238,7 +236,7 @@ def test_thread_left_by_a_task_does_not_keep_the_process(open_scene: OpenScene) 
         wait_until(lambda: there.ids("end"), what="the task")
         code, took = timed_stop(worker)
     assert code == EXIT_OK
-    assert took < 8.0
+    speed.at_most(took, 8.0, "seconds to stop")
 
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
@@ -259,7 +257,6 @@ def test_interrupted_early_acked_task_is_reported_as_lost(pool: str, open_scene:
 # --- no connection ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 def test_shutdown_while_connecting_to_dead_broker_is_prompt(pool: str, open_scene: OpenScene) -> None:
     url = f"amqp://guest:guest@127.0.0.1:{free_port()}//"
@@ -271,7 +268,7 @@ def test_shutdown_while_connecting_to_dead_broker_is_prompt(pool: str, open_scen
     finally:
         worker.kill()
     assert code == EXIT_OK, worker.output
-    assert took < 2.0
+    speed.at_most(took, 2.0, "seconds to stop")
 
 
 @pytest.mark.parametrize("pool", FULL_BUT_GEVENT)
@@ -289,24 +286,25 @@ def test_shutdown_while_reconnecting_finishes_running_tasks(pool: str, open_scen
     wait_until(lambda: there.waiting() == 1, what="its ack was lost with the connection")
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", FULL_BUT_GEVENT)
 def test_shutdown_on_frozen_connection_ends_in_time(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("rabbitmq", worker=worker_settings(pool, shutdown_timeout="1s"))
     proxy = there.proxy()
     with there.worker(broker={"url": there.through(proxy)}) as worker:
-        there.send("work", 0.5)
+        gate = there.folder / "gate"
+        there.send("held", str(gate))
         begun(there, 1)
         proxy.freeze()
+        gate.touch()
+        wait_until(lambda: there.ids("end"), what="the task")
         code, took = timed_stop(worker)
     assert code == EXIT_OK, "the task has ended; that its ack did not arrive, nobody could know"
-    assert took < STOP_TIMEOUT + 2.0
+    speed.at_most(took, STOP_TIMEOUT + 2.0, "seconds to stop")
 
 
 # --- during startup -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(
     "signum",
     [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.full), pytest.param(signal.SIGQUIT, marks=full)],
@@ -327,7 +325,7 @@ def test_signal_at_any_point_of_startup_stops_worker(pool: str, signum: signal.S
         finally:
             worker.kill()
         assert code in expected, f"after {delay} s: {code}\n{worker.output}"
-        assert took < 5.0
+        speed.at_most(took, 5.0, "seconds to stop")
 
     with ThreadPoolExecutor(4) as side_by_side:
         list(side_by_side.map(stopped_after, (0.01, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.8)))

@@ -103,7 +103,7 @@ def save_despite_limit():
         with transaction.atomic():
             Order.objects.bulk_create(Order() for _ in range(5))
             try:
-                Order.objects.annotate(slow=RawSQL("(SELECT pg_sleep(2)::text)", ())).first()
+                Order.objects.annotate(slow=RawSQL("(SELECT pg_sleep(4)::text)", ())).first()
             except SoftTimeLimitExceeded:
                 pass
             else:
@@ -119,7 +119,7 @@ def save_with_sqlalchemy():
     with engine.begin() as session:
         session.execute(text("INSERT INTO shop_order (number) SELECT generate_series(1, 5)"))
         try:
-            session.execute(text("SELECT pg_sleep(2)"))
+            session.execute(text("SELECT pg_sleep(4)"))
         except SoftTimeLimitExceeded:
             return 5
     return "no limit"
@@ -129,7 +129,7 @@ def save_with_sqlalchemy():
 def search_path_after_limit():
     run_sql("SET search_path = tenant")
     try:
-        run_sql("SELECT pg_sleep(2)")
+        run_sql("SELECT pg_sleep(4)")
     except SoftTimeLimitExceeded:
         try:
             return run_sql("SHOW search_path")

@@ -16,8 +16,10 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from greenworker.protocol.results import PENDING, STARTED
+from tests.support import speed
 
 LATE = 3.0  # seconds that a task may be late on a busy machine
+WRONG = 60.0  # seconds of difference that no busy machine explains
 EARLY = 0.02  # seconds that it may be early: ETAs have millisecond precision, and each side reads its own clock
 TEXTS = ["naïve café", "日本語", "🦊" * 3, "a\nb\t\0c", "", "%s {x} \\ \"'"]
 TOKYO = ZoneInfo("Asia/Tokyo")
@@ -63,7 +65,6 @@ class Case:
     is_stored: bool = True
     passes: str = ""  # an intermediate state that must be observed
     gated: bool = False  # the task blocks until that state has been observed
-    timed: bool = False  # ``check`` allows it to be at most LATE seconds late
 
 
 # --- expected results -------------------------------------------------------------------------------------------------
@@ -102,20 +103,26 @@ def request_has(**expected: Any) -> Check:
     return check
 
 
+def check_near(at: float, expected: float, what: str) -> None:
+    assert abs(at - expected) < WRONG, f"expected the {what} at {expected}, got {at}"
+    speed.at_most(abs(at - expected), LATE, f"seconds by which the {what} is off")
+
+
 def due_in(seconds: float) -> Check:
     """Expect the task to run ``seconds`` after it was sent, and to see that time as its ETA."""
 
     def check(seen: Seen) -> None:
         due_at = seen.sent_at + seconds
-        assert due_at - EARLY <= seen.value["at"] <= due_at + LATE
-        assert abs(to_timestamp(seen.value["eta"]) - due_at) < LATE
+        assert seen.value["at"] >= due_at - EARLY
+        check_near(seen.value["at"], due_at, "start")
+        check_near(to_timestamp(seen.value["eta"]), due_at, "ETA")
 
     return check
 
 
 def expires_in(seconds: float) -> Check:
     def check(seen: Seen) -> None:
-        assert abs(to_timestamp(seen.value["expires"]) - seen.sent_at - seconds) < LATE
+        check_near(to_timestamp(seen.value["expires"]), seen.sent_at + seconds, "expiry")
 
     return check
 
@@ -219,13 +226,13 @@ CASES = [
     Case("1 MB args", "echo", [LONG], check=returns([[LONG], {}])),
     Case("the types of JSON", "echo", OF_JSON, check=returns([OF_JSON, {}])),
 
-    Case("eta", "told", when=eta(1.5, UTC), check=due_in(1.5), timed=True),
-    Case("eta, naive", "told", when=eta(1.5, None), check=due_in(1.5), timed=True),
-    Case("eta in another zone", "told", when=eta(1.5, TOKYO), check=due_in(1.5), timed=True),
-    Case("eta west of the worker", "told", when=eta(1.5, WEST), check=due_in(1.5), timed=True),
-    Case("countdown", "told", options={"countdown": 1.5}, check=due_in(1.5), timed=True),
-    Case("expires", "told", options={"expires": 600}, check=expires_in(600), timed=True),
-    Case("expires in another zone", "told", when=expires(600, TOKYO), check=expires_in(600), timed=True),
+    Case("eta", "told", when=eta(1.5, UTC), check=due_in(1.5)),
+    Case("eta, naive", "told", when=eta(1.5, None), check=due_in(1.5)),
+    Case("eta in another zone", "told", when=eta(1.5, TOKYO), check=due_in(1.5)),
+    Case("eta west of the worker", "told", when=eta(1.5, WEST), check=due_in(1.5)),
+    Case("countdown", "told", options={"countdown": 1.5}, check=due_in(1.5)),
+    Case("expires", "told", options={"expires": 600}, check=expires_in(600)),
+    Case("expires in another zone", "told", when=expires(600, TOKYO), check=expires_in(600)),
     Case("expired", "told", options={"expires": 2, "countdown": 3}, notes=0,
          check=raises("TaskRevokedError", "expired", runs=0)),
 

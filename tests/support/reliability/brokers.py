@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
 from tests.support.scene import amqp_channel
@@ -22,7 +23,9 @@ def killed_broker(trial: Trial) -> Figures:
     count, kills, slots = trial.pick((800, 2, 20), (20_000, 10, 100))
     server = trial.use_own_server()
     scene = trial.begin(worker={"concurrency": slots, "queues": f"celery, {MAIL}"}, **{f"queue {MAIL}": trial.queue})
-    ids = trial.send(0.02, count)
+    gate = scene.folder / "gate"
+    running = scene.send("held", str(gate), count=3)
+    ids = running + trial.send(0.02, count)
     if isinstance(server, RabbitMQ):
         # RabbitMQ 3.10 loses a queue and its messages if it is killed just after declaring it.
         server.evaluate("mnesia:dump_log().")
@@ -35,6 +38,8 @@ def killed_broker(trial: Trial) -> Figures:
             leftovers.append(scene.census(queue=MAIL))
             server.kill()
             worker.wait_for_line(LOST, count=number)
+            gate.touch()
+            trial.wait_for_ends(running)  # they end without a broker
             server.start()
             back_at = now()
             worker.wait_for_line(AGAIN, 30.0, count=number)
@@ -49,7 +54,7 @@ def killed_broker(trial: Trial) -> Figures:
     assert max(greenlets, files) < LAZY, f"greenlets and open files after each kill: {leftovers}"
     waits = [resumed_after(trial.tally, *fault) for fault in faults]
     grown = sizes[-1] - sizes[kills // 5]  # the first kills warm up caches
-    assert max(waits) < trial.promised(5.0), f"new tasks started {waits} s after the broker's return"
+    speed.at_most(max(waits), trial.promised(5.0), "seconds from the broker's return until new tasks start")
     assert grown < 8 * 1024 * 1024, f"resident memory after each kill: {sizes}"
     return {
         "tasks": count,
@@ -101,7 +106,8 @@ def deleted_queue(trial: Trial) -> Figures:
         if trial.amqp:
             worker.wait_for_line("Queue celery is available again, consuming")
         later = trial.send(0.0, 20)
-        trial.wait_for_ends(later, trial.promised(5.0))
+        with speed.within(trial.promised(5.0), "seconds until its new tasks are done"):
+            trial.wait_for_ends(later)
         back_after = now() - deleted_at
         trial.wait_for_ends([*running, *ids, *later])
         assert worker.stop() == 0
@@ -133,7 +139,7 @@ def refused_queue(trial: Trial) -> Figures:
         assert "Connection to the broker lost" not in worker.output
     trial.assert_drained()
     assert trial.extra_runs == {}
-    assert back_after < trial.promised(30.0)
+    speed.at_most(back_after, trial.promised(30.0), "seconds until it is consumed")
     return {"lost": 0, "run twice": 0, "s until it is consumed": back_after}
 
 
@@ -145,7 +151,8 @@ def closed_channel(trial: Trial) -> Figures:
         (slow,) = scene.send("work", trial.pick(4.0, 20.0))
         while slow not in trial.tally.refresh().ended:
             ids += trial.send(0.02, 20, MAIL)
-            trial.wait_for_ends(ids, trial.promised(5.0))
+            with speed.within(trial.promised(5.0), "seconds for the tasks of the other queue"):
+                trial.wait_for_ends(ids)
         assert worker.stop() == 0
         closed = worker.output.count("RabbitMQ closed a channel")
         assert closed >= 1

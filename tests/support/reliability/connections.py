@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import time
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
+from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import free_port
+from tests.support.worker import Worker
 
 # Seconds that a task may need to record its start, because its thread has to be scheduled first.
 STARTING = 0.02
@@ -16,7 +19,9 @@ def cut_connection(trial: Trial) -> Figures:
     count, slots, seconds, cuts = trial.pick((400, 100, 0.3, 2), (3_000, 300, 0.5, 5))
     trial.begin(worker={"concurrency": slots})
     proxy = trial.proxy()
-    ids = trial.send(seconds, count)
+    gate = trial.folder / "gate"
+    ids = trial.scene.send("held", str(gate), count=5)  # these run during all cuts
+    ids += trial.send(seconds, count)
     faults: list[tuple[float, float]] = []
     with trial.worker(proxy=proxy) as worker:
         trial.wait_for_count("begun", 1)
@@ -27,31 +32,45 @@ def cut_connection(trial: Trial) -> Figures:
             faults.append((cut_at, now()))
             ids += trial.send(0.0, 1)  # in case all other tasks have finished
             wait_until(lambda at=next_cut: time.monotonic() >= at)  # type: ignore[misc]
+        gate.touch()
         trial.wait_for_ends(ids)
+        if trial.broker == "classic" and (trial.long or trial.pool != "gevent"):  # too slow for the quick tier
+            _check_for_leaks(trial, proxy, worker, cuts)
         assert worker.stop() == 0
     trial.assert_drained()
     slowest = max(resumed_after(trial.tally, *fault) for fault in faults)
     assert trial.extra_runs == {}
-    assert slowest < trial.promised(1.0), f"new tasks started {slowest} s after a cut"
+    speed.at_most(slowest, trial.promised(1.0), "seconds from a cut until new tasks start")
     return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": 0, "s until new tasks start": slowest}
+
+
+def _check_for_leaks(trial: Trial, proxy: Proxy, worker: Worker, earlier_cuts: int) -> None:
+    """Cut ten more times, now that the caches are filled."""
+    before, before_bytes = trial.scene.census(), worker.rss_bytes
+    for number in range(1, 11):
+        trial.cut(proxy, worker, earlier_cuts + number)
+    after, after_bytes = trial.scene.census(), worker.rss_bytes
+    # A leak would show ten times. Remote control and events reconnect independently, so allow a small difference.
+    assert all(count - earlier < 5 for count, earlier in zip(after, before, strict=True)), f"{before} became {after}"
+    assert after_bytes - before_bytes < 4 * 1024 * 1024
 
 
 def cut_connection_of_one(trial: Trial) -> Figures:
     count, slots, cuts = trial.pick((600, 20, 2), (6_000, 50, 5))
     trial.begin(worker={"concurrency": slots})
     proxy = trial.proxy()
-    in_flight: set[str] = set()
     with trial.worker("one", proxy) as one, trial.worker("two"):
         ids = trial.send(0.1, count)
         for number in range(1, cuts + 1):
             trial.wait_for_count("ended", number * count // (cuts + 2))
             cut_at = now()
             noticed_at = trial.cut(proxy, one, number) + STARTING
-            in_flight |= trial.tally.refresh().in_flight(cut_at, one.pid, noticed_at)
+            trial.tally.note_fault(one.pid, cut_at, noticed_at)
         trial.wait_for_ends(ids)
     trial.assert_drained()
     twice = trial.extra_runs
-    assert twice.keys() <= in_flight, f"{len(twice.keys() - in_flight)} ran twice that were not in flight at a cut"
+    in_flight = trial.tally.in_flight()
+    trial.tally.check_repeats()
     return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": len(twice), "held at the cuts": len(in_flight)}
 
 
@@ -65,10 +84,12 @@ def frozen_connection(trial: Trial) -> Figures:
         trial.wait_for_count("ended", 20)
         frozen_at = now()
         proxy.freeze()
-        worker.wait_for_line(LOST, trial.promised(heartbeat * 3 + 1.0))
+        worker.wait_for_line(LOST, 60.0)
         noticed_after = now() - frozen_at
+        speed.at_most(noticed_after, trial.promised(heartbeat * 3 + 1.0), "seconds to notice")
         proxy.resume()
-        worker.wait_for_line(AGAIN, trial.promised(5.0))
+        with speed.within(trial.promised(5.0), "seconds to reconnect"):
+            worker.wait_for_line(AGAIN)
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
     trial.assert_drained()
@@ -89,7 +110,10 @@ def first_broker_down(trial: Trial) -> Figures:
         left_at = now()
         second.refuse()
         second.cut()
-        wait_until(lambda: third.accepted > 0, trial.promised(10.0), "the worker went on to the next broker")
+        with speed.within(trial.promised(10.0), "seconds to go on to the next broker"):
+            wait_until(lambda: third.accepted > 0, 60.0, "the worker went on to the next broker")
+        if trial.amqp:
+            worker.wait_for_line(AGAIN)
         (more,) = scene.send("work")
         trial.wait_for_ends([*ids, more])
         began = trial.tally.begins_after(left_at)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, now
 from tests.support.scene import LIGHT, Marks
@@ -37,7 +38,8 @@ def ended_worker(trial: Trial) -> Figures:
         released.touch()
         assert worker.wait() == EXIT_PUT_BACK
         took = now() - asked_at
-    assert timeout <= took < trial.promised(timeout + 1.0), f"gone after {took} s"
+    assert took >= timeout
+    speed.at_most(took, trial.promised(timeout + 1.0), "seconds until it was gone")
     assert sorted(scene.ids("end")) == sorted(short)
     assert sorted(scene.ids("cleaned")) == sorted(endless)
     assert scene.waiting() == 2 * count + len(endless) + len(deaf)
@@ -59,7 +61,7 @@ def ended_without_broker(trial: Trial) -> Figures:
         assert worker.wait(60.0) == EXIT_OK
         took = now() - asked_at
     assert trial.tally.refresh().ended.keys() == set(ids), "running tasks end"
-    assert took < trial.promised(30.0)
+    speed.at_most(took, trial.promised(30.0), "seconds until it was gone")
     proxy.cut()  # discards the data buffered in the proxy
     with trial.worker("next") as following:
         wait_until(lambda: trial.extra_runs == dict.fromkeys(ids, 2), 30.0, "each has begun again")

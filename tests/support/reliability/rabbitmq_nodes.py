@@ -14,6 +14,7 @@ import amqp
 import pytest
 
 from greenworker.errors import BrokerError, PublishError
+from tests.support import speed
 from tests.support.beat import LEADS, BeatNode, is_whole, take_ids
 from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.polling import wait_until
@@ -74,7 +75,9 @@ def lost_node(trial: Trial) -> Figures:
         with cluster.without_first_node("killed"):
             send(10)
             after = due.keys() - before
-            trial.wait_for_ends(after, 45.0 if cluster.nodes[1].major >= 4 else 400.0)
+            bound = 45.0 if cluster.nodes[1].major >= 4 else 400.0
+            with speed.within(bound, "seconds until the new tasks have ended"):
+                trial.wait_for_ends(after, bound + 60.0)
             waiting = len(before - trial.tally.ended.keys())
         trial.wait_for_ends(due, 200.0)
         began = {line["id"]: line["at"] for line in reversed(trial.tally.lines) if line["event"] == "begin"}

@@ -18,6 +18,7 @@ from redis.exceptions import ResponseError
 from greenworker.app.app import App
 from greenworker.app.result import AsyncResult
 from greenworker.settings import load_settings
+from tests.support import speed
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Tally, Trial, now
@@ -115,7 +116,7 @@ class Shop:
             self.stop()
             lost = missing()
         twice = sum(count > 1 for count in self.tally.refresh().begun.values())
-        assert resumed < self._trial.promised(RESUMES_WITHIN)
+        speed.at_most(resumed, self._trial.promised(RESUMES_WITHIN), "seconds until work resumes")
         assert not (lossless and twice)
         return {"tasks": len(self.ids), "results lost": lost, "run twice": twice, "s until work resumes": resumed}
 
@@ -232,7 +233,7 @@ def unwritable_results(trial: Trial) -> Figures:
             command(store, "REPLICAOF", "NO", "ONE")
             assert result.get(timeout=60) == 0
         wait_until(lambda: _is_ready(port), 60.0, "the worker is ready again")
-    assert max(waits) < trial.promised(15.0)
+    speed.at_most(max(waits), trial.promised(15.0), "seconds until it is not ready")
     return {"s until it is not ready": max(waits)}
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
+from tests.support import speed
 from tests.support.journal import Journal
 from tests.support.programs import load_program
 from tests.support.reliability.trial import Figures, Tally, Trial
@@ -52,7 +53,7 @@ def empty_sqs_queues(trial: Trial) -> Figures:
             assert worker.stop() == 0
     begins = trial.tally.begins_after(0.0)
     assert trial.extra_runs == {}
-    assert begins[-1] - begins[0] < trial.promised(POLL_DURATION)
+    speed.at_most(begins[-1] - begins[0], trial.promised(POLL_DURATION), "seconds from the first to the last")
     return {"tasks": count, "s from the first to the last": begins[-1] - begins[0], "run twice": 0}
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded, WorkerLostError
 from greenworker.settings.state import STARTS_FILE
+from tests.support import speed
 from tests.support.broker.dead_letters import wait_dead_letters
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, block_all
@@ -65,7 +66,7 @@ def endless_task(trial: Trial) -> Figures:
         trial.wait_for_ends(neighbours)
         assert worker.stop() == EXIT_OK
     trial.assert_drained()
-    assert gone_after < trial.promised(1.0)
+    speed.at_most(gone_after, trial.promised(1.0), "seconds until it was gone")
     assert trial.extra_runs == {}
     return {"s until it was gone": gone_after, "neighbours": count, "neighbours harmed": 0}
 
@@ -91,7 +92,7 @@ def swallowed_limit(trial: Trial) -> Figures:
             assert isinstance(_outcome(scene, id), TimeLimitExceeded), "its late outcome is its result"
         worker.stop()
     trial.assert_drained()
-    assert slowest < trial.promised(0.5)
+    speed.at_most(slowest, trial.promised(0.5), "seconds from the limit until it was settled")
     return {"s from the limit until it was settled": slowest}
 
 
@@ -113,13 +114,16 @@ def held_interpreter(trial: Trial) -> Figures:
     beat, held = trial.pick(("1s", 3.0), ("5s", 15.0))
     scene = trial.begin(worker={"concurrency": 50}, broker={"heartbeat": beat, "lease_timeout": beat})
     with trial.worker() as worker:
-        scene.send("work", 1.0, count=20)
+        gate = scene.folder / "neighbours-released"
+        scene.send("held", str(gate), count=20)
         wait_until(lambda: len(scene.ids("begin")) == 20, what="the neighbours run")
         scene.send("compute_in_c", held)
         worker.wait_for_line(r'hard_tasks.py", line \d+ in compute_in_c')
-        assert scene.ids("end") == [], "it was named when all was over"
+        speed.at_most(len(scene.ids("end")), 0, "tasks that had ended before the blocking one was named")
+        gate.touch()
         assert worker.wait(held + 30.0) == EXIT_PUT_BACK
-    assert f"C code held the GIL for {held:.0f} s" in worker.output
+    reported = max(map(int, re.findall(r"C code held the GIL for (\d+) s", worker.output)))
+    speed.at_most(abs(reported - held), 0, "seconds by which the logged duration is off")
     assert sorted(scene.ids("end")) == sorted(scene.ids("begin"))
     assert len(scene.ids("end")) == 21
     trial.assert_drained()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from greenworker.errors import EXIT_OK
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import QUEUE, TASKS, Scene, sqlite_url
 from tests.support.servers.postgres import Postgres
@@ -23,6 +24,7 @@ Server = RabbitMQ | RedisServer | Postgres
 Figures = Mapping[str, float]  # a trial's measurements, keyed by a label that includes the unit
 Size = TypeVar("Size")
 UNPROVEN = 0.1  # a task that finished this many seconds before a fault may not have been acked yet
+STALL = 1.5  # seconds that a busy machine may add to that
 LOST = "Connection to the broker lost|Lost the connection to (?:redis|broker postgresql)"
 AGAIN = "Reconnected; consuming again|Reconnected to (?:redis|broker postgresql)"
 
@@ -33,6 +35,7 @@ class Tally:
     def __init__(self, journal: Path) -> None:
         self._journal = journal
         self._read_bytes = 0
+        self._faults: list[tuple[int, float, float]] = []
         self.lines: list[dict[str, Any]] = []
         self.begun: Counter[str] = Counter()
         self.ended: Counter[str] = Counter()
@@ -56,14 +59,32 @@ class Tally:
         """Return the sorted wall-clock times at which tasks started after ``at``."""
         return sorted(line["at"] for line in self.lines if line["event"] == "begin" and line["at"] > at)
 
-    def in_flight(self, at: float, pid: int, noticed_at: float | None = None) -> set[str]:
-        """Return the tasks that were running in process ``pid`` at ``at``, or had finished too recently to be acked.
+    def note_fault(self, pid: int, at: float, noticed_at: float) -> None:
+        """Note a fault of process ``pid``, which may have started prefetched tasks until ``noticed_at``."""
+        self._faults.append((pid, at, noticed_at))
 
-        ``noticed_at`` is when the process noticed the fault. Prefetched tasks that it started until then are included.
-        """
-        lines = [line for line in self.lines if line.get("pid") == pid and line["at"] <= (noticed_at or at)]
-        over = {line["id"] for line in lines if line["event"] == "end" and line["at"] < at - UNPROVEN}
-        return {line["id"] for line in lines} - over
+    def kill(self, worker: Worker) -> None:
+        """Kill the only worker, and note that as a fault at the time of its last line."""
+        pid = worker.pid
+        worker.kill()
+        at = max(line["at"] for line in self.refresh().lines)
+        self.note_fault(pid, at, at)
+
+    def in_flight(self, slack: float = 0.0) -> set[str]:
+        """Return the tasks that were running at a fault, or had finished too recently to be acked."""
+        found: set[str] = set()
+        for pid, at, noticed_at in self._faults:
+            lines = [line for line in self.lines if line.get("pid") == pid and line["at"] <= noticed_at + slack]
+            over = {line["id"] for line in lines if line["event"] == "end" and line["at"] < at - UNPROVEN - slack}
+            found |= {line["id"] for line in lines} - over
+        return found
+
+    def check_repeats(self) -> None:
+        """Check that only the tasks that were in flight at a fault ran twice."""
+        twice = {each for each, count in self.refresh().begun.items() if count > 1}
+        unexplained = twice - self.in_flight(STALL)
+        assert not unexplained, f"{len(unexplained)} ran twice that were not in flight at a fault"
+        speed.at_most(len(twice - self.in_flight()), 0, "tasks that ran twice because their ack or start was late")
 
 
 class Trial:
@@ -96,7 +117,7 @@ class Trial:
         return long if self.long else short
 
     def promised(self, seconds: float) -> float:
-        """Return the allowed duration. A short trial gets extra time, because it shares a machine that may stall."""
+        """Return the bound for a speed check. A short trial gets extra time, because it shares the machine."""
         return self.pick(seconds + 20.0, seconds)
 
     @property
@@ -212,11 +233,13 @@ def now() -> float:
 
 def block_all(scene: Scene, worker: Worker, task: str, seconds: float) -> None:
     """Check that a task that blocks 20 others is reported while it blocks, and that all then run exactly once."""
-    scene.send("work", 1.0, count=20)
+    gate = scene.folder / "neighbours-released"
+    scene.send("held", str(gate), count=20)
     wait_until(lambda: len(scene.ids("begin")) == 20, what="the neighbours run")
     (id,) = scene.send(task, seconds)
     named = json.loads(worker.wait_for_line(rf"Event loop blocked for .*{id}\] is at .*hard_tasks.py:\d+ ", 20.0))
-    assert scene.ids("end") == [], "it was named when all was over"
+    speed.at_most(len(scene.ids("end")), 0, "tasks that had ended before the blocking one was named")
+    gate.touch()
     assert (named["task_name"], named["task_id"]) == (f"tests.{task}", id)
     wait_until(lambda: len(scene.ids("end")) == 21, seconds + 30.0, "all have ended")
     scene.send("work", 0.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, now
 
@@ -9,44 +10,49 @@ from tests.support.reliability.trial import Figures, Trial, now
 def killed_worker(trial: Trial) -> Figures:
     count, kills, slots = trial.pick((500, 1, 20), (5_000, 5, 50))
     # Some tasks are running at several of the kills, and must not be treated as poison messages.
-    trial.begin(worker={"concurrency": slots}, broker={"lease_timeout": "2s"}, task={"max_crashes": 5})
+    scene = trial.begin(
+        results=True, worker={"concurrency": slots}, broker={"lease_timeout": "2s"}, task={"max_crashes": 5}
+    )
     ids: list[str] = []
-    in_flight: set[str] = set()
     for number in range(1, kills + 1):
         with trial.worker(f"worker{number}") as worker:
             ids = ids or trial.send(0.1, count)  # the SQLite file exists only once a worker has started
             trial.wait_for_count("ended", number * count // (kills + 1))
-            pid = worker.pid
-            worker.kill()
-        in_flight |= trial.tally.refresh().in_flight(trial.tally.lines[-1]["at"], pid)
+            trial.tally.kill(worker)
+        speed.at_most(len(trial.tally.ended), count - 1, "tasks that had ended before the kill")
     with trial.worker("last") as worker:
         trial.wait_for_ends(ids)
+        for each in ids:
+            scene.client.AsyncResult(each).get(timeout=30.0)
         assert worker.stop() == 0
     trial.assert_drained()
-    twice = trial.extra_runs
-    assert twice.keys() <= in_flight, f"{len(twice.keys() - in_flight)} ran twice that were not in flight at a kill"
-    return {"tasks": count, "kills": kills, "slots": slots, "lost": 0, "run twice": len(twice)}
+    trial.tally.check_repeats()
+    return {"tasks": count, "kills": kills, "slots": slots, "lost": 0, "run twice": len(trial.extra_runs)}
 
 
 def inherited_tasks(trial: Trial) -> Figures:
     lease, slots = trial.pick((2.0, 10), (10.0, 50))
     scene = trial.begin(worker={"concurrency": slots}, broker={"lease_timeout": f"{lease}s"})
     slowest = {}
+    inherited: list[str] = []
     for state in trial.pick(("busy",), ("idle", "busy")):
         released = scene.folder / f"released-{state}"
         with trial.worker(f"{state}-victim") as victim:
             held = scene.send("held", str(released), count=slots)
+            inherited += held
             _wait_for_runs(trial, held, 1, 30.0)
-            with trial.worker(f"{state}-heir"):
+            with trial.worker(f"{state}-heir") as heir:
                 load = trial.send(0.2, 0 if state == "idle" else int(slots * 2 * lease * 5))
                 killed_at = now()
                 victim.kill()
                 released.touch()
-                _wait_for_runs(trial, held, 2, trial.promised(lease * 3))
+                _wait_for_runs(trial, held, 2, lease * 3 + 30.0)
                 slowest[state] = now() - killed_at
                 trial.wait_for_ends([*load, *held])
+                assert heir.stop() == 0
     trial.assert_drained()
-    assert max(slowest.values()) < trial.promised(lease * 1.5)
+    assert trial.extra_runs == dict.fromkeys(inherited, 2), "only what ran at the kill runs again"
+    speed.at_most(max(slowest.values()), trial.promised(lease * 1.5), "seconds until they ran again")
     return {f"s until they ran, other worker {state}": seconds for state, seconds in slowest.items()}
 
 
@@ -59,7 +65,7 @@ def outlasted_lease(trial: Trial) -> Figures:
     )  # most ETAs wait on the broker
     with trial.worker("one") as one, trial.worker("two") as two:
         ids = trial.send(seconds, count) + scene.send("work", 0.0, count=count, countdown=seconds)
-        trial.wait_for_ends(ids, trial.promised(seconds * 5))
+        trial.wait_for_ends(ids, seconds * 5 + 30.0)
         assert (one.stop(), two.stop()) == (0, 0)
     trial.assert_drained()
     assert trial.extra_runs == {}

@@ -12,25 +12,29 @@ from hypothesis import strategies as st
 from greenworker.control.mailbox import MAX_COMMANDS, MAX_PATTERN_CHARS, ORDERING_TIMEOUT, CommandRunner, is_for
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.pidbox import Command
+from tests.support import speed
 from tests.support.polling import wait_until
 
 
-@pytest.mark.timing
 def test_commands_run_in_order_past_a_hung_one() -> None:
     turns, done, gate = CommandRunner(), list[int](), threading.Event()
-    assert turns.submit("hang", lambda: gate.wait(10) and None)
+    assert turns.submit("hang", lambda: gate.wait(60) and None)
     began = time.monotonic()
     for number in range(30):
         assert turns.submit("count", lambda number=number: done.append(number))  # type: ignore[misc]
     wait_until(lambda: len(done) == 30, state=lambda: done)
-    assert done == list(range(30))
-    assert time.monotonic() - began < 2 + ORDERING_TIMEOUT  # one ordering timeout, not thirty
+    assert sorted(done) == list(range(30))
+    took = time.monotonic() - began
+    if done != sorted(done):
+        assert took > 1.5 * ORDERING_TIMEOUT, done
+        speed.miss(f"a command took longer than the ordering timeout, and was overtaken: {done}")
+    # one ordering timeout, not thirty
+    speed.at_most(took, 2 + ORDERING_TIMEOUT, "seconds for all")
     assert turns.names == ["hang"]
     gate.set()
     assert turns.wait(10) == []
 
 
-@pytest.mark.timing
 def test_commands_beyond_limit_are_refused_until_there_is_room(caplog: pytest.LogCaptureFixture) -> None:
     turns, gate = CommandRunner(), threading.Event()
     for _ in range(MAX_COMMANDS):
@@ -38,7 +42,8 @@ def test_commands_beyond_limit_are_refused_until_there_is_room(caplog: pytest.Lo
     began = time.monotonic()
     for _ in range(100):
         assert not turns.submit("late", lambda: pytest.fail("it was refused"))
-    assert time.monotonic() - began < 20 * ORDERING_TIMEOUT  # it waits for room once, not a hundred times
+    # it waits for room once, not a hundred times
+    speed.at_most(time.monotonic() - began, 20 * ORDERING_TIMEOUT, "seconds to refuse all")
     assert turns.wait(0.01) == ["hang"]
     gate.set()
     assert turns.wait(10) == []

@@ -1,12 +1,11 @@
 """What counts as a task's own blocking time."""
 
-import pytest
-
+from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program
 
 
-@pytest.mark.timing
 def test_waiting_for_a_cpu_during_garbage_collection_is_subtracted_once() -> None:
     blocks = run_patched("gevent", load_program("isolation/collects_garbage")).split()
-    assert [float(each) for each in blocks] == [pytest.approx(0.15, abs=0.1)]
+    assert len(blocks) == 1
+    speed.at_most(abs(float(blocks[0]) - 0.15), 0.1, "seconds by which the measured block is off")

@@ -13,6 +13,7 @@ import pytest
 from greenworker.protocol.display import MAX_REPR_CHARS, bounded_repr
 from greenworker.protocol.results import MAX_ARGUMENT_CHARS, encode_exception
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS, traceback_text
+from tests.support import speed
 
 LONG = "z" * 20_000_000
 QUICK = 0.5  # seconds; without the limits each case takes several times as long
@@ -76,7 +77,6 @@ ENDLESS: dict[str, tuple[Callable[[], BaseException], list[str]]] = {
 }
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("kind", ENDLESS)
 def test_huge_exception_is_formatted_briefly_and_quickly(kind: str) -> None:
     make, words = ENDLESS[kind]
@@ -90,7 +90,7 @@ def test_huge_exception_is_formatted_briefly_and_quickly(kind: str) -> None:
     assert len(text) <= MAX_TRACEBACK_CHARS + 100
     assert all(len(str(arg)) < MAX_ARGUMENT_CHARS + 100 for arg in stored["exc_message"])
     assert len(shown) < MAX_REPR_CHARS + 100
-    assert took < QUICK, took
+    speed.at_most(took, QUICK, "CPU seconds")
 
 
 @pytest.mark.parametrize(
@@ -108,12 +108,11 @@ def test_ordinary_traceback_matches_python(exc: BaseException) -> None:
     assert traceback_text(exc, exc.__traceback__) == "".join(traceback.format_exception(exc))
 
 
-@pytest.mark.timing
 def test_exception_repr_is_bounded() -> None:
     exc = ValueError([*range(1_000_000)])
     began = time.process_time()
     text = bounded_repr(exc)
-    assert time.process_time() - began < 0.1
+    speed.at_most(time.process_time() - began, 0.1, "CPU seconds")
     assert text.startswith("ValueError([0, 1,") and "..." in text and len(text) < MAX_REPR_CHARS + 100
     for small in (ValueError("x", 2), KeyError()):
         assert bounded_repr(small) == repr(small)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program
 
 in_both = pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 
 
-@pytest.mark.timing
 @in_both
 def test_inspecting_ten_thousand_greenlets_takes_under_ten_milliseconds(pool: str) -> None:
     """Measures the watchdog thread's CPU time during a one-second block, including inspection and logging."""
     printed = run_patched(pool, load_program("blocks/many_greenlets"))
-    assert float(printed) < 0.010
+    speed.at_most(float(printed), 0.010, "CPU seconds")
 
 
 @in_both

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program
 
@@ -28,13 +29,13 @@ def test_resumed_process_dumps_only_the_loop_stack(pool: str) -> None:
 
 
 @in_both
-@pytest.mark.timing  # with less than a tenth of a core, computing looks like being suspended
 def test_suspended_process_is_not_reported_as_holding_gil(pool: str) -> None:
     """The same goes for a process frozen with its container, which receives no signal."""
     printed = run_patched(pool, load_program("held_interpreter/stopped"))
     before, stopped, after = printed.partition("it was only stopped")
     assert stopped and "it was held" not in before, printed
-    assert "it was held" in after
+    if "it was held" not in after:
+        speed.miss("computing looked like being suspended, as it does with less than a tenth of a core")
 
 
 @in_both

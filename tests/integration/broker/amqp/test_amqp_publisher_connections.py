@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from tests.support import speed
 from tests.support.broker.amqp_process import run
 from tests.support.greenproc import GREEN_POOLS, each_pool, in_full_each_pool
 from tests.support.programs import load_program
@@ -45,16 +46,14 @@ def test_publisher_reconnects_after_disconnect(pool: str, rabbitmq: RabbitMQ) ->
 
 
 @in_full_each_pool
-@pytest.mark.timing
 def test_publish_to_frozen_broker_times_out(pool: str, rabbitmq: RabbitMQ) -> None:
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
         proxy.freeze()
-        run(
-            pool,
-            load_program("amqp_publisher_connections/frozen_broker"),
-            rabbitmq.url_of(vhost, proxy.port),
-        )
+        program = load_program("amqp_publisher_connections/frozen_broker")
+        took = float(run(pool, program, rabbitmq.url_of(vhost, proxy.port)))
+    assert took > 0.9
+    speed.at_most(took, 3, "seconds to time out")
 
 
 @in_full_each_pool
@@ -105,7 +104,6 @@ def test_time_limit_during_shared_round_trip_causes_no_duplicates(pool: str, rab
 
 
 @in_full_each_pool
-@pytest.mark.timing
 def test_messages_blocked_by_alarm_are_published_once(pool: str, rabbitmq: RabbitMQ) -> None:
     """RabbitMQ buffers what it receives during an alarm and publishes it later, so each retry would add a copy.
 

@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from greenworker.broker.delivery import QueueSpec
+from tests.support import speed
 from tests.support.broker.amqp_scenes import publish
 from tests.support.broker.sources import PumpedSource
 
@@ -14,7 +15,6 @@ STALL_DISK = "sys:suspend(ra_log_wal), timer:apply_after(250, sys, resume, [ra_l
 
 
 @pytest.mark.full
-@pytest.mark.timing
 def test_acks_before_a_close_survive_a_slow_disk(rabbitmq, rabbitmq_url):
     queue = QueueSpec("q", type="quorum")
     publish(rabbitmq_url, queue, range(200))
@@ -25,6 +25,7 @@ def test_acks_before_a_close_survive_a_slow_disk(rabbitmq, rabbitmq_url):
         for delivery in deliveries[1::2]:  # with gaps, so that each needs its own ack
             delivery.ack()
     with closing(PumpedSource(rabbitmq_url, [queue], 1_000)) as consumer:
-        consumer.pump_until(lambda: len(consumer.got) >= 100)
+        consumer.pump_until(lambda: set(consumer.numbers) >= set(range(0, 200, 2)))
         consumer.pump_for(0.2)
-        assert sorted(consumer.numbers) == list(range(0, 200, 2))
+        assert len(consumer.numbers) == len(set(consumer.numbers))
+        speed.at_most(len(consumer.numbers) - 100, 0, "acks that RabbitMQ had not stored within QUORUM_ACK_TIME")

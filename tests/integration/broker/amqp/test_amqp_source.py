@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from tests.support import speed
 from tests.support.broker.amqp_process import run
 from tests.support.greenproc import each_pool, in_full_each_pool
 from tests.support.programs import load_program
@@ -14,7 +15,6 @@ from tests.support.servers.rabbitmq import RabbitMQ
 pytestmark = pytest.mark.quick_cases("gevent")
 
 
-@pytest.mark.timing
 @each_pool
 def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, rabbitmq_url: str) -> None:
     """With a prefetch of 1, each message arrives only after the previous ack, so any polling delay would show."""
@@ -24,7 +24,7 @@ def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, rabbitmq_url: 
         rabbitmq_url,
     )
     seconds_a_message = json.loads(printed) / 500
-    assert seconds_a_message < 0.02
+    speed.at_most(seconds_a_message, 0.02, "seconds a message")
 
 
 @each_pool

@@ -20,6 +20,7 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError
 from greenworker.limits.store import LimitStoreOptions, PermitClaim
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.broker.amqp_scenes import envelope, number_of
 from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
@@ -204,7 +205,6 @@ def test_worker_leaves_a_server_that_has_become_read_only(own_server, open_scene
 
 
 @pytest.mark.full
-@pytest.mark.timing
 def test_busy_worker_has_four_connections_and_an_idle_one_few_statements(own_server, open_scene):
     url = f"{own_server.url()}?application_name=worker"
     scene = open_scene(url=own_server.url(), results=own_server.url(), task={"history": "1h"})
@@ -224,7 +224,7 @@ def test_busy_worker_has_four_connections_and_an_idle_one_few_statements(own_ser
     own_server.execute("SELECT pg_reload_conf()")
     began = time.monotonic()
     wait_until(lambda: own_server.log.count("LOG:  execute") >= 50, 60.0)
-    assert 50 / (time.monotonic() - began) < 5, own_server.log
+    speed.at_most(50 / (time.monotonic() - began), 5, "statements a second when idle")
 
 
 @pytest.mark.full

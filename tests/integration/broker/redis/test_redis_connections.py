@@ -19,6 +19,7 @@ from greenworker.broker.redis.connection import CONNECTION_ERRORS, open_redis_co
 from greenworker.broker.redis.consumer.session import QueueQuota
 from greenworker.errors import BrokerError
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.broker.amqp_scenes import number_of
 from tests.support.broker.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.broker.sources import DEADLINE
@@ -211,7 +212,6 @@ def test_connection_failure_reports_cause(url: str, told: str) -> None:
         open_redis_connection(url, ConnectionOptions(connect_timeout=2.0))
 
 
-@pytest.mark.timing
 def test_connecting_to_silent_port_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()
@@ -219,7 +219,7 @@ def test_connecting_to_silent_port_times_out() -> None:
             open_redis_connection(
                 f"redis://:word@127.0.0.1:{silent.getsockname()[1]}/0", ConnectionOptions(connect_timeout=0.5)
             )
-        assert time.monotonic() - began < 3.0
+        speed.at_most(time.monotonic() - began, 3.0, "seconds to time out")
 
 
 def test_database_out_of_range_is_reported(redis_url: str) -> None:
@@ -274,21 +274,21 @@ def test_interrupted_call_leaves_no_reply_for_next_caller(redis_url: str) -> Non
         link.call([("ECHO", "for the second")], DEADLINE)
 
 
-@pytest.mark.timing
 def test_idle_source_reconnects_and_still_gets_wakeups(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     with consuming(url) as consumer:
         consumer.pump_for(0.3)
         proxy.cut()
-        consumer.pump_until(lambda: not consumer.source._connection.up, timeout=2.0)
-        consumer.pump_until(lambda: consumer.source._connection.up, timeout=3.0)
+        with speed.within(2.0, "seconds to notice the cut"):
+            consumer.pump_until(lambda: not consumer.source._connection.up)
+        with speed.within(3.0, "seconds to reconnect"):
+            consumer.pump_until(lambda: consumer.source._connection.up)
         consumer.pump_for(0.3)
         publish(redis_url, [1])
         began = time.monotonic()
-        consumer.source.pump(1.0)  # returns on the wakeup
-        consumer.source.pump(1.0)
+        wait_until(lambda: consumer.got, step=lambda: consumer.source.pump(1.0))  # returns on the wakeup
         assert consumer.numbers == [1]
-        assert time.monotonic() - began < 0.8
+        speed.at_most(time.monotonic() - began, 0.8, "seconds to wake up")
 
 
 def test_frozen_connection_is_replaced(redis_url: str, proxied: tuple[Proxy, str]) -> None:
@@ -319,7 +319,6 @@ def test_late_take_from_abandoned_connection_is_still_delivered(redis_url: str) 
         assert not consumer.got
 
 
-@pytest.mark.timing
 def test_failure_to_reconnect_raises_connection_lost(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     publish(redis_url, [1])
@@ -329,8 +328,10 @@ def test_failure_to_reconnect_raises_connection_lost(redis_url: str, proxied: tu
     proxy.cut()
     began = time.monotonic()
     with pytest.raises(ConnectionLostError, match="no connection to Redis for"):
-        consumer.pump_for(10.0)
-    assert 0.8 < time.monotonic() - began < 4.0
+        consumer.pump_for(30.0)
+    took = time.monotonic() - began
+    assert took > 0.8
+    speed.at_most(took, 4.0, "seconds to give up")
     consumer.close()
     with consuming(redis_url, lease_timeout=1.0) as heir:
         heir.take(1)

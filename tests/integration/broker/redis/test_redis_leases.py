@@ -13,6 +13,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.redis.consumer.lease import DEAD, STALE
 from greenworker.broker.redis.consumer.prefetch import BATCH
 from greenworker.broker.redis.keys import SESSIONS, UNACKED, UNACKED_INDEX, queue_key
+from tests.support import speed
 from tests.support.broker.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 
 
@@ -34,38 +35,38 @@ def test_messages_of_dead_source_are_restored_in_order_after_lease(redis_url: st
     assert Keys(redis_url).left() == set()
 
 
-@pytest.mark.timing
 def test_lease_and_celery_unacked_index_are_renewed_while_messages_are_held(redis_url: str) -> None:
     publish(redis_url, [1, 2])
     keys = Keys(redis_url)
-    with consuming(redis_url, lease_timeout=1.0) as holder, consuming(redis_url, lease_timeout=1.0) as other:
+    with consuming(redis_url, lease_timeout=2.0) as holder, consuming(redis_url, lease_timeout=2.0) as other:
         holder.take(2)
         [(_, first)] = keys.redis.zrange(UNACKED_INDEX, 0, 0, withscores=True)
-        deadline = time.monotonic() + 3.0
+        deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
             holder.source.pump(0.05)
             other.source.pump(0.05)
         assert other.got == [] and holder.got == []
         [(_, renewed)] = keys.redis.zrange(UNACKED_INDEX, 0, 0, withscores=True)
-        assert renewed - first >= 2.0
+        assert renewed > first
+        speed.at_least(renewed - first, 3.0, "seconds from the delivery to the last renewal")
 
 
-@pytest.mark.timing
 def test_long_solo_task_keeps_its_lease_across_disconnect(redis_url: str) -> None:
     """The task runs in the loop's thread, so the source is not pumped; the pool calls ``keep_alive`` meanwhile."""
     publish(redis_url, [1])
     keys = Keys(redis_url)
-    with consuming(redis_url, lease_timeout=1.0) as busy, consuming(redis_url, lease_timeout=1.0) as other:
+    with consuming(redis_url, lease_timeout=2.0) as busy, consuming(redis_url, lease_timeout=2.0) as other:
         [delivery] = busy.take(1)
         [(_, first)] = keys.redis.zrange(UNACKED_INDEX, 0, 0, withscores=True)
         busy.source._connection._commands.socket.shutdown(socket.SHUT_RDWR)
-        deadline = time.monotonic() + 3.0
+        deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
             busy.source.keep_alive()
             other.source.pump(0.05)
         assert other.got == []
         [(_, renewed)] = keys.redis.zrange(UNACKED_INDEX, 0, 0, withscores=True)
-        assert renewed - first >= 2.0
+        assert renewed > first
+        speed.at_least(renewed - first, 3.0, "seconds from the delivery to the last renewal")
         delivery.ack()
         busy.pump_until(lambda: busy.source.unsettled == 0)
     assert keys.left() == set()

@@ -15,6 +15,7 @@ from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.redis.publisher import RedisPublisher
 from greenworker.errors import EncodeError, PublishError
+from tests.support import speed
 from tests.support.broker.amqp_scenes import envelope, number_of
 from tests.support.broker.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.polling import wait_until
@@ -249,21 +250,20 @@ def test_delayed_first_attempt_causes_no_duplicate(redis_url: str) -> None:
     proxy.close()
 
 
-@pytest.mark.timing
 def test_timeout_reports_unpublished_messages(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=1.0)
-    publisher.publish([outgoing(0)])
+    publisher.publish([outgoing(0)], timeout=30.0)
     proxy.refuse()
     proxy.cut()
     began = time.monotonic()
     messages = [outgoing(1), outgoing(2)]
     with pytest.raises(PublishError, match=r"not confirmed.*: broker redis://.*Connection reset by peer") as caught:
         publisher.publish(messages)
-    assert time.monotonic() - began < 3.0
+    speed.at_most(time.monotonic() - began, 3.0, "seconds to time out")
     assert caught.value.unpublished == messages
     proxy.refuse(False)
-    publisher.publish(messages)
+    publisher.publish(messages, timeout=30.0)
     assert Keys(redis_url).waiting() == 3
     publisher.close()
     with pytest.raises(PublishError, match="not published: closed"):
@@ -271,16 +271,15 @@ def test_timeout_reports_unpublished_messages(redis_url: str) -> None:
     proxy.close()
 
 
-@pytest.mark.timing
 def test_publish_to_frozen_redis_times_out(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=2.0)
-    publisher.publish([outgoing(0)])
+    publisher.publish([outgoing(0)], timeout=30.0)
     proxy.freeze()
     began = time.monotonic()
     with pytest.raises(PublishError, match="not confirmed; it may still be delivered"):
         publisher.publish([outgoing(1)])
-    assert time.monotonic() - began < 4.0
+    speed.at_most(time.monotonic() - began, 4.0, "seconds to time out")
     publisher.close()
     proxy.close()
 

@@ -15,6 +15,7 @@ from greenworker.broker.redis.consumer.prefetch import BATCH
 from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import UNACKED, UNACKED_INDEX
 from greenworker.errors import BrokerError
+from tests.support import speed
 from tests.support.broker.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.greenproc import POOLS, run_patched
 from tests.support.polling import wait_until
@@ -36,7 +37,6 @@ def test_unacked_stores_message_verbatim(redis_url: str) -> None:
         assert abs(score - time.time()) < 5
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", quick_only(POOLS, "gevent"))
 def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, redis_url: str) -> None:
     """With a prefetch of 1, each message arrives only after the previous ack, so any polling delay would show."""
@@ -45,10 +45,9 @@ def test_ack_is_sent_without_waiting_for_next_delivery(pool: str, redis_url: str
         load_program("redis_source/prompt_settlement"),
         redis_url,
     )
-    assert json.loads(printed) / 300 < 0.02
+    speed.at_most(json.loads(printed) / 300, 0.02, "seconds a message")
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("pool", quick_only(POOLS, "gevent"))
 def test_idle_source_wakes_for_any_priority_without_polling(pool: str, redis_url: str) -> None:
     printed = run_patched(
@@ -57,8 +56,9 @@ def test_idle_source_wakes_for_any_priority_without_polling(pool: str, redis_url
         redis_url,
     )
     longest, asked = json.loads(printed)
-    assert longest < 0.2, "it waited for a poll"
-    assert asked <= 8, "an idle source asks for leases and messages once a second at most, two scripts"
+    speed.at_most(longest, 0.2, "seconds to wake up")
+    # It asks for leases and messages once a second at most, with two scripts.
+    speed.at_most(asked, 8, "scripts that an idle source ran")
 
 
 def test_source_keeps_order_respects_prefetch_and_requeues_on_close(redis_url: str) -> None:
@@ -169,16 +169,17 @@ def test_close_flushes_acks_after_refused_command(redis_url: str) -> None:
     assert Keys(redis_url).left() == set()
 
 
-@pytest.mark.timing
 def test_parked_messages_are_delivered_when_due(redis_url: str) -> None:
     publisher = open_publisher(redis_url)
     keys = Keys(redis_url)
     with consuming(redis_url) as consumer:
-        publisher.publish([outgoing(1, delay=0.8, priority=3), outgoing(2, delay=3_600.0)])
         parked_at = time.monotonic()
+        publisher.publish([outgoing(1, delay=0.8, priority=3), outgoing(2, delay=3_600.0)])
         assert keys.waiting() == 0
-        [delivery] = consumer.take(1, timeout=5.0)
-        assert 0.7 < time.monotonic() - parked_at < 3.0
+        [delivery] = consumer.take(1)
+        took = time.monotonic() - parked_at
+        assert took > 0.7
+        speed.at_most(took, 3.0, "seconds until it is delivered")
         assert delivery.envelope == outgoing(1, priority=3).envelope
         delivery.ack()
     publisher.close()

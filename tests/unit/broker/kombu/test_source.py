@@ -21,6 +21,7 @@ from greenworker.broker.listener import Listener
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError, PublishError
 from greenworker.green.backends import get_backend
+from tests.support import speed
 from tests.support.polling import wait_until
 
 CONNECTING = ConnectionOptions()
@@ -108,13 +109,12 @@ def test_missing_client_package_is_named_in_error(monkeypatch: pytest.MonkeyPatc
         open_any(["mongodb://user:secret@host"], CONNECTING)
 
 
-@pytest.mark.timing
 def test_publish_to_unreachable_broker_times_out() -> None:
     publisher = publisher_at("kombu+redis://127.0.0.1:1/0", ConnectionOptions(connect_timeout=0.2))
     began = time.monotonic()
     with pytest.raises(PublishError, match="not published"):
         publisher.publish([Outgoing(envelope(1), "celery")], timeout=0.5)
-    assert time.monotonic() - began < 5
+    speed.at_most(time.monotonic() - began, 5, "seconds to time out")
 
 
 def test_project_transport_options_reach_kombu(tmp_path: Path, queue: QueueSpec) -> None:

@@ -13,24 +13,25 @@ from greenworker.broker.source import SourceOptions
 from greenworker.broker.sql.store import QueueDeclaration
 from greenworker.broker.sqlite.maintenance import SqliteSession, has_dead_sessions, release_dead_sessions
 from greenworker.broker.sqlite.store import MessageRow, QueueStore
+from tests.support import speed
 from tests.support.broker.queue_file import QUEUE, Consumer, count, outgoing, publish
 from tests.support.polling import wait_until
 
 # --- parked messages ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 def test_parked_message_is_hidden_until_due_then_wakes_consumer(path: Path) -> None:
     consumer = Consumer(path)
-    publish(path, outgoing("later", delay=0.4), outgoing("now"))
     published = time.monotonic()
-    assert consumer.take(1)[0].envelope.body == "now"
-    (late,) = consumer.take(1)
+    publish(path, outgoing("later", delay=0.4), outgoing("now"))
+    first, late = consumer.take(2)
     took = time.monotonic() - published
-    assert late.envelope.body == "later"
+    assert {first.envelope.body, late.envelope.body} == {"now", "later"}
+    if first.envelope.body != "now":
+        speed.miss("the plain message was not delivered before the parked one was due")
     assert not late.redelivered
     assert took >= 0.35  # the delay uses the wall clock, so the monotonic time may be slightly shorter
-    assert took < 0.9  # woken when due, not by the poll
+    speed.at_most(took, 0.9, "seconds until it is delivered")  # woken when due, not by the poll
     consumer.close()
 
 

@@ -25,6 +25,7 @@ from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QUEUE_SCHEMA, QueueStore
 from greenworker.errors import PublishError, StateFolderError, StopTask
 from greenworker.execution.outcome import Requeued
+from tests.support import speed
 from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.programs import load_program
 
@@ -177,7 +178,6 @@ def test_full_disk_on_open_is_reported_as_no_space(path: Path) -> None:
     store.close()
 
 
-@pytest.mark.timing
 def test_publish_times_out_on_held_lock(path: Path) -> None:
     create(path).close()
     holder = sqlite3.connect(path, isolation_level=None)
@@ -187,7 +187,7 @@ def test_publish_times_out_on_held_lock(path: Path) -> None:
     started = time.monotonic()
     with pytest.raises(PublishError, match="locked"):
         publisher.publish([outgoing()], timeout=0.2)
-    assert time.monotonic() - started < 5
+    speed.at_most(time.monotonic() - started, 5, "seconds to time out")
     holder.execute("ROLLBACK")
     publisher.publish([outgoing()])
     publisher.close()

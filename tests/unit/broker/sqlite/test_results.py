@@ -20,6 +20,7 @@ from greenworker.errors import EncodeError, ResultsError, ResultTimeoutError, Se
 from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCESS, ResultMeta
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.settings.model import Settings
+from tests.support import speed
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -123,7 +124,6 @@ def test_unencodable_result_raises_in_caller_and_queues_nothing(results: SqliteR
     assert results.get("1") is None
 
 
-@pytest.mark.timing
 def test_wait_returns_only_for_final_state(results: SqliteResults, path: Path) -> None:
     reader = SqliteResults(path)
     reader.start()
@@ -133,7 +133,7 @@ def test_wait_returns_only_for_final_state(results: SqliteResults, path: Path) -
     started = time.monotonic()
     with pytest.raises(ResultTimeoutError, match=r"task 2 within 0\.1 s: no record"):
         reader.wait("2", 0.1)
-    assert time.monotonic() - started < 5
+    speed.at_most(time.monotonic() - started, 5, "seconds to time out")
     stored(results, meta("3", STARTED))
     with pytest.raises(ResultTimeoutError, match="its state is STARTED"):
         reader.wait("3", 0.05)

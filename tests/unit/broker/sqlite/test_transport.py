@@ -21,6 +21,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_any
 from greenworker.broker.sql.transport import SqlListening
 from greenworker.errors import StateFolderError
+from tests.support import speed
 from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.polling import wait_until
 
@@ -295,13 +296,14 @@ def test_kombu_transport_and_native_driver_share_a_queue(path: Path) -> None:
         assert received.drain(1)[0].payload == {"from": "us"}
 
 
-@pytest.mark.timing
 def test_parked_messages_reach_kombu_consumers_when_due(path: Path, connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE)
-    publish(path, outgoing('"late"', QueueSpec("work"), delay=0.3))
     started = time.monotonic()
+    publish(path, outgoing('"late"', QueueSpec("work"), delay=0.3))
     received.drain(1)
-    assert 0.2 < time.monotonic() - started < 0.9
+    took = time.monotonic() - started
+    assert took > 0.2
+    speed.at_most(took, 0.9, "seconds until it is delivered")
 
 
 def test_simple_queues_work(connection: kombu.Connection) -> None:

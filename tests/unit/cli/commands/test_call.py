@@ -15,6 +15,7 @@ import pytest
 
 from greenworker.cli.commands.call import NOTICE_DELAY
 from greenworker.cli.main import run
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 
@@ -136,7 +137,6 @@ class Terminal(io.StringIO):
         return True
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(("stream", "told"), [(Terminal, 1), (io.StringIO, 0)])
 def test_waiting_notice_is_printed_only_on_a_terminal(
     state: Path, monkeypatch: pytest.MonkeyPatch, stream: type[io.StringIO], told: int
@@ -146,10 +146,11 @@ def test_waiting_notice_is_printed_only_on_a_terminal(
     monkeypatch.setattr("sys.stderr", stream())
     began = time.monotonic()
     assert run(["call", "shop.add", "-b", "amqp://me:secret@127.0.0.1:1//", "--broker-publish-timeout", "400ms"]) == 69
-    assert time.monotonic() - began < 1.5
+    speed.at_most(time.monotonic() - began, 1.5, "seconds to time out")
     err = sys.stderr.getvalue()  # type: ignore[attr-defined]
     notice = "greenworker call: waiting up to 400ms for the broker amqp://me:***@127.0.0.1:1//\n"
-    assert err.count(notice) == told
+    assert err.count(notice) <= told
+    speed.at_least(err.count(notice), told, "notices printed before the timeout")
     assert "secret" not in err
     assert err.splitlines()[-1].startswith("greenworker call: not published: ")
 
@@ -164,12 +165,11 @@ def test_no_waiting_notice_when_broker_responds_immediately(embedded: Any, monke
     assert sys.stderr.getvalue() == ""  # type: ignore[attr-defined]
 
 
-@pytest.mark.timing
 def test_wait_without_result_store_fails_before_publishing(state: Path, call: Call) -> None:
     began = time.monotonic()
     code, _, err = call("shop.add", "--wait", "-b", "amqp://127.0.0.1:1//", "--broker-publish-timeout", "20s")
     assert code == 64 and "--wait: no results store is configured; set [results] url" in err
-    assert time.monotonic() - began < 5
+    speed.at_most(time.monotonic() - began, 5, "seconds to fail")
 
 
 def test_wait_is_rejected_for_task_with_ignore_result(embedded: Any, call: Call, project: str) -> None:

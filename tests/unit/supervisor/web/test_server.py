@@ -18,6 +18,7 @@ from greenworker.errors import SettingsError
 from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web import server as serving
 from greenworker.supervisor.web.server import Certificate, HttpRequest, HttpResponse, HttpServer
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.servers import amqp_certificates
 
@@ -192,7 +193,6 @@ def test_an_ordinary_file_at_the_sockets_path_is_never_deleted(
     assert path.read_text() == "put there later"
 
 
-@pytest.mark.timing
 def test_cpu_time_per_request_is_low(serve: Any) -> None:
     server = serve()
     with connect(server) as client:
@@ -205,4 +205,4 @@ def test_cpu_time_per_request_is_low(serve: Any) -> None:
             left = 100 * size
             while left:
                 left -= len(client.recv(left))
-        assert (time.process_time() - began) / 2_000 < 0.005, "CPU seconds for each, of client and server"
+        speed.at_most((time.process_time() - began) / 2_000, 0.005, "CPU seconds a request, of client and server")
