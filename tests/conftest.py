@@ -19,7 +19,7 @@ from tests.support.servers import rabbitmq as rabbitmq_support
 from tests.support.servers import redis_server as redis_support
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
-from tests.support.tiers import apply_quick_cases
+from tests.support.tiers import JOBS, apply_quick_cases
 
 if TYPE_CHECKING:
     from tests.support.scene import OpenScene, Scene
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 # Examples share two cores with real brokers, so a deadline would only measure the load from other processes.
 hypothesis.settings.register_profile("quick", deadline=None, max_examples=25)
-hypothesis.settings.register_profile("full", deadline=None, max_examples=2_000)
+hypothesis.settings.register_profile("fuzz", deadline=None, max_examples=2_000)
 hypothesis.settings.load_profile("quick")
 
 # A shell ignores INT and QUIT in background jobs, and every worker that the tests start would inherit that.
@@ -50,7 +50,10 @@ NOT_FAST = (
 QUICK_ON_POSTGRESQL = ("_contract", "_store", "_stores")  # how the names of these files end
 
 # Slow tests that share no worker with the rest of their file, and so need not run in the same process
-INDEPENDENT = ("/test_reliability.py::", "/test_manual.py::test_examples_on_page_run", "/test_fuzz.py::test_atheris")
+INDEPENDENT = (
+    *("/test_reliability.py::", "/test_side_queues_random.py::", "/test_limits_random.py::", "/test_fuzz.py::"),
+    *("/test_broker_pressure.py::", "/test_library_versions.py::", "/test_manual.py::test_examples_on_page_run"),
+)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -92,6 +95,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             else None
         )
         if pool == "eventlet" and {"integration", "fault"} & {*item.path.parts} and "matrix" not in item.path.stem:
+            item.add_marker(pytest.mark.full)
+        if any(mark.name in JOBS for mark in item.iter_markers()):
             item.add_marker(pytest.mark.full)
         if _is_on_postgresql(item) and not item.path.stem.endswith(QUICK_ON_POSTGRESQL):
             item.add_marker(pytest.mark.full)

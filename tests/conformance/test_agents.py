@@ -24,7 +24,7 @@ from tests.support.servers.agent_sink import Sink, open_sink
 from tests.support.servers.amqp_certificates import Certificates, make_certificates
 from tests.support.worker import REPOSITORY, Worker, write_ini
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(600)]
 
 # docs/reference/celery.md lists these versions
 AGENTS = (

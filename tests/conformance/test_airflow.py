@@ -27,7 +27,7 @@ from tests.support.servers.postgres import Postgres
 from tests.support.servers.rabbitmq import free_port
 from tests.support.worker import REPOSITORY, Worker, environment
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(1500)]
 
 PACKAGES = ("--no-compile", "apache-airflow==3.3.2", "apache-airflow-providers-celery", "asyncpg", "psycopg2-binary")
 APP = "airflow.providers.celery.executors.celery_executor.app"

@@ -14,7 +14,7 @@ from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import REPOSITORY, Worker
 
-pytestmark = pytest.mark.full  # it installs an older Celery
+pytestmark = pytest.mark.packages  # it installs an older Celery
 FILES = {"proj.py": load_program("celery_batches/project")}
 TIMEOUT = 30.0
 

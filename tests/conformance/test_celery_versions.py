@@ -17,6 +17,8 @@ from tests.support.programs import load_program
 from tests.support.scene import amqp_channel, node
 from tests.support.worker import REPOSITORY, Worker
 
+pytestmark = pytest.mark.packages
+
 PROJECT = load_program("celery_versions/project")
 CLIENT = load_program("celery_versions/client")
 

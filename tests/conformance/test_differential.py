@@ -21,7 +21,7 @@ from tests.support.celery_compat.generated_programs import Node, build, draw_pro
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.every_environment, pytest.mark.full]
 
 PROJECT = "tests.programs.differential.project"
 SEEDS = range(int(os.environ.get("DIFFERENTIAL_SEEDS", "6")))

@@ -40,7 +40,7 @@ EXPECTED: dict[str, tuple[Any, list[list[int]]]] = {
     "postgis": (lambda n: [x for x in (n - 1, n, n + 1) if x in NUMBERS], []),
 }
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(600)]
 
 
 def make_project(folder: Path, url: str, server: Postgres, package: str) -> dict[str, str]:

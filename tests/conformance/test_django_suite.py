@@ -51,7 +51,7 @@ KNOWN = {
     },
 }
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(3 * TIMEOUT)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(3 * TIMEOUT)]
 
 Outcomes = tuple[list[str], dict[str, str]]
 

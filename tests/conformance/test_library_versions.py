@@ -8,7 +8,7 @@ import pytest
 from greenworker.integrations.catalog import INTEGRATIONS
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install, python_with
-from tests.support.repository.reruns import RERUN
+from tests.support.runner.reruns import RERUN
 from tests.support.worker import REPOSITORY
 
 CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
@@ -57,7 +57,7 @@ def test_every_library_has_tests():
     assert {row.tested.package for row in INTEGRATIONS.values() if row.tested} == TESTS.keys() | TESTED_ELSEWHERE
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("age", ["oldest", "newest"])
 @pytest.mark.parametrize("package", TESTS)

@@ -18,7 +18,7 @@ from tests.support.programs import PROGRAMS
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import REPOSITORY
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(400)]
 
 TIMEOUT = 90.0
 LIMIT = 8.0  # seconds; opening a page must take less

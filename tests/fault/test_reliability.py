@@ -1,4 +1,7 @@
-"""Every promise of docs/explanation/reliability.toml, on every broker and in every pool that it names."""
+"""Every promise of docs/explanation/reliability.toml, on every broker and in every pool that it names.
+
+The full tier runs one long cell of each promise, and short ones for its other brokers and pools.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ import functools
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -32,8 +34,7 @@ from tests.support.servers import rabbitmq, redis_server
 Scenario = Callable[[Trial], Figures]
 PROMISES = read_promises()
 full = pytest.mark.full
-# Their short forms assert on a duration, too: an ack is out within 0.1 s, or the log says how long a block lasted.
-TIMED_WHEN_SHORT = {"killed_worker", "cut_connection_of_one", "held_interpreter"}
+HUGE = {"many_tasks", "many_etas", "many_revokes"}  # in their long forms
 # These take many seconds even in their short forms, and tests of the quick tier cover their parts.
 ONLY_FULL = {
     "moved_from_frozen_redis",
@@ -58,52 +59,38 @@ def scenarios(*modules: ModuleType) -> Mapping[str, Scenario]:
 SCENARIOS = scenarios(connections, brokers, workers, tasks, endings, fleets, sqs, rabbitmq_nodes, redis_services)
 
 
-@dataclass(frozen=True, slots=True)
-class Cell:
-    """One promise on one broker in one pool. With ``long``, it runs at the scale that the promise states."""
-
-    promise: str
-    broker: str
-    pool: str
-    long: bool
-
-    def __str__(self) -> str:
-        return f"{self.promise}-{self.broker}-{self.pool}-{'long' if self.long else 'short'}"
-
-
 def cells() -> Iterator[Any]:
-    """Return long cells for each promise's first pool, short ones for its other pools, and the quick tier's cells."""
+    """Return a short cell for each broker and pool. In a promise's first pool, add a long one, at the stated scale."""
     for promise in PROMISES:
-        timing = [pytest.mark.timing] if promise.name in TIMED_WHEN_SHORT else []
         for broker in promise.brokers:
-            first, *others = promise.pools
-            marks = (full, pytest.mark.timing, pytest.mark.timeout(600))  # these enforce the promised durations
-            yield pytest.param(Cell(promise.name, broker, first, True), marks=marks)
-            if broker in promise.quick:
-                yield pytest.param(Cell(promise.name, broker, first, False), marks=(*timing, pytest.mark.timeout(120)))
-            timeout = 600 if broker == "sqs" else 180  # whichever of its tests is first also installs moto
-            for pool in others:
-                cell = Cell(promise.name, broker, pool, False)
-                yield pytest.param(cell, marks=(full, *timing, pytest.mark.timeout(timeout)))
+            first = promise.pools[0]
+            marks = [full, pytest.mark.timeout(180)]
+            if broker == "sqs":
+                marks = [full, pytest.mark.packages, pytest.mark.timeout(600)]
+            for pool in promise.pools:
+                is_quick = pool == first and broker in promise.quick
+                yield pytest.param(promise.name, broker, pool, "short", marks=[] if is_quick else marks)
+            scale = [pytest.mark.scale] if promise.name in HUGE else []
+            yield pytest.param(promise.name, broker, first, "long", marks=[pytest.mark.timeout(600), *marks, *scale])
 
 
 @pytest.fixture
-def trial(request: pytest.FixtureRequest, cell: Cell, tmp_path: Path) -> Iterator[Trial]:
+def trial(request: pytest.FixtureRequest, broker: str, pool: str, length: str, tmp_path: Path) -> Iterator[Trial]:
     """A cell's trial, on the session's broker of that kind, which starts on first use."""
     shared: Callable[[], Server | None] = lambda: None  # noqa: E731 - SQLite has no server
-    if cell.broker == "postgresql":
+    if broker == "postgresql":
         shared = functools.partial(request.getfixturevalue, "postgresql_session")
-    elif cell.broker not in {"sqlite", "sqs"}:
-        module, fixture = (redis_server, "redis_session") if cell.broker == "redis" else (rabbitmq, "rabbitmq_session")
+    elif broker not in {"sqlite", "sqs"}:
+        module, fixture = (redis_server, "redis_session") if broker == "redis" else (rabbitmq, "rabbitmq_session")
         skip_or_fail(request, module.missing())
         shared = functools.partial(request.getfixturevalue, fixture)
-    with Trial(tmp_path, cell.broker, cell.pool, long=cell.long, shared_server=shared) as made:
+    with Trial(tmp_path, broker, pool, long=length == "long", shared_server=shared) as made:
         yield made
 
 
-@pytest.mark.parametrize("cell", list(cells()), ids=str)
-def test_promise(cell: Cell, trial: Trial, record_property: Callable[[str, object], None]) -> None:
-    figures = SCENARIOS[cell.promise](trial)
+@pytest.mark.parametrize(("promise", "broker", "pool", "length"), list(cells()))
+def test_promise(promise: str, trial: Trial, record_property: Callable[[str, object], None]) -> None:
+    figures = SCENARIOS[promise](trial)
     record_property("figures", json.dumps(figures))
 
 
@@ -112,7 +99,7 @@ def test_every_promise_has_a_test_and_every_test_a_promise() -> None:
 
 
 def test_every_promise_has_a_case_in_the_quick_tier() -> None:
-    quick = {case.values[0].promise for case in cells() if full not in case.marks}
+    quick = {case.values[0] for case in cells() if full not in case.marks}
     slow = {"sqs"}  # brokers that only the full tier has
     names = {promise.name for promise in PROMISES if not set(promise.brokers) <= slow}
     assert names - quick == ONLY_FULL, "name a broker in `quick` in docs/explanation/reliability.toml"

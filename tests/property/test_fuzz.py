@@ -1,6 +1,6 @@
 """Untrusted input is decoded or rejected with a reason: no crash, no hang, and no code execution.
 
-The targets are in tests/support/fuzz/targets.py. Hypothesis mutates valid inputs. In the full tier, atheris adds
+The targets are in tests/support/fuzz/targets.py. Hypothesis mutates valid inputs. In the job `fuzz`, atheris adds
 coverage-guided fuzzing.
 """
 
@@ -53,7 +53,7 @@ def test_guard_detects_code_execution() -> None:
 PICKLE = ("application/x-python-serialize", "binary")
 
 
-@pytest.mark.full
+@pytest.mark.fuzz
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="atheris has no build for this machine")
 @pytest.mark.parametrize("name", TARGETS)
 def test_atheris_finds_nothing(name: str, tmp_path: Path) -> None:

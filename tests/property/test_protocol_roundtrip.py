@@ -207,7 +207,7 @@ def test_inspecting_garbage_is_safe(envelope: Envelope, ours: dict[str, Any]) ->
     assert for_requeue(envelope, buried, datetime.now(UTC)).body == envelope.body
 
 
-@pytest.mark.full
+@pytest.mark.fuzz
 @pytest.mark.timeout(900)
 @settings(deadline=None, max_examples=5000, suppress_health_check=[HealthCheck.too_slow])
 @given(ENVELOPES)

@@ -164,7 +164,7 @@ def test_each_message_is_in_one_place(redis_url: str) -> None:
     )
 
 
-@pytest.mark.full
+@pytest.mark.fuzz
 @pytest.mark.timeout(300)
 def test_each_message_is_in_one_place_in_a_long_run(redis_url: str) -> None:
     run_state_machine_as_test(

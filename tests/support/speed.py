@@ -3,7 +3,7 @@
     speed.at_most(took, 1.5, "seconds to reconnect")
 
 A miss does not end the test, so its later checks for lost or repeated tasks still run. If they pass, the test fails
-with ``TooSlow``, which is the only failure that scripts/test reruns: see tests/support/repository/reruns.py.
+with ``TooSlow``, which is the only failure that scripts/test reruns: see tests/support/runner/reruns.py.
 
 Anywhere else, such as in a fixture or another process, a miss raises at once and gets no rerun. So a program should
 print its figure for the test to check.

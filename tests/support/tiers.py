@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+JOBS = ("packages", "fuzz", "scale")  # the marks of tests that are in no tier
+
 
 def quick_only(cases: Iterable[Any], *quick: Any) -> list[Any]:
     """Return ``cases`` as parameters, with all but those in ``quick`` marked ``full``. A tuple is several arguments."""

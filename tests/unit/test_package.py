@@ -65,7 +65,7 @@ def test_bash_completes_commands_flags_and_choices(words: list[str], expected: l
     assert done.stdout.split() == expected
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(600)
 def test_wheel_builds_and_works() -> None:
     done = subprocess.run(

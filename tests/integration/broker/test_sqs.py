@@ -18,7 +18,7 @@ from tests.support.programs import load_program
 from tests.support.servers.moto_server import moto_server, sqs_environment
 from tests.support.worker import Worker
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.packages
 QUEUES = ("celery", "send-mail")
 NO_BROADCASTS = "cannot broadcast"
 COMMANDS = {  # the exit code, and a part of the output

@@ -12,7 +12,7 @@ from tests.support.worker import REPOSITORY
 TIMEOUT = 3600.0
 UNAVAILABLE = 69
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(TIMEOUT + 60)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(TIMEOUT + 60)]
 
 
 @pytest.mark.parametrize("suite", ["cpython", "libraries"])

@@ -25,6 +25,8 @@ from tests.support.servers.redis_server import RedisServer, client
 from tests.support.task_modules.service_tasks import down_file
 from tests.support.tiers import quick_only
 
+pytestmark = pytest.mark.every_environment
+
 APP = "tests.support.task_modules.service_tasks:celery"
 OTHER = "tests.free.plain"
 ACCOUNTS = "abcd"

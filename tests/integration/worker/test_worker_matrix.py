@@ -17,6 +17,8 @@ from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.tiers import quick_only
 
+pytestmark = pytest.mark.every_environment
+
 POOLS = ("gevent", "eventlet", "threads", "solo")
 SERVERS = ("rabbitmq", "redis")
 # Most other tests run gevent, on both servers.

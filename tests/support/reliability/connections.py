@@ -34,7 +34,7 @@ def cut_connection(trial: Trial) -> Figures:
             wait_until(lambda at=next_cut: time.monotonic() >= at)  # type: ignore[misc]
         gate.touch()
         trial.wait_for_ends(ids)
-        if trial.broker == "classic" and (trial.long or trial.pool != "gevent"):  # too slow for the quick tier
+        if trial.amqp:
             _check_for_leaks(trial, proxy, worker, cuts)
         assert worker.stop() == 0
     trial.assert_drained()

@@ -33,7 +33,7 @@ def test_report_gives_exit_code_and_summary(answers: list[dict[str, object]], co
     assert found == code and told in text
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 def test_dependencies_have_no_known_vulnerabilities() -> None:
     """Skipped when the advisory service is unreachable or does not know a package."""

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.repository.reruns import RERUN
+from tests.support.runner.reruns import RERUN
 from tests.support.worker import REPOSITORY
 
-SAMPLES = "tests/support/repository/failing_tests.py"
+SAMPLES = "tests/support/runner/failing_tests.py"
 SLOW = ["test_slow", "test_slow_block", "test_slow_then_skipped"]
 
 
 def run(tmp_path: Path, names: list[str], *options: str) -> subprocess.CompletedProcess[str]:
-    plugins = ["-p", "tests.support.repository.reruns", "-p", "xdist", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
+    plugins = ["-p", "tests.support.runner.reruns", "-p", "xdist", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
     command = [sys.executable, "-m", "pytest", "--noconftest", *plugins, *options]
     command += [f"--basetemp={tmp_path}"]  # or it deletes the directories of earlier runs, which can take minutes
     command += [f"{SAMPLES}::{name}" for name in names]
