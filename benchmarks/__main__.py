@@ -15,7 +15,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from benchmarks import guard, page, processors, record
+from benchmarks import calls, guard, page, processors, record
 from benchmarks.brokers import Brokers
 from benchmarks.cells import CELLS, OURS
 from benchmarks.environments import find_commit
@@ -32,8 +32,11 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="greenworker-bench-") as folder:
         brokers = Brokers(Path(folder))
         try:
+            if arguments.calls:
+                return 0 if calls.check(brokers, console, arguments.commits) else 1
             if arguments.check:
-                return 0 if guard.check(brokers, console) else 1
+                results = [calls.check(brokers, console), guard.check(brokers, console)]
+                return 0 if all(results) else 1
             for name in arguments.cells or CELLS:
                 contenders = choose(name, arguments.against, arguments.commits)
                 rounds = 1 if CELLS[name].once and not arguments.report else arguments.rounds
@@ -75,6 +78,9 @@ def read_arguments() -> argparse.Namespace:
         "--report", action="store_true", help="keep the figures, and write docs/explanation/performance.md anew"
     )
     parser.add_argument("--check", action="store_true", help="what CI does: fail if greenworker has become slow")
+    parser.add_argument(
+        "--calls", action="store_true", help="only the part of --check that counts calls; it takes --against COMMIT"
+    )
     arguments = parser.parse_args()
     arguments.commits = []
     unknown = set(arguments.cells) - set(CELLS)
@@ -86,16 +92,20 @@ def read_arguments() -> argparse.Namespace:
         parser.error(f"--report: expected {page.MIN_ROUNDS} rounds or more, got {arguments.rounds}")
     if arguments.check and (arguments.cells or arguments.against or arguments.report):
         parser.error("--check measures what it needs: leave out cells, --against and --report")
+    if arguments.calls and (arguments.cells or arguments.check or arguments.report):
+        parser.error("--calls measures what it needs: leave out cells, --check and --report")
     if arguments.against is None:
         return arguments
     if arguments.report:
         parser.error("--report keeps cells with all their contenders: leave out --against")
     names = {who for name in arguments.cells or CELLS for who in CELLS[name].contenders}
     for name in arguments.against:
-        if any(who.startswith(name) for who in names):
+        if not arguments.calls and any(who.startswith(name) for who in names):
             continue
         if commit := find_commit(name):
             arguments.commits.append(commit)
+        elif arguments.calls:
+            parser.error(f"--against: expected a commit with --calls, got {name}")
         else:
             cells = f" in {', '.join(arguments.cells)}" if arguments.cells else ""
             parser.error(

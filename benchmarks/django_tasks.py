@@ -16,6 +16,7 @@ from benchmarks.rates import Sample
 from benchmarks.servers import private_authority, slow_server
 from benchmarks.stand import Stand
 from benchmarks.trial import Figures, Trial
+from tests.support.servers.postgres import Postgres
 
 ROWS = 1_000
 SMALL_BACKLOG = 100
@@ -55,17 +56,22 @@ def backlog(
             stand.environ.setdefault("OPENSSL_CONF", os.devnull)
         _send_copies(stand, task, count) if send is None else _send_workflows(stand, task, count, send)
         with slow_server(tls=context) as url:
-            database.execute(
-                "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
-                "CREATE TABLE shop_webhook (id bigserial PRIMARY KEY, url varchar(200), status integer);"
-                f"INSERT INTO shop_webhook (url) SELECT '{url}' FROM generate_series(1, {ROWS}); ANALYZE shop_webhook"
-            )
+            create_webhooks(database, url)
             tally = stand.tally
             with stand.worker() as worker:
                 worker.expect("a task to run", lambda: tally.begun + tally.ended > 0)
                 before = Sample.take(worker, tally)
                 worker.expect("the backlog to end", lambda: tally.ended >= count * MEASURED_SHARE, TIMEOUT)
                 return {**before.until(Sample.take(worker, tally)), PSS: worker.pss_bytes() / MEGABYTE}
+
+
+def create_webhooks(database: Postgres, url: str) -> None:
+    """Create the project's table anew, with ROWS webhooks to ``url``."""
+    database.execute(
+        "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
+        "CREATE TABLE shop_webhook (id bigserial PRIMARY KEY, url varchar(200), status integer);"
+        f"INSERT INTO shop_webhook (url) SELECT '{url}' FROM generate_series(1, {ROWS}); ANALYZE shop_webhook"
+    )
 
 
 def with_kept_connections(trial: Trial, *, task: str, baseline: str, counts: tuple[int, int]) -> Figures:

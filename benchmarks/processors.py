@@ -16,6 +16,11 @@ AS_CONTENDER = ("taskset", "--cpu-list", ",".join(map(str, _OF_CONTENDERS)))
 ON_ALL = ("taskset", "--cpu-list", ",".join(map(str, ALL)))
 
 
+def on_at_most(count: int) -> tuple[str, str, str]:
+    """Return the prefix for a command that may use only ``count`` processors, however many the machine has."""
+    return ("taskset", "--cpu-list", ",".join(map(str, ALL[-count:])))
+
+
 def keep_to_brokers() -> None:
     """Run on the brokers' processors from now on, with all processes that are started from here."""
     os.sched_setaffinity(0, _OF_BROKERS)

@@ -40,6 +40,7 @@ class Stand:
         self.settle = settle
         self.tally = Tally.create(folder / "tally")
         self.folder = folder
+        self.processors = ON_ALL if contender.processes or contender.all_processors else AS_CONTENDER
         self._programs = environments.programs(contender.environment)
         self._workplace = environments.workplace(contender.environment)
         self._command = shlex.split(contender.command.format(slots=slots, broker=broker))
@@ -82,5 +83,4 @@ class Stand:
     def run(self, program: str, *arguments: str) -> Session:
         """Start a program of the contender's environment, in the same way."""
         command = [str(self._programs / program), *arguments]
-        processors = ON_ALL if self.contender.processes or self.contender.all_processors else AS_CONTENDER
-        return Session(command, self.environ, self.folder / "output", self._workplace, processors)
+        return Session(command, self.environ, self.folder / "output", self._workplace, self.processors)

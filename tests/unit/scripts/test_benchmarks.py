@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import environments, mixed, overload, page, record
+from benchmarks import calls, environments, mixed, overload, page, record
 from benchmarks.__main__ import choose, read_arguments
 from benchmarks.cells import ALL_GREEN, CELERY_NO_FLAGS, CELLS, DEFAULT, NO_FLAGS, OURS, PREFORK_32
 from benchmarks.contenders import find
@@ -44,6 +46,7 @@ os.fork(), os.fork()
 signal.pause()
 """
 SPIN = "sh -c 'while :; do :; done' & wait"  # a child of a child
+WORKLOAD = calls.Workload("a task", "empty", recorded=200, backlog=100, processors=1)
 
 
 def test_tally_is_readable_from_another_process(tmp_path: Path) -> None:
@@ -191,6 +194,8 @@ def test_an_older_commit_has_an_environment_and_files_of_its_own(
         ("sleep --against floor", "--against: no commit and nobody in sleep is called floor; there are celery, "),
         ("sleep --against celery --report", "--report keeps cells with all their contenders"),
         ("sleep --check", "--check measures what it needs"),
+        ("sleep --calls", "--calls measures what it needs"),
+        ("--calls --against celery", "expected a commit with --calls, got celery"),
     ],
 )
 def test_invalid_arguments_are_rejected_before_measuring(
@@ -200,6 +205,26 @@ def test_invalid_arguments_are_rejected_before_measuring(
     with pytest.raises(SystemExit):
         read_arguments()
     assert message in capsys.readouterr().err
+
+
+def test_call_count_fails_at_five_percent_from_the_record() -> None:
+    calls.judge(WORKLOAD, Counter(pool=209))
+    calls.judge(WORKLOAD, Counter(pool=191))
+    with pytest.raises(calls.CountError, match=r"(?s)Expected 200 calls.*got 210.*--against.*pool 150, logging 60"):
+        calls.judge(WORKLOAD, Counter(logging=60, pool=150))
+    with pytest.raises(calls.CountError, match="To keep this gain, set recorded=190"):
+        calls.judge(WORKLOAD, Counter(pool=190))
+
+
+def test_only_calls_that_every_task_makes_are_counted() -> None:
+    sites = [
+        calls.CallSite("task", is_in_task=True, calls=295),
+        calls.CallSite("consumer", is_in_task=False, calls=101),
+        calls.CallSite("timer", is_in_task=False, calls=60),
+        calls.CallSite("batch", is_in_task=False, calls=170),
+    ]
+    assert calls.calls_per_task(WORKLOAD, sites) == Counter(task=3, consumer=1)
+    assert calls.calls_per_task(replace(WORKLOAD, only_in_task=True), sites) == Counter(task=3)
 
 
 def measured(rates: dict[str, list[float]], failing: str) -> Measured:
