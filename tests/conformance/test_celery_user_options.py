@@ -38,20 +38,21 @@ def test_celery_passes_the_same_options(tmp_path: Path, redis_url: str) -> None:
         assert seen(worker.output) == SEEN
 
 
+@pytest.mark.full
 def test_beat_accepts_preload_options(tmp_path: Path, redis_url: str) -> None:
     (tmp_path / "proj.py").write_text(PROJECT)
     done = run(tmp_path, "beat", "-A", "proj", "-b", redis_url, "--list", "-Z", "fancy")
     assert (done.returncode, seen(done.stdout)) == (0, SEEN[:1]), done.stderr
 
 
-@pytest.mark.quick_cases("arguments0")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         (["-A", "proj", "--shart=secret"], "unknown option --shart, did you mean --shard?"),
         (["-A", "native", "--shard=secret"], "unknown option --shard"),
-        pytest.param(["-A", "proj", "--shard", "x"], "'x' is not a valid integer", marks=pytest.mark.full),
-        pytest.param(["-A", "proj", "--processes=1", "--concurency=2"], "mean --concurrency?", marks=pytest.mark.full),
+        (["-A", "proj", "--shard", "x"], "'x' is not a valid integer"),
+        (["-A", "proj", "--processes=1", "--concurency=2"], "mean --concurrency?"),
     ],
 )
 def test_invalid_option_is_a_usage_error(arguments: list[str], message: str, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def check_project(folder: Path, celery_version: str, broker: str, backend: str) 
     assert "Cannot adapt" not in worker.output
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "wanted",
@@ -84,7 +84,7 @@ def test_a_project_with_celery_5_4_and_redis_5(wanted: list[str], tmp_path: Path
     check_project(tmp_path, "5.4.0", redis_url, redis_url)
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 def test_a_projects_lock_is_left_alone(tmp_path: Path) -> None:
     pins = ["celery==5.3.1", "kombu==5.3.1", "amqp==5.1.1", "redis==4.3.6", "h11==0.12.0", "prometheus-client==0.16.0"]
@@ -94,7 +94,7 @@ def test_a_projects_lock_is_left_alone(tmp_path: Path) -> None:
     assert locked <= set(pip(tmp_path, "freeze").split())
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_interrupted_task_leaves_no_reply_behind_in_redis_py_4_5(open_scene: OpenScene, redis_url: str) -> None:
     packages = install("redis-4.5.4", ["--no-compile", "redis==4.5.4"])
     scene = open_scene(app="interrupted:app", results=True)
@@ -123,7 +123,8 @@ def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.full
+@pytest.mark.every_environment
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 @pytest.mark.parametrize("broker", BROKERS)
@@ -155,7 +156,7 @@ def test_own_app_on_the_floors(broker: str, pool: str, oldest: Path, open_scene:
     assert "Cannot adapt" not in worker.output
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 def test_sensitive_tests_on_the_floors(oldest: Path, tmp_path: Path) -> None:
     (packages,) = oldest.glob("venv/lib/*/site-packages")
@@ -172,7 +173,7 @@ def test_sensitive_tests_on_the_floors(oldest: Path, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(900)
 def test_celery_on_the_floors(oldest: Path, redis_url: str, rabbitmq_url: str) -> None:
     check_project(oldest, "5.3.0", redis_url, redis_url)

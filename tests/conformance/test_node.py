@@ -244,6 +244,7 @@ SAME: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.full
 def test_answers_have_the_form_of_celerys(node: Node) -> None:
     if node.scene.url.startswith("amqp"):
         pytest.skip("the form does not depend on the broker, and a Celery worker takes seconds to start")

@@ -17,7 +17,8 @@ from tests.support.worker import REPOSITORY, environment
 FOLDER = PROGRAMS / "other_systems"
 PYTHONPATH = {"PYTHONPATH": f"{FOLDER}:{REPOSITORY}"}
 
-pytestmark = pytest.mark.quick_cases("win32")  # it lacks all that macOS lacks
+# Windows lacks all that macOS lacks.
+pytestmark = [pytest.mark.quick_cases("win32"), pytest.mark.environment("system")]
 each_system = pytest.mark.parametrize("system", ["darwin", "win32"])
 
 

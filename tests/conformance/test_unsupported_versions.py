@@ -74,14 +74,14 @@ def test_tasks_use_celerys_own_tracer_and_backend(
             "",
             "expected Celery 5.3 to 5.7, got 5.2.7: pip install",
             id="Celery 5.2",
-            marks=pytest.mark.full,
+            marks=pytest.mark.packages,
         ),
         pytest.param(
             ["django==4.0.10"],
             USES_DJANGO,
             "expected Django 4.1 or later, got 4.0.10",
             id="Django 4.0",
-            marks=pytest.mark.full,
+            marks=pytest.mark.packages,
         ),
     ],
 )

@@ -18,6 +18,7 @@ import pytest
 import greenworker
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.celery_compat.app import CeleryApp
+from greenworker.cli.main import run
 from greenworker.cli.workflow_tree import WorkflowReader, draw
 from greenworker.settings import load_settings
 from tests.support.celery_compat.celery_worker import CeleryWorker
@@ -121,6 +122,7 @@ def test_workflow_has_the_same_outcome_as_with_celery(
     play(request.getfixturevalue(workers), client, case)
 
 
+@pytest.mark.environment("way")
 @pytest.mark.quick_cases("fast path, green")
 @pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
 @pytest.mark.parametrize("way", CONFIGURATIONS, ids=str)
@@ -235,14 +237,14 @@ def command(scene: Scene, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(line, cwd=scene.folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def test_task_draws_a_workflow(ours: Fleet) -> None:
+def test_task_draws_a_workflow(ours: Fleet, capsys: pytest.CaptureFixture[str]) -> None:
     w, gate = ours.clients["ours"], ours.scene.folder / "gate"
     parts = [*(w.add(n) for n in range(11)), w.hold(str(gate)).set(immutable=True)]
     result = (w.add(1, 2) | w.group(parts) | w.total()).delay()
     try:
         wait_until(lambda: result.parent.completed_count() == 11, TIMEOUT)
-        with command(ours.scene, "task", result.id) as process:
-            output, errors = process.communicate(timeout=60)
+        run(["task", result.id, "-C", str(ours.scene.folder / "client.ini")])
+        output, errors = capsys.readouterr()
     finally:
         gate.touch()
     lines = [line[13:] for line in output.splitlines()]

@@ -20,6 +20,7 @@ TROUBLES = (*["none"] * 8, "fail", "retry", "requeue", "late")
 STEPS = 10
 
 
+@pytest.mark.environment("seed")
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("broker", ["rabbitmq", "sqlite", "redis"])

@@ -14,7 +14,6 @@ import pytest
 from greenworker.broker.delivery import QueueSpec
 from tests.support.broker.redis_scenes import Keys, consuming
 from tests.support.polling import wait_until
-from tests.support.reliability.trial import Tally
 from tests.support.scene import Scene, counted
 from tests.support.servers.redis_server import RedisServer
 
@@ -58,39 +57,6 @@ def all_ended(scene: Scene, ids: list[str], timeout: float = 40.0) -> None:
 def nothing_left(scene: Scene) -> None:
     keys = Keys(scene.url)
     wait_until(lambda: keys.unacked == 0 and scene.waiting() == 0, what="nothing is left on the broker")
-
-
-@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
-@full  # the quick tier has the promise killed_worker
-def test_killed_workers_lose_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
-    """Three workers in a row are killed mid-batch, and a fourth finishes the work."""
-    scene = make_scene(tmp_path, redis_url, pool=pool)
-    ids = scene.send("work", 0.02, count=900)
-    tally = Tally(scene.journal.path)
-    for kill in range(1, 4):
-        with scene.worker() as worker:
-            wait_until(lambda kill=kill: len(set(scene.ids("end"))) >= kill * 200, 30.0)  # type: ignore[misc]
-            tally.kill(worker)
-    with scene.worker():
-        all_ended(scene, ids)
-        nothing_left(scene)
-    twice = set(counted(scene.ids("begin")))
-    tally.check_repeats()
-    assert len(twice) <= 3 * 4 * CONCURRENCY
-    scene.close()
-
-
-@pytest.mark.full  # the quick tier has the promise outlasted_lease
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("solo", marks=full), pytest.param("threads", marks=full)])
-def test_a_task_that_outlasts_its_lease_runs_once(pool: str, tmp_path: Path, redis_url: str) -> None:
-    """Running, waiting for a slot or prefetched; the solo pool's loop is blocked by the task meanwhile."""
-    scene = make_scene(tmp_path, redis_url, lease_timeout=1.0, pool=pool, concurrency=1)
-    with scene.worker("one"), scene.worker("two"):
-        ids = scene.send("work", 3.0, count=4)
-        all_ended(scene, ids)
-        nothing_left(scene)
-    assert counted(scene.ids("begin")) == {}
-    scene.close()
 
 
 @pytest.mark.full

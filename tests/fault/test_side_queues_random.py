@@ -83,6 +83,7 @@ class Operator:
                 assert worker.stop() == EXIT_OK
 
 
+@pytest.mark.environment("seed")
 @pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", [1, 2])

@@ -61,7 +61,8 @@ def test_idle_worker_exits_promptly_when_its_broker_is_frozen(
             assert worker.stop() == 0
 
 
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full)])
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["gevent", "threads"])
 def test_broker_that_comes_up_after_the_worker(
     pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:

@@ -84,7 +84,7 @@ def test_answers_are_classified_and_accounts_told_apart(run, client, url):
     check_client(run, client, url)
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_sdks(open_scene, url):
     folder = install("sdks", ["--no-compile", *SDKS], timeout=300.0)
     with callers(open_scene, PYTHONPATH=os.fspath(folder)) as run:

@@ -56,7 +56,7 @@ def test_tasks_wait_for_a_connection_before_they_start(scene: Scene, worker: Wor
     assert backlog(scene, "hold_connection", 60).count(True) < 15
 
 
-@pytest.mark.quick_cases("sqlalchemy")
+@pytest.mark.full
 @pytest.mark.parametrize("library", ["sqlalchemy", "redis", "blocking redis"])
 def test_tasks_do_not_pile_up_at_the_projects_own_pool(scene: Scene, worker: Worker, library: str) -> None:
     """Unpaced, nearly all would wait for it, with their time limits running."""
@@ -64,6 +64,7 @@ def test_tasks_do_not_pile_up_at_the_projects_own_pool(scene: Scene, worker: Wor
     assert median(scene.outcome(each) for each in ids) < 75
 
 
+@pytest.mark.full
 def test_cpu_bound_subprocesses_run_about_one_per_core_and_waiting_ones_do_not(scene: Scene, worker: Worker) -> None:
     cores = cpu_count()
     ids = scene.fill("run_program", "(for ((i = 0; i < 60000; i++)); do :; done); true", count=20 * cores)

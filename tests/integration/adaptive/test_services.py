@@ -87,6 +87,7 @@ def refusals(shop, host):
     return row["refusals"]
 
 
+@pytest.mark.quick_cases("green", "requests")
 @places
 @libraries
 def test_refusals_are_seen_and_calls_are_unchanged(shared, place, library):
@@ -153,6 +154,7 @@ def test_one_accounts_refusals_set_no_limit_for_the_others(shared, place):
         assert all(shared.run(f"{place}.ask", host, "healthy", count=5))
 
 
+@pytest.mark.quick_cases("green")
 @places
 def test_a_streamed_answer_earns_concurrency_before_its_run_ends(shared, place, tmp_path):
     service = Service(seconds=0, content_type="text/event-stream; charset=utf-8")
@@ -164,6 +166,7 @@ def test_a_streamed_answer_earns_concurrency_before_its_run_ends(shared, place, 
         assert [each.get(60) for each in results] == [None] * len(results)
 
 
+@pytest.mark.full
 def test_doctor_suggests_a_breaker_for_a_service_that_is_down(shared):
     with Service(capacity=0).running(free_port()) as host:
         assert not any(shared.run("green.notify", host, count=25))
@@ -172,6 +175,7 @@ def test_doctor_suggests_a_breaker_for_a_service_that_is_down(shared):
     assert finding["fix"].endswith("[limit green.notify]\npause_after = 5 failures in 1m")
 
 
+@pytest.mark.environment("arguments")
 @pytest.mark.parametrize(
     ("place", "arguments"),
     [
@@ -191,7 +195,8 @@ def test_min_concurrency_runs_without_any_success_and_overrides_the_project(shop
         assert row["running"] == row["limit"] == count
 
 
-@pytest.mark.parametrize("place", ["green", pytest.param("child", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["green", "child"])
 def test_a_proven_concurrency_outlasts_a_restart_and_is_shared_with_a_new_node(shop, place, tmp_path):
     task = f"{place}.notify"
 
@@ -215,6 +220,7 @@ def test_a_proven_concurrency_outlasts_a_restart_and_is_shared_with_a_new_node(s
             assert cpu_count() < first_limit("new") == restarted // 2
 
 
+@pytest.mark.quick_cases("green")
 @places
 @pytest.mark.parametrize("how", ["log", "retry"])
 def test_swallowed_failures_earn_no_concurrency(shared, place, how):
@@ -295,6 +301,7 @@ def test_the_own_app_has_the_same_rules_with_auto(open_scene):
         assert inspect.services()[host]["refusals"] == 1
 
 
+@pytest.mark.full
 def test_an_explicit_concurrency_observes_but_does_not_limit(shop):
     service = Service(capacity=5, seconds=0.5)
     with service.running(free_port()) as host, shop.worker("-c", "50"):

@@ -118,6 +118,7 @@ def test_call_on_rabbitmq(rabbitmq_url: str, tmp_path: Path) -> None:
         assert message.headers["id"] == done.stdout.strip()
 
 
+@pytest.mark.full
 def test_wrong_rabbitmq_password_is_reported_but_not_printed(rabbitmq_url: str, tmp_path: Path) -> None:
     scheme, _, rest = rabbitmq_url.partition("://")
     wrong = f"{scheme}://nobody:secret@{rest.rpartition('@')[2]}"

@@ -26,6 +26,7 @@ url = sqlite:///{folder}/results.db
 """
 
 
+@pytest.mark.full
 def test_all_commands_read_app_config_file(tmp_path: Path) -> None:
     worker = Worker(tmp_path, app="shop:app", files={"shop.py": SHOP, "shop.ini": INI.format(folder=tmp_path)})
     at = worker._command.index("-C")

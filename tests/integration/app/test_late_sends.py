@@ -17,7 +17,8 @@ from tests.support.worker import environment
 CLIENT = load_program("late_sends/client")
 
 
-@pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_task_is_sent_at_exit_and_after_daemonizing(
     broker: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -40,6 +41,7 @@ def test_task_is_sent_at_exit_and_after_daemonizing(
     assert [other.name for other in others if other.read_text() != "whole"] == []
 
 
+@pytest.mark.full
 def test_embedded_broker_requires_close_before_daemonizing(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     queue_file.Consumer(tmp_path / "state/broker.db").close()

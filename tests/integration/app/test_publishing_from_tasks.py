@@ -118,6 +118,7 @@ def test_publish_survives_rabbitmq_outage(open_scene: OpenScene, tmp_path: Path,
         assert scene.dead_letters() == []
 
 
+@pytest.mark.full
 def test_short_publish_timeout_fails_calls_but_not_retries(open_scene: OpenScene, tmp_path: Path) -> None:
     scene, gate = open_scene("redis"), tmp_path / "gate"
     proxy = scene.proxy()
@@ -219,6 +220,7 @@ def test_early_acked_retries_do_not_pile_up_in_the_worker(
         wait_for(scene, "done", count, 120)
 
 
+@pytest.mark.full
 def test_unconfirmed_message_is_reported_as_possibly_delivered(
     open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path
 ) -> None:
@@ -232,6 +234,7 @@ def test_unconfirmed_message_is_reported_as_possibly_delivered(
     assert errors(scene)[0].startswith("not confirmed; it may still be delivered: the broker is not accepting")
 
 
+@pytest.mark.full
 def test_nack_is_retried_without_blocking_other_tasks(open_scene: OpenScene, tmp_path: Path) -> None:
     """A full queue nacks a message, as a quorum queue without a leader does."""
     limit = {"x-max-length": 1, "x-overflow": "reject-publish"}

@@ -62,8 +62,10 @@ def projects(tmp_path: Path) -> Iterator[tuple[Project, Project, Project]]:
 
 
 SEND = "print(add.delay(1, 2).id)"
+ADD = "print(*add.delay(1, 2).get(timeout=20))"
 
 
+@pytest.mark.full
 def test_tasks_of_each_project_reach_its_own_worker(projects: tuple[Project, Project, Project]) -> None:
     one, two, neither = projects
     one.worker.start()
@@ -71,11 +73,11 @@ def test_tasks_of_each_project_reach_its_own_worker(projects: tuple[Project, Pro
     two.worker.start()
     assert two.result(early) == ["two", 3]
     for project in (one, two):
-        assert project.result(project.python(SEND)[0]) == [project.folder.name, 3]
+        assert project.python(ADD) == [f"{project.folder.name} 3"]
 
     assert one.worker.stop() == 0
     [waiting] = one.python(SEND)
-    assert two.result(two.python(SEND)[0]) == ["two", 3]  # sent after the waiting task
+    assert two.python(ADD) == ["two 3"]  # sent after the waiting task
     one.worker.start()
     assert one.result(waiting) == ["one", 3]
 

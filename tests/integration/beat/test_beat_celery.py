@@ -45,6 +45,7 @@ def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request
     assert sum("this node sends" in worker.output for worker in workers) >= 1
 
 
+@pytest.mark.full
 def test_unimportable_scheduler_is_rejected(tmp_path: Path) -> None:
     source = fill(PROJECT, url="amqp://broker.invalid") + '\napp.conf.beat_scheduler = "shop.Scheduler"\n'
     (tmp_path / "project.py").write_text(source)
@@ -54,7 +55,8 @@ def test_unimportable_scheduler_is_rejected(tmp_path: Path) -> None:
     assert "No module named 'shop'" in refused.stderr
 
 
-@pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_beat_stays_on_schedule_while_worker_is_blocked(
     broker: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -16,6 +16,8 @@ from greenworker.settings import load_settings
 from tests.support.beat import BROKERS, broker_url, take_headers
 from tests.support.clocks import FakeClock
 
+pytestmark = pytest.mark.every_environment  # each broker has its own store
+
 
 class Nodes:
     """Schedulers without threads, which the test steps manually."""

@@ -46,6 +46,7 @@ def test_worker_sends_entries_of_custom_scheduler(name: str, flags: list[str], t
     assert "ERROR" not in worker.output
 
 
+@pytest.mark.full
 def test_scheduled_chains_and_groups_run(tmp_path: Path, redis_url: str) -> None:
     with Worker(tmp_path, arguments=["-B", "-Q", "words"], **project(tmp_path, "workflows", redis_url)) as worker:
         for text in ("first", "first second", "left", "right"):
@@ -85,6 +86,7 @@ def test_one_node_runs_the_scheduler_and_another_takes_over(
             assert "Sending due task stored" not in second.output
 
 
+@pytest.mark.full
 def test_beat_takes_the_flags_of_celery_beat(tmp_path: Path, redis_url: str) -> None:
     (tmp_path / "run").mkdir()
     flags = "-S redbeat:RedBeatScheduler -s state --max-interval 1 -l info --workdir run --pidfile beat.pid -f beat.log"

@@ -70,6 +70,7 @@ def test_task_marked_as_resent_runs_once(tmp_path: Path) -> None:
     client.close()
 
 
+@pytest.mark.full
 def test_beat_without_periodic_tasks_explains_how_to_define_them(tmp_path: Path) -> None:
     app = "from greenworker import App\napp = App('shop')\n"
     with BeatNode(tmp_path, app="shop:app", files={"shop.py": app}) as node:

@@ -15,7 +15,7 @@ from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, node
 from tests.support.worker import Worker
 
-pytestmark = pytest.mark.quick_cases("rabbitmq")
+pytestmark = [pytest.mark.quick_cases("rabbitmq"), pytest.mark.environment("scene")]
 
 PROJECT = "tests.support.projects.steps_app:app"
 

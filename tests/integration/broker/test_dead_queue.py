@@ -128,7 +128,7 @@ def test_released_messages_can_be_reacquired(place: tuple[str, QueueSpec], opene
     assert "id-7" not in ids(place, opened().browse())
 
 
-@pytest.mark.full
+@pytest.mark.scale
 def test_first_message_of_large_queue_is_read_quickly(rabbitmq_url: str) -> None:
     """The other messages stay available to the next reader."""
     count = 50_000

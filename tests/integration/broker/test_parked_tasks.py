@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import json
+from contextlib import redirect_stderr, redirect_stdout
+from io import StringIO
 from subprocess import CompletedProcess
 
 import pytest
 
+from greenworker.cli.main import run
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, node
-from tests.support.worker import run
 
 DAY = 86_400
 
 
 def command(scene: Scene, *arguments: str) -> CompletedProcess[str]:
-    return run(scene.folder, *arguments, "-C", "client.ini")
+    with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
+        code = run([*arguments, "-C", str(scene.folder / "client.ini")])
+    return CompletedProcess(arguments, code, output.getvalue(), errors.getvalue())
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "rabbitmq"])

@@ -137,7 +137,7 @@ def test_thousands_of_messages_are_published_and_acked(tmp_path: Path, capsys: p
         print("\nembedded broker, messages per CPU second:", ", ".join(f"{k}: {v:,.0f}" for k, v in rates.items()))
 
 
-@pytest.mark.full
+@pytest.mark.scale
 def test_claim_is_not_slowed_by_million_ready_and_many_parked_messages(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     store = QueueStore(path, create=True)

@@ -146,6 +146,7 @@ def test_celery_project_works_with_its_own_settings(target: Target, tmp_path: Pa
     assert THROUGH_KOMBU not in worker.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("target", ["sentinel"], indirect=True)
 def test_sentinel_with_unsupported_option_falls_back_to_kombu(target: Target, tmp_path: Path) -> None:
     options = {**target.celery["broker_transport_options"], "unacked_key": "in-progress"}
@@ -155,8 +156,9 @@ def test_sentinel_with_unsupported_option_falls_back_to_kombu(target: Target, tm
     assert THROUGH_KOMBU in worker.output
 
 
+@pytest.mark.environment("target")
 @pytest.mark.full
-@pytest.mark.parametrize("target", quick_only(["amqps", *REDIS[1:]], "sentinel+tls"), indirect=True)
+@pytest.mark.parametrize("target", ["amqps", *REDIS[1:]], indirect=True)
 def test_celery_project_works_with_urls_from_ini_file(target: Target, tmp_path: Path) -> None:
     ini = {"broker": {"url": target.url, **target.tls}, "results": {"url": target.results}}
     worker = Worker(tmp_path, app=PROJECT, ini=ini, environ={"BROKER": "memory://"})

@@ -20,16 +20,17 @@ def wait_for_ends(scene: Scene, ids: list[str]) -> None:
     wait_until(lambda: set(scene.ids("end")) >= set(ids), 40.0, "all tasks end", lambda: len(scene.ids("end")))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broker", "pool", "isolation", "limit"),
     [
         ("redis", "gevent", "auto", 10),
-        pytest.param("rabbitmq", "gevent", "auto", 10, marks=pytest.mark.full),
-        pytest.param("rabbitmq", "gevent", "auto", 1, marks=pytest.mark.full),
-        pytest.param("redis", "gevent", "auto", 0, marks=pytest.mark.full),
-        pytest.param("redis", "gevent", "process", 1, marks=pytest.mark.full),
-        pytest.param("redis", "eventlet", "auto", 10, marks=pytest.mark.full),
-        pytest.param("redis", "threads", "auto", 10, marks=pytest.mark.full),
+        ("rabbitmq", "gevent", "auto", 10),
+        ("rabbitmq", "gevent", "auto", 1),
+        ("redis", "gevent", "auto", 0),
+        ("redis", "gevent", "process", 1),
+        ("redis", "eventlet", "auto", 10),
+        ("redis", "threads", "auto", 10),
     ],
 )
 def test_nested_use_does_not_deadlock(open_scene, broker, pool, isolation, limit):

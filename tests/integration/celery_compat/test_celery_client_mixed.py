@@ -221,6 +221,7 @@ def zstd_as_kombu_has_it() -> None:
         kombu.compression.register(compress, decompress, "application/zstd", aliases=["zstd"])
 
 
+@pytest.mark.environment("count")
 @pytest.mark.full
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])

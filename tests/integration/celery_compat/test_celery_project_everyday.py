@@ -82,7 +82,8 @@ def test_task_output_is_unbuffered_without_redirection(open_scene: OpenScene) ->
 REMAP = {"REMAP_SIGTERM": "SIGQUIT"}
 
 
-@pytest.mark.parametrize("arguments", [(), pytest.param(("--processes", "2"), marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("arguments", [(), ("--processes", "2")])
 def test_remap_sigterm_makes_term_a_cold_shutdown(open_scene: OpenScene, arguments: tuple[str, ...]) -> None:
     scene = open_scene("redis")
     settings = {"task_acks_late": True, "worker_soft_shutdown_timeout": 0.1}

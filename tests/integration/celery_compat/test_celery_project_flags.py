@@ -63,6 +63,7 @@ def test_uid_and_gid_give_up_root_for_good(group: str) -> None:
     assert first == (f"{(user.pw_uid,) * 3} {(gid,) * 3} {[gid]}" if os.getuid() == 0 else second)
 
 
+@pytest.mark.full
 def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path) -> None:
     (tmp_path / "proj.py").write_text(PROJECT.replace('os.environ["PROJECT_BROKER"]', '"amqp://u:hunter2@h"'))
     done = run(tmp_path, "-A", "proj", "check-config", "--import", "-c", "50", "-O", "fair")

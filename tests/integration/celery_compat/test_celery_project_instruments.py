@@ -17,6 +17,7 @@ COUNT = 5  # concurrent tasks
 
 
 # Not imported: Sentry imports gevent, which other tests in this process expect to be absent.
+@pytest.mark.full
 @pytest.mark.skipif(not find_spec("sentry_sdk") or not find_spec("opentelemetry"), reason="they are not installed")
 def test_errors_and_spans_are_reported(redis_url: str, tmp_path: Path) -> None:
     """Each error is reported once, with only its task's tags. Each run is a span in its caller's trace."""

@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import skip_or_fail
 from tests.integration.celery_compat.test_project_state import Project, open_client
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.servers.postgres import Postgres, missing
+from tests.support.servers.postgres import Postgres
 from tests.support.worker import Worker
+
+pytestmark = pytest.mark.environment("flags")
 
 SOURCE = load_program("prefork_habits/project")
 TIMEOUT = 60.0
@@ -54,11 +55,10 @@ class Site(ThreadingHTTPServer):
 
 
 @pytest.fixture(scope="module")
-def services(request: pytest.FixtureRequest) -> Iterator[dict[str, str]]:
-    skip_or_fail(request, missing())
-    with Postgres(200) as database, Site(("127.0.0.1", 0), EchoPath) as site:
+def services(postgresql_session: Postgres) -> Iterator[dict[str, str]]:
+    with Site(("127.0.0.1", 0), EchoPath) as site:
         threading.Thread(target=site.serve_forever, daemon=True).start()
-        yield {"DATABASE": database.url(), "SITE": f"http://127.0.0.1:{site.server_port}"}
+        yield {"DATABASE": postgresql_session.url(), "SITE": f"http://127.0.0.1:{site.server_port}"}
         site.shutdown()
 
 
@@ -107,6 +107,7 @@ def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url
         assert "Traceback" not in project.worker.output
 
 
+@pytest.mark.full
 def test_auto_moves_tasks_that_take_turns(open_project: OpenProject, redis_url: str) -> None:
     with open_project(redis_url, "-c 2") as project:
 
@@ -118,7 +119,8 @@ def test_auto_moves_tasks_that_take_turns(open_project: OpenProject, redis_url: 
         check_habit(project, "global_loop")
 
 
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, redis_url: str, pool: str) -> None:
     source = load_program("prefork_habits/async_orm")
     with open_project(redis_url, f"-P {pool} -c 8", source, database_connections="3") as project:
@@ -170,9 +172,8 @@ def test_a_child_keeps_its_context(open_project: OpenProject, redis_url: str, fl
         assert [project.run("count_runs") for _ in range(3)] == [[1, 1], [2, 2], [3, 3]]
 
 
-@pytest.mark.parametrize(
-    "pool", ["gevent", *(pytest.param(pool, marks=pytest.mark.full) for pool in ("eventlet", "threads", "solo"))]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads", "solo"])
 def test_keep_context_keeps_it_for_each_slot(open_project: OpenProject, redis_url: str, pool: str) -> None:
     with open_project(redis_url, f"-P {pool} -c 1", keep_context="yes") as project:
         assert [project.run("count_runs") for _ in range(3)] == [[1, 1], [2, 2], [3, 3]]

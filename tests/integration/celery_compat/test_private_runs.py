@@ -11,6 +11,8 @@ from tests.support.programs import load_program
 from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
+pytestmark = pytest.mark.environment("flags")
+
 SOURCE = load_program("private_runs/project")
 WORKERS = ["-c 3", "--min-concurrency 3", "--isolation process -c 3", "-P eventlet -c 3", "prefork"]
 batches = itertools.count()

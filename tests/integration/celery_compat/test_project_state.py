@@ -81,6 +81,7 @@ def test_tasks_see_same_state_as_under_prefork(project: Project) -> None:
     check_like_prefork(project)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_children_see_same_state(pool: str, redis_url: str, tmp_path: Path) -> None:
     arguments = ["-P", pool, "--isolation", "process"]
@@ -97,6 +98,7 @@ def test_prefork_meets_same_expectations(redis_url: str, tmp_path: Path) -> None
         check_like_prefork(Project(client, tmp_path, worker))
 
 
+@pytest.mark.every_environment
 @pytest.mark.full
 @pytest.mark.parametrize("pool", ["threads", "solo"])
 def test_threads_and_solo_pools_see_same_state(pool: str, redis_url: str, tmp_path: Path) -> None:
@@ -197,7 +199,7 @@ def test_a_hard_time_limit_kills_subprocesses_unless_they_are_detached(project: 
     os.kill(detached[1], signal.SIGKILL)
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_task_ignore_result_overrides_message_in_celery_5_5(redis_url: str, tmp_path: Path) -> None:
     path = os.pathsep.join(map(str, (celery_versions.packages("5.5"), tmp_path, REPOSITORY)))
     environ = {"BROKER": redis_url, "PYTHONPATH": path}

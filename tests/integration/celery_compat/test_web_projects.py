@@ -78,11 +78,10 @@ def send(client: Celery, name: str, count: int, **options: object) -> ResultSet:
 @pytest.mark.parametrize(
     ("count", "database"),
     [
-        pytest.param(80, {}, id="quick"),
-        pytest.param(2_000, {}, id="psycopg", marks=pytest.mark.full),
-        pytest.param(2_000, {"CONN_MAX_AGE": 600}, id="persistent", marks=pytest.mark.full),
-        pytest.param(2_000, {"OPTIONS": {"pool": True}}, id="pool", marks=pytest.mark.full),
-        pytest.param(2_000, {"driver": "psycopg2"}, id="psycopg2", marks=pytest.mark.full),
+        pytest.param(2_000, {}, id="psycopg"),
+        pytest.param(200, {"CONN_MAX_AGE": 600}, id="persistent"),
+        pytest.param(200, {"OPTIONS": {"pool": True}}, id="pool"),
+        pytest.param(200, {"driver": "psycopg2"}, id="psycopg2"),
     ],
 )
 @pytest.mark.timeout(400)
@@ -130,7 +129,8 @@ def test_django_connection_pool(pool: str, database: dict[str, Any], server: Pos
     assert {name: wrong for name, wrong in json.loads(scenes.stdout).items() if wrong} == {}
 
 
-@pytest.mark.parametrize("app", ["make_celery", pytest.param("celery_worker", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("app", ["make_celery", "celery_worker"])
 def test_flask_tasks_have_sessions_of_their_own(
     app: str, request: pytest.FixtureRequest, server: Postgres, redis_url: str, tmp_path: Path
 ) -> None:

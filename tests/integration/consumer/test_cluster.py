@@ -14,7 +14,8 @@ from tests.support.scene import NODES, OpenScene, Scene, node
 CELERY_NODE = "celery@lab"
 
 
-@pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_mixed_cluster_shares_gossip_revokes_and_elections(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, **NODES)
     with scene.celery_worker(alone=False):

@@ -23,6 +23,7 @@ def unstarted(scene: Scene, sent: int, begun: int) -> int:
     return sent - scene.waiting() - len(scene.ids("begin"))
 
 
+@pytest.mark.environment("is_late")
 @pytest.mark.parametrize("is_late", quick_only([False, True], False))
 @pytest.mark.parametrize("broker", quick_only(["classic", "quorum"], "quorum"))
 def test_slow_tasks_that_follow_quick_ones_are_shared(open_scene: OpenScene, broker: str, is_late: bool) -> None:
@@ -84,12 +85,12 @@ def test_the_recipe_for_long_tasks_stays_within_the_consumer_timeout(open_scene:
     assert "consumer_timeout" not in worker.output
 
 
-@pytest.mark.quick_cases("redis")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broker", "queue", "usual", "odd"),
     [
         ("rabbitmq", {}, 5, None),
-        pytest.param("rabbitmq", {"max_priority": 3}, 9, 3, marks=pytest.mark.full),
+        ("rabbitmq", {"max_priority": 3}, 9, 3),
         ("redis", {}, 3, 5),
     ],
 )

@@ -36,6 +36,7 @@ def test_waiting_tasks_fill_the_pool_and_the_rest_stay_queued(broker: str, late:
     assert left_once_asleep(scene, SLOTS) >= 0.75 * SLOTS
 
 
+@pytest.mark.full
 def test_an_explicit_multiplier_is_not_paced(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", app=LIGHT, task={"acks_late": True})
     scene.send("sleep_for_good", count=450)
@@ -54,7 +55,8 @@ def test_disable_prefetch_takes_only_what_can_start(broker: str, late: bool, ope
     assert left_once_asleep(scene, 3) == 7 - pushed
 
 
-@pytest.mark.parametrize("broker", ["sqlite", pytest.param("redis", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["sqlite", "redis"])
 def test_disable_prefetch_with_child_processes(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, app=LIGHT, task={"acks_late": False, "isolation": "process"})
     scene.send("fetch", 0.01, count=10)

@@ -125,6 +125,7 @@ def test_command_line_selects_queues(arguments: list[str], taken: set[str], scen
     check_taken(scene, arguments, taken)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["rabbitmq"])
 def test_command_line_selects_queues_on_rabbitmq(scene: Scene) -> None:
     check_taken(scene, ["-Q", "one,two", "-X", "two"], {"one"})
@@ -142,8 +143,8 @@ def check_taken(scene: Scene, arguments: list[str], taken: set[str]) -> None:
     }
 
 
-@pytest.mark.quick_cases("redis")
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["gevent", "threads"])
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
 def test_idle_worker_wakes_promptly_without_polling(
     pool: str, scene: Scene, marks: Marks, broker: str, told: Told

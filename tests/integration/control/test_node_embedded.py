@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from greenworker import App
 from greenworker.settings import load_settings
 from tests.support.polling import wait_until
@@ -15,6 +17,7 @@ NODE = "plain@lab"
 SHOP = load_program("node_embedded/shop")
 
 
+@pytest.mark.full
 def test_node_answers_every_kind_of_control_command(tmp_path: Path) -> None:
     settings = load_settings(environ={"STATE_DIRECTORY": str(tmp_path / "state")})
     ini = {"worker": {"pool": "threads", "concurrency": 2}}

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 
 
+@pytest.mark.full
 def test_pause_applies_to_nodes_that_start_later(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results=True, worker={"queues": "celery, ours"}, log={"format": "text"})
     scene.client.control.pause("celery")

@@ -55,7 +55,8 @@ def test_revoked_tasks_never_run(scene: Scene) -> None:
     assert scene.journal.of(later.id, "to come", "of a client", "for another", "tenant x") == []
 
 
-@pytest.mark.parametrize("broker", quick_only(BROKERS, "sqlite"))
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
 def test_a_task_that_waits_on_the_broker_is_reported_as_revoked(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, results=True)
     scene.start("one", "two")

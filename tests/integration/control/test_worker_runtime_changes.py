@@ -48,6 +48,7 @@ def test_runtime_changes_survive_reconnect_and_kill(scene: Scene) -> None:
     assert scene.events(cancelled) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("scene", ["rabbitmq"], indirect=True)
 def test_add_queue_on_rabbitmq_validates_name_and_binds_delay_exchange(scene: Scene) -> None:
     with scene.worker() as worker:

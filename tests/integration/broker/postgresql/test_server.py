@@ -30,7 +30,6 @@ from tests.support.servers import pgbouncer
 from tests.support.servers.amqp_certificates import make_certificates
 from tests.support.servers.postgres import Postgres, query
 from tests.support.servers.proxy import Proxy
-from tests.support.tiers import quick_only
 from tests.support.worker import Worker, environment, run
 
 MAIL = QueueSpec("mail")
@@ -69,6 +68,7 @@ def test_newer_schema_is_refused(postgresql_url):
         driver_at(postgresql_url).connect()
 
 
+@pytest.mark.full
 def test_role_without_ddl_works_on_the_printed_schema(postgresql_session, tmp_path):
     postgresql_session.execute("CREATE ROLE limited LOGIN")
     url = postgresql_session.new_broker().replace("//shop@", "//limited@")
@@ -178,6 +178,7 @@ def test_unchanged_celery_sends_without_importing_greenworker(postgresql_url, op
         assert scene.waiting() == 1
 
 
+@pytest.mark.full
 def test_worker_runs_through_pgbouncer(request, postgresql_session, postgresql_url, open_scene):
     skip_or_fail(request, pgbouncer.missing())
     with pgbouncer.pgbouncer(postgresql_session, "transaction", 2) as port:
@@ -258,7 +259,8 @@ def test_certificate_of_the_settings_is_verified(own_server, open_scene, tmp_pat
     assert scene.client.control.ping(timeout=20.0, limit=1)
 
 
-@pytest.mark.parametrize("kind", quick_only(["pg", "sqlite"], "pg"))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["pg", "sqlite"])
 def test_celery_project_keeps_its_bindings_broadcasts_and_rpc_results(postgresql_url, open_scene, kind):
     scene = open_scene(url=postgresql_url) if kind == "pg" else open_scene("sqlite")
     folder, is_server = scene.folder, kind == "pg"

@@ -93,6 +93,7 @@ def site(tmp_path, postgresql_session):
     return site
 
 
+@pytest.mark.full
 def test_djangos_tasks_stay_in_the_test_database(site, postgresql_session):
     (site.folder / "joined.py").write_text(load_program("postgresql/django_client"))
     assert "Ran 3 tests" in site.python("manage.py", "test", "joined")

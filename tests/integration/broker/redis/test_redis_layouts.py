@@ -43,6 +43,7 @@ def test_worker_uses_same_key_layout_as_its_clients(open_scene: OpenScene) -> No
     assert [key for key in keys if not key.startswith("shop:")] == []
 
 
+@pytest.mark.full
 def test_lists_in_other_layouts_are_logged(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     for options in ({"global_keyprefix": "shop:"}, {"sep": ":"}, {"priority_steps": list(range(10))}):

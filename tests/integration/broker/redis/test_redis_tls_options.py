@@ -71,6 +71,7 @@ def serve(folder: Path, server: TlsServer, database: int, **settings: Any) -> No
         assert worker.stop() == 0
 
 
+@pytest.mark.full
 def test_a_projects_options_for_redis_py_are_passed_on(server: TlsServer, tmp_path: Path) -> None:
     key = tmp_path / "protected.key"
     protect = ["openssl", "pkey", "-in", str(server.files.key), "-aes128", "-passout", "pass:phrase", "-out", str(key)]
