@@ -63,7 +63,8 @@ def open_store(folder: Path, request: pytest.FixtureRequest, broker: str, **sect
     return Store(folder, url, app=f"{MODULE}:celery", results=results, worker={"concurrency": 4}, **sections)
 
 
-@pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
 def test_commands_show_and_purge_one_key(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with open_store(tmp_path, request, broker, **LIMITS) as store:
         (worker,) = store.start("worker")
@@ -116,8 +117,7 @@ def test_fair_backlog_is_shown_and_purged(broker: str, tmp_path: Path, request: 
 
 @pytest.mark.full
 def test_dashboard_shows_keys_only_with_token(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    if reason := browser_support.missing():
-        skip_or_fail(reason)
+    skip_or_fail(request, browser_support.missing())
     with open_store(tmp_path, request, "redis", **LIMITS) as store, Browser(tmp_path / "browser") as browser:
         (worker,) = store.start("worker", http={"listen": "127.0.0.1:0", "token": TOKEN})
         url = re.findall(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0]

@@ -12,6 +12,7 @@ import pytest
 from celery import chord
 
 from greenworker.app.remote.survey import survey
+from greenworker.cli import main
 from tests.support.monitoring.diagnosis import Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -25,17 +26,17 @@ pytestmark = pytest.mark.full
 
 @pytest.mark.parametrize("command", ["queues", "doctor", "task"])
 @pytest.mark.parametrize("scheme", ["redis", "amqp"])
-def test_unreachable_broker_is_named_in_error(tmp_path: Path, command: str, scheme: str) -> None:
+def test_unreachable_broker_is_named_in_error(capsys: pytest.CaptureFixture[str], command: str, scheme: str) -> None:
     address = f"127.0.0.1:{free_port()}"
-    done = run(tmp_path, command, *(["some-id"] if command == "task" else []), "-b", f"{scheme}://{address}")
-    assert done.returncode == 69
-    assert address in done.stdout + done.stderr
+    assert main.run([command, *(["some-id"] if command == "task" else []), "-b", f"{scheme}://{address}"]) == 69
+    assert address in "".join(capsys.readouterr())
 
 
-def test_command_without_replies_names_its_broker(open_scene: OpenScene) -> None:
+def test_command_without_replies_names_its_broker(open_scene: OpenScene, capsys: pytest.CaptureFixture[str]) -> None:
     scene = open_scene("redis")
     for command in (["status"], ["inspect", "ping"], ["queues"]):
-        assert scene.url in run(scene.folder, *command, "-b", scene.url, "-t", "50ms").stderr
+        main.run([*command, "-b", scene.url, "-t", "50ms"])
+        assert scene.url in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("redis_url")

@@ -74,6 +74,7 @@ def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
         wait_until_idle(shop)
 
 
+@pytest.mark.full
 def test_a_long_backlog_is_a_warning_with_its_tasks_and_bottleneck(shop):
     shop.scene.fill("shop.slow", count=1_000)
     try:
@@ -103,6 +104,7 @@ def test_a_beat_that_has_stopped_is_a_warning(shop):
     assert "Beat has stopped" in diagnose(shop, "no_beat")[1]["text"]
 
 
+@pytest.mark.full
 def test_a_leak_names_its_task(shop):
     def leak():
         shop.send("leak")
@@ -112,6 +114,7 @@ def test_a_leak_names_its_task(shop):
     assert wait_for_value(leak)["worker"]["tasks"] == ["shop.leak"]
 
 
+@pytest.mark.full
 def test_tasks_in_another_database_or_prefix_are_found(open_scene, tmp_path):
     with RedisServer(tmp_path / "redis") as server:
         shop = Shop(open_scene(url=server.url(0)), "celery")

@@ -45,9 +45,10 @@ def count_ended(shop):
     return sum(costs["runs"] for reply in replies for node in reply.values() for costs in node["tasks"].values())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "broker"),
-    quick_only([("celery", "redis"), ("native", "sqlite"), ("celery", "rabbitmq")], ("celery", "redis")),
+    [("celery", "redis"), ("native", "sqlite"), ("celery", "rabbitmq")],
 )
 def test_history_covers_all_workers_and_outlives_them(open_scene, kind, broker):
     scene = open_scene(broker, results="redis" if broker == "rabbitmq" else False)

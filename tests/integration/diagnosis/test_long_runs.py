@@ -25,7 +25,8 @@ def worker_in(folder, isolation):
     return Worker(folder, app="proj", ini=ini, files={"proj.py": load_program("long_runs/project")})
 
 
-@pytest.mark.parametrize("isolation", ["auto", pytest.param("process", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["auto", "process"])
 def test_finished_run_is_reported_once_and_only_if_acked_late(isolation, tmp_path, client):
     with worker_in(tmp_path, isolation) as worker:
         for result in [client.send_task(name, (0.6,)) for name in ("proj.late", "proj.late", "proj.early")]:

@@ -12,7 +12,6 @@ from tests.integration.supervisor.test_dashboard import TOKEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
-from tests.support.tiers import quick_only
 from tests.support.worker import run
 
 CASES = [
@@ -24,7 +23,9 @@ CASES = [
 TEXT = "1 of 4 {'file': '<b>secret'}"
 
 
-@pytest.mark.parametrize(("module", "broker", "isolation"), quick_only(CASES, CASES[0]))
+@pytest.mark.environment("module")
+@pytest.mark.full
+@pytest.mark.parametrize(("module", "broker", "isolation"), CASES)
 def test_progress_is_shown_only_with_the_token(
     open_scene: OpenScene, monkeypatch: pytest.MonkeyPatch, module: str, broker: str, isolation: str
 ) -> None:

@@ -12,12 +12,10 @@ from urllib.request import urlopen
 import pytest
 
 from greenworker.protocol.costs import describe_tasks
-from tests.conftest import skip_or_fail
 from tests.support import speed
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.servers import postgres
 from tests.support.tiers import quick_only
 
 COUNTS = {"django": 45, "sqlalchemy": 20, "threads": 10, "compute": 20, "coroutine": 5}
@@ -52,13 +50,11 @@ def port():
 
 
 @pytest.fixture
-def shop(request, open_scene, port):
-    skip_or_fail(request, postgres.missing())
-    with postgres.Postgres(connections=150) as server:
-        shop = Shop(open_scene("redis"), "celery")
-        (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/known_parts"))
-        shop.environ |= {"DATABASE": server.url(), "PORT": str(port)}
-        yield shop
+def shop(open_scene, postgresql_session, port):
+    shop = Shop(open_scene("redis"), "celery")
+    (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/known_parts"))
+    shop.environ |= {"DATABASE": postgresql_session.url(), "PORT": str(port)}
+    return shop
 
 
 def measure(shop, counts):

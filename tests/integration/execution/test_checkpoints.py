@@ -67,7 +67,7 @@ def test_deploys_neither_wait_nor_repeat_work(open_scene: OpenScene, kind: str) 
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", quick_only(BROKERS, "sqlite"))
+@pytest.mark.parametrize("kind", BROKERS)
 def test_second_worker_takes_over(open_scene: OpenScene, kind: str) -> None:
     scene = with_store(open_scene, kind)
     (first,) = scene.start("first")
@@ -112,9 +112,8 @@ def test_outage_during_shutdown_loses_nothing(open_scene: OpenScene, away: str) 
     assert beginnings_of(scene, task_id)[1]["step"] in {last, last + 1}
 
 
-@pytest.mark.parametrize(
-    ("kind", "isolation"), quick_only([(kind, each) for kind in BROKERS for each in ISOLATIONS], ("sqlite", "process"))
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("kind", "isolation"), [(kind, each) for kind in BROKERS for each in ISOLATIONS])
 def test_checkpoint_lasts_until_its_task_succeeds(open_scene: OpenScene, kind: str, isolation: str) -> None:
     scene = with_store(open_scene, kind, task={"isolation": isolation})
     scene.start("worker")
@@ -138,7 +137,8 @@ def test_checkpoint_expires_with_the_result(open_scene: OpenScene, kind: str) ->
     assert scene.run("stumble", 1, task_id="import") == [0]
 
 
-@pytest.mark.parametrize("isolation", quick_only(ISOLATIONS, "auto"))
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ISOLATIONS)
 def test_django_transaction_defers_the_checkpoint(open_scene: OpenScene, isolation: str) -> None:
     scene = with_store(open_scene, "sqlite", task={"isolation": isolation})
     with scene.worker(environ={"WITH_DJANGO": "1"}) as worker:
@@ -151,7 +151,8 @@ def test_django_transaction_defers_the_checkpoint(open_scene: OpenScene, isolati
             scene.run("manual_transaction")
 
 
-@pytest.mark.parametrize("results", quick_only([False, "rpc"], False))
+@pytest.mark.full
+@pytest.mark.parametrize("results", [False, "rpc"])
 def test_error_without_a_result_store(open_scene: OpenScene, results: Any) -> None:
     scene = open_scene("redis", app=APP, results=results)
     with scene.worker() as worker:

@@ -194,7 +194,8 @@ def test_a_part_that_runs_twice_counts_once(shared: Chords) -> None:
     assert scene.events(body) == ["body"]
 
 
-@pytest.mark.parametrize("kind", [pytest.param("app", marks=pytest.mark.full), "project"])
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["app", "project"])
 def test_chord_outlives_result_expiry_and_fails_if_its_size_is_lost(
     open_scene: OpenScene, kind: str, tmp_path: Path
 ) -> None:

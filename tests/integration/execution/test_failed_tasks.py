@@ -23,6 +23,8 @@ from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
+pytestmark = pytest.mark.quick_cases("celery redis")
+
 SECTIONS: dict[str, Any] = {"task child.*": {"isolation": "process"}, "task shop.secret": {"keep_failed": "no"}}
 KEPT = [f"{where}.{name}" for where in ("green", "child") for name in ("early", "late", "hooked", "retrying", "slow")]
 KEY = "a-key-of-at-least-thirty-two-characters"
@@ -236,6 +238,7 @@ def test_failures_during_an_outage_are_kept_when_the_broker_is_back(open_shop: C
     assert "cannot be kept" not in worker.output
 
 
+@pytest.mark.full
 def test_without_permission_tasks_are_acked_and_one_warning_says_so(
     open_shop: Callable[..., Shop], rabbitmq: RabbitMQ, rabbitmq_url: str
 ) -> None:

@@ -150,7 +150,7 @@ class Fails(greenworker.TaskMiddleware):
 """
 
 
-@pytest.mark.quick_cases("worker")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "name", "text"),
     [("check-config", "Absent", "expected module:Class"), ("worker", "Fails", "its constructor failed: KeyError")],
@@ -164,6 +164,7 @@ def test_invalid_setting_is_a_configuration_error(tmp_path, command, name, text)
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.full
 def test_module_that_imports_django_models_is_valid_until_the_app_is_imported(tmp_path):
     (tmp_path / "audit.py").write_text("from django.contrib.auth.models import User\n")
     (tmp_path / "shop.ini").write_text("[worker]\nmiddleware = audit:Audit\n")

@@ -48,6 +48,7 @@ def test_receivers_that_raise_are_logged_and_ignored(pool: str, tmp_path: Path) 
     assert "could not be settled" not in output
 
 
+@pytest.mark.full
 def test_blocking_receiver_does_not_prevent_cold_shutdown(tmp_path: Path) -> None:
     tasks = load_program("worker_signals/blocking_receiver")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}

@@ -19,7 +19,8 @@ def test_flask_socketio_without_a_mode_is_reported(tmp_path, monkeypatch):
     assert run(tmp_path, "check-config", "-A", "chat", "--import").stderr == ""
 
 
-@pytest.mark.parametrize("isolation", ["auto", pytest.param("process", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["auto", "process"])
 def test_worker_runs_without_eventlet(isolation, tmp_path, redis_url):
     files = {
         "proj.py": load_program("celery_versions/project"),

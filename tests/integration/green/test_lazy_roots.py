@@ -51,7 +51,7 @@ def worker(scene: Scene, certificates: Path, *arguments: str) -> Worker:
     return scene.worker(app="hooks:app", arguments=arguments, environ={**environ, "CERTIFICATES": str(certificates)})
 
 
-@pytest.mark.quick_cases("green")
+@pytest.mark.full
 @places
 def test_verification_results_match_plain_process(scene: Scene, place: str, plain: Any) -> None:
     found = scene.call(place, "verdicts").get(timeout=90)
@@ -104,6 +104,7 @@ def test_a_worker_removes_its_directories_and_those_of_a_killed_one(open_scene: 
     assert list(left.parent.glob("greenworker-ca-*")) == []
 
 
+@pytest.mark.full
 def test_subject_hashes_match_openssl(certificates: Path, tmp_path: Path) -> None:
     bundles = certifi.where(), ssl.get_default_verify_paths().cafile or certifi.where(), certificates / "odd.pem"
     for number, pem in enumerate({pem for each in bundles for pem in trust.certificates_in(Path(each))}):

@@ -12,6 +12,8 @@ import pytest
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 
+pytestmark = pytest.mark.environment("scene")
+
 full = pytest.mark.full
 TABLES = ["django_content_type 1", "django_content_type 2"]
 SETUPS = [
@@ -38,9 +40,7 @@ def test_random_is_seeded_again_after_the_import(scene: Scene) -> None:
     assert scene.run("draw") not in [seeded.random() for _ in range(1000)]
 
 
-@pytest.mark.quick_cases(
-    "with_sh", "with_pexpect", "with_timeout", "terminate_at_once", "billiard_pool", "multiprocessing_pool"
-)
+@pytest.mark.quick_cases("with_sh", "with_pexpect", "with_timeout", "terminate_at_once")
 @pytest.mark.parametrize(
     ("name", "expected"),
     [

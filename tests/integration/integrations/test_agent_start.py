@@ -6,12 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY, Worker
 
 APP = 'from greenworker import App\napp = App("shop")\n'
 
 
+@pytest.mark.full
 def test_opentelemetry_starts_after_patching(tmp_path: Path) -> None:
     launcher = [str(Path(sys.executable).with_name("opentelemetry-instrument"))]
     source = f'{APP}import sys\nprint("instrumented:", "opentelemetry.instrumentation.celery" in sys.modules)\n'

@@ -63,13 +63,14 @@ def test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once(poo
     assert [re.findall(r"(\w+Pool) of 2 .* raise .*(pool_size|max_connections)", line) for line in warnings] == expected
 
 
+@pytest.mark.full
 def test_unrelated_module_with_driver_name_still_imports(tmp_path: Path) -> None:
     (tmp_path / "grpc.py").write_text("")
     source = "import logging, sys; logging.basicConfig(stream=sys.stdout); import grpc"
     assert "Cannot adapt grpc" in run_patched("gevent", source, env={"PYTHONPATH": str(tmp_path)})
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.parametrize("more", ["", "again"])
 def test_grpcio(more: str) -> None:
     env = {}
@@ -78,7 +79,7 @@ def test_grpcio(more: str) -> None:
     run_patched("gevent", load_program("libraries/with_grpcio"), more, env=env)
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_channels_redis_closes_only_the_connections_of_its_caller(redis_url: str) -> None:
     env = {}
     if find_spec("channels_redis") is None:  # test_library_versions.py brings its own
@@ -110,7 +111,7 @@ def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path
             process.kill()
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @green_pools
 @pytest.mark.parametrize("program", ["with_mysqlclient", "with_django_mysql"])
 def test_mysqlclient(mysql: tuple[Path, Path], pool: str, program: str) -> None:
@@ -119,7 +120,7 @@ def test_mysqlclient(mysql: tuple[Path, Path], pool: str, program: str) -> None:
     run_patched(pool, load_program(f"libraries/{program}"), *map(str, mysql), env=env)
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="old releases support only the oldest Python")
 def test_oldest_mysqlclient(mysql: tuple[Path, Path]) -> None:
     oldest = INTEGRATIONS["mysql"].tested.oldest

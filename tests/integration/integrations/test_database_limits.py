@@ -17,7 +17,6 @@ from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers import pgbouncer
 from tests.support.servers.postgres import Postgres
-from tests.support.tiers import quick_only
 from tests.support.worker import Worker, run
 
 __all__ = ["server"]
@@ -45,8 +44,9 @@ def connections_of(server: Postgres, user: str) -> int:
     return int(server.execute(f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{user}'")[0][0])
 
 
+@pytest.mark.environment("driver")
 @pytest.mark.full
-@pytest.mark.parametrize("driver", quick_only(["psycopg", "psycopg2"], "psycopg"))
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_a_prefork_sized_concurrency_gives_each_task_a_connection(
     open_scene: OpenScene, server: Postgres, driver: str
 ) -> None:
@@ -73,19 +73,19 @@ def concurrency_of(scene: Scene, task: str) -> dict:
     return reply[f"tests.{task}"]
 
 
-@pytest.mark.quick_cases("c 30")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("flags", "database", "task", "count"),
     [
         ("-c 30", OWN_POOL, "wait_in_transaction", 30),
         ("-P gevent -c 500", {}, "wait_in_transaction", 40),
         ("--min-concurrency 40", {}, "query_and_wait", 40),
-        pytest.param("-c 8", OWN_POOL, "query_and_wait", 8, marks=pytest.mark.full),
-        pytest.param("--min-concurrency 8", OWN_POOL, "query_and_wait", 8, marks=pytest.mark.full),
-        pytest.param("-P gevent -c 70", {}, "query_and_wait", 60, marks=pytest.mark.full),
-        pytest.param("-P threads -c 70", {}, "wait_in_transaction", 40, marks=pytest.mark.full),
-        pytest.param("-P gevent -c 100", gevent_pool(80), "query_and_wait", 80, marks=pytest.mark.full),
-        pytest.param("-c 30", gevent_pool(2), "query_and_wait", 30, marks=pytest.mark.full),
+        ("-c 8", OWN_POOL, "query_and_wait", 8),
+        ("--min-concurrency 8", OWN_POOL, "query_and_wait", 8),
+        ("-P gevent -c 70", {}, "query_and_wait", 60),
+        ("-P threads -c 70", {}, "wait_in_transaction", 40),
+        pytest.param("-P gevent -c 100", gevent_pool(80), "query_and_wait", 80, marks=pytest.mark.packages),
+        pytest.param("-c 30", gevent_pool(2), "query_and_wait", 30, marks=pytest.mark.packages),
     ],
 )
 def test_as_many_tasks_have_a_connection_as_in_celery(
@@ -114,7 +114,7 @@ def test_with_gevent_djangos_pool_keeps_its_size_and_inspect_names_it(open_scene
         finish(scene, ids)
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_a_small_gevent_pool_serves_its_waiters_also_after_time_limits(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     with worker_with(scene, server, "-P gevent -c 30", gevent_pool(2)):
@@ -152,6 +152,7 @@ def test_otherwise_the_limit_stays(open_scene: OpenScene, server: Postgres, slot
         finish(scene, ids)
 
 
+@pytest.mark.full
 def test_with_always_tasks_return_their_connections_after_raw_sql(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis", worker=ALWAYS)
     server.execute("CREATE ROLE trusted LOGIN IN ROLE shop")
@@ -165,7 +166,7 @@ def test_with_always_tasks_return_their_connections_after_raw_sql(open_scene: Op
         wait_until(lambda: not server.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_always_is_refused_with_django_tenants(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis", worker=ALWAYS)
     (scene.folder / "tenant_settings.py").write_text(TENANTS)
@@ -176,6 +177,7 @@ def test_always_is_refused_with_django_tenants(open_scene: OpenScene, server: Po
     assert "database 'default' uses django_tenants.postgresql_backend.base" in worker.output
 
 
+@pytest.mark.full
 def test_waiting_for_a_connection_does_not_use_up_the_time_limit(open_scene: OpenScene, server: Postgres) -> None:
     """All start before any has used the database. The last then waits for eleven others."""
     scene = open_scene("redis", results="redis", worker={"database_connections": 1})
@@ -185,9 +187,11 @@ def test_waiting_for_a_connection_does_not_use_up_the_time_limit(open_scene: Ope
         assert "SoftTimeLimitExceeded" in repr(scene.outcome(*scene.send("call_then_hold", 0.8, soft_time_limit=1)))
 
 
+@pytest.mark.environment("driver")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("mode", "driver"),
-    quick_only([("session", "psycopg"), ("session", "psycopg2"), ("transaction", "psycopg")], ("session", "psycopg")),
+    [("session", "psycopg"), ("session", "psycopg2"), ("transaction", "psycopg")],
 )
 def test_behind_pgbouncer_nobody_starves(
     open_scene: OpenScene, server: Postgres, request: pytest.FixtureRequest, mode: str, driver: str

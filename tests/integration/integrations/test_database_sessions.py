@@ -107,7 +107,7 @@ def test_tasks_use_process_wide_connection_one_at_a_time(project: Project) -> No
         assert scene.run("read_shared_connection", driver) == list(range(0, 40, 2))
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.parametrize("more", [{"RECEIVER": "yes"}, {}], ids=str)
 def test_django_tenants_rows_stay_in_their_schema(open_scene: OpenScene, server: Postgres, more: dict) -> None:
     """The tasks are the worker's first queries. The log and ``doctor`` name what prevents sharing."""
@@ -130,6 +130,7 @@ def test_django_tenants_rows_stay_in_their_schema(open_scene: OpenScene, server:
     assert [orders(server, each) for each in schemas] == [sorted([*range(start, 20, 2)] * 2) for start in (0, 1)]
 
 
+@pytest.mark.full
 def test_without_sharing_a_task_has_one_session(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis", worker={"share_database_connections": "no"})
     with make_worker(scene, server, "-c", "40") as worker:
@@ -137,6 +138,7 @@ def test_without_sharing_a_task_has_one_session(open_scene: OpenScene, server: P
     assert "are not shared" not in worker.output
 
 
+@pytest.mark.full
 def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     server.execute("CREATE ROLE limited LOGIN CONNECTION LIMIT 10 IN ROLE shop")
@@ -146,6 +148,7 @@ def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, s
         worker.wait_for_line("The database refused a connection")
 
 
+@pytest.mark.full
 def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     endings = ["return", "return", "return", "return", "close", "begin", "return"]

@@ -76,6 +76,7 @@ CASES = [
 ]
 
 
+@pytest.mark.environment("use_tz", "flags")
 @pytest.mark.parametrize(("broker", "use_tz", "flags"), quick_only(CASES, CASES[0]))
 def test_backend_fulfills_django_tasks_contract(
     site: Site, broker: str, use_tz: str, flags: str, request: pytest.FixtureRequest
@@ -98,7 +99,7 @@ def test_tasks_are_sent_when_their_transaction_commits(site: Site) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("broker", quick_only(["sqlite", "redis"], "sqlite"))
+@pytest.mark.parametrize("broker", ["sqlite", "redis"])
 def test_duplicates_enqueued_before_the_first_worker_share_a_result(
     site: Site, broker: str, request: pytest.FixtureRequest
 ) -> None:

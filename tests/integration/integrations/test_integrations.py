@@ -2,10 +2,12 @@
 
 import json
 
+import pytest
+
 from benchmarks.services import Service
+from greenworker.cli.main import run
 from greenworker.errors import EXIT_CONFIG
 from tests.integration.adaptive.test_services import Shop
-from tests.support.worker import run
 
 DRIVERS = """
 import sqlite3, grpc, django.conf, django.db
@@ -14,6 +16,7 @@ assert type(sqlite3.connect(":memory:")) is sqlite3.Connection
 """
 
 
+@pytest.mark.full
 def test_doctor_lists_active_disabled_and_declined_integrations(open_scene):
     shop = Shop(open_scene("redis", results="redis"))
     (shop.scene.folder / "grpc.py").write_text("")
@@ -33,7 +36,6 @@ def test_doctor_lists_active_disabled_and_declined_integrations(open_scene):
     assert worker.output.count("Cannot adapt") == 1
 
 
-def test_an_unknown_name_is_refused(tmp_path):
-    done = run(tmp_path, "check-config", "--worker-disabled-integrations", "postgres")
-    assert done.returncode == EXIT_CONFIG
-    assert "psycopg2" in done.stderr
+def test_an_unknown_name_is_refused(capsys):
+    assert run(["check-config", "--worker-disabled-integrations", "postgres"]) == EXIT_CONFIG
+    assert "psycopg2" in capsys.readouterr().err

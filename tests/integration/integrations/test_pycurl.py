@@ -10,7 +10,7 @@ from tests.support.scene import OpenScene, node
 from tests.support.worker import REPOSITORY
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.parametrize("isolation", ["auto", "process"])
 def test_warns_only_of_a_green_task_that_uses_it(open_scene: OpenScene, isolation: str) -> None:
     scene = open_scene("redis", results="redis", app="project")

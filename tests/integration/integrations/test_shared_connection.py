@@ -52,6 +52,7 @@ def pids(client: Celery, calls: list[tuple[Any, ...]]) -> list[int]:
     return [result.get(timeout=60) for result in results]
 
 
+@pytest.mark.environment("driver")
 @pytest.mark.parametrize(
     ("driver", "commits"),
     [
@@ -107,6 +108,7 @@ def test_the_wait_is_only_logged_if_children_would_not_help(
     assert MOVED not in worker.output
 
 
+@pytest.mark.full
 def test_queries_block_as_in_celery_once_tasks_share_a_session(
     server: Postgres, redis_url: str, tmp_path: Path
 ) -> None:

@@ -74,8 +74,9 @@ def client(folder: Path) -> App:
     return App("client", settings=load_settings(overrides=overrides, environ={}))
 
 
+@pytest.mark.environment("kind")
 @pytest.mark.full
-@pytest.mark.parametrize("kind", ["django", *(pytest.param(kind, marks=pytest.mark.full) for kind in IN_FULL)])
+@pytest.mark.parametrize("kind", ["django", *IN_FULL])
 def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres, tmp_path: Path) -> None:
     """All run at once, use the ORM twice and succeed. The server refuses no connection."""
     with make_worker(tmp_path, orders, GREENLETS, (RELEASES | ASYNC_RELEASES)[kind]), client(tmp_path) as app:
@@ -86,7 +87,7 @@ def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres,
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", ["django", pytest.param("async_django", marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", ["django", "async_django"])
 def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: Path) -> None:
     count = 10 * CONNECTIONS
     ini = {"worker": {"concurrency": count, "database_connections": CONNECTIONS // 2}}
@@ -131,6 +132,7 @@ def test_connection_is_released_however_task_ends(kind: str, orders: Postgres, t
     assert orders.execute("SELECT number FROM orders") == [(1,)]
 
 
+@pytest.mark.full
 def test_failing_or_hanging_release_hook_is_harmless(tmp_path: Path) -> None:
     """It is logged. The task keeps its outcome, its message is acked, and the slot runs the next task."""
     release = "releasing:fail, releasing:hang, releasing:count"

@@ -58,6 +58,7 @@ def test_task_that_starts_processes_moves_to_children_permanently(
     assert isolation_of(scene)["tasks"][f"tests.{name}"] == reason
 
 
+@pytest.mark.full
 def test_doctor_reports_reason_for_isolation(scene: Scene) -> None:
     scene.run("fork")
     report = json.loads(run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3").stdout)
@@ -107,9 +108,10 @@ def test_long_green_runs_of_new_task_all_start(scene: Scene, tmp_path: Path) -> 
     (tmp_path / "gate").touch()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "pool"),
-    [("celery", "gevent"), *(pytest.param("app", pool, marks=full) for pool in ("eventlet", "threads", "solo"))],
+    [("celery", "gevent"), *(("app", pool) for pool in ("eventlet", "threads", "solo"))],
 )
 def test_isolation_decision_survives_kill(open_scene: OpenScene, kind: str, pool: str) -> None:
     scene = open_scene("redis", results="redis")
@@ -129,8 +131,8 @@ def test_isolation_decision_survives_kill(open_scene: OpenScene, kind: str, pool
     ("kind", "arguments", "celery"),
     [
         ("app", (), None),
-        pytest.param("celery", ("-P", "gevent"), None, marks=full),
-        pytest.param("celery", (), {"worker_pool": "gevent"}, marks=full),
+        ("celery", ("-P", "gevent"), None),
+        ("celery", (), {"worker_pool": "gevent"}),
     ],
 )
 def test_tasks_stay_green_by_default_and_the_warning_names_the_option(
@@ -144,7 +146,7 @@ def test_tasks_stay_green_by_default_and_the_warning_names_the_option(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("broker", ["redis", *(pytest.param(each, marks=full) for each in ("rabbitmq", "sqlite"))])
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq", "sqlite"])
 def test_a_backlog_for_children_takes_no_slots_or_prefetch_from_green_tasks(
     open_scene: OpenScene, tmp_path: Path, broker: str
 ) -> None:

@@ -53,6 +53,7 @@ def test_urgent_task_overtakes_backlog(scene: Scene, tmp_path: Path, name: str, 
     assert [each for each in ids_of(scene, "begin") if each in (task, *backlog)].index(task) <= 2 * children
 
 
+@pytest.mark.full
 @pytest.mark.skipif(cpu_limit() < 2, reason="needs two CPUs")
 def test_short_cpu_bound_tasks_use_other_cores(scene: Scene) -> None:
     (worker,) = scene.workers

@@ -46,6 +46,7 @@ def open_connections(server: Postgres) -> int:
     return server.execute("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'")[0][0]
 
 
+@pytest.mark.environment("database")
 @full
 @pytest.mark.parametrize("pool", ["gevent", "threads"])
 @pytest.mark.parametrize("database", [{"CONN_MAX_AGE": 600}, POOL, {"driver": "psycopg2"}], ids=str)
@@ -92,6 +93,7 @@ def test_children_count_towards_database_connections(scene: Scene, server: Postg
         assert [scene.outcome(each) for each in ids] == [None] * len(ids)
 
 
+@pytest.mark.full
 def test_children_do_not_use_worker_connection_pool(scene: Scene, server: Postgres) -> None:
     with django_worker(scene, server, "gevent", POOL) as worker:
         ids = hold(scene, "hold_in_child", CHILDREN, CHILDREN) + hold(scene, "hold_in_worker", 4, 4)
@@ -102,8 +104,8 @@ def test_children_do_not_use_worker_connection_pool(scene: Scene, server: Postgr
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full), "eventlet"])
-@pytest.mark.parametrize("when", ["idle", pytest.param("exit", marks=full)])
+@pytest.mark.parametrize("pool", ["gevent", "threads", "eventlet"])
+@pytest.mark.parametrize("when", ["idle", "exit"])
 def test_errors_and_spans_are_sent_once(scene: Scene, server: Postgres, pool: str, when: str) -> None:
     """A thread sends spans while the child is idle. Otherwise they are flushed when it exits."""
     delay = {"idle": "100", "exit": "600000"}[when]

@@ -4,36 +4,37 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_versions import install
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.scene import OpenScene
-from tests.support.servers.postgres import Postgres, missing
+from tests.support.scene import OpenScene, Scene
+from tests.support.servers.postgres import Postgres
 from tests.support.worker import REPOSITORY
 
 
-@pytest.mark.full
-def test_slow_queries_do_not_keep_task_in_child_processes(
-    request: pytest.FixtureRequest, open_scene: OpenScene
-) -> None:
-    skip_or_fail(request, missing())
-    scene = open_scene("redis", results="redis")
+@pytest.fixture(scope="module")
+def scene(open_module_scene: OpenScene, postgresql_session: Postgres) -> Scene:
+    scene = open_module_scene("redis", results="redis")
     (scene.folder / "queries.py").write_text(load_program("isolation/queries"))
-    with Postgres(30) as server:
-        environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
-        with scene.worker(app="queries:app", environ=environ) as worker:
-            assert [scene.run("query", 0.15, 0.0) for _ in range(2)] == [worker.pid] * 2
-            worker.wait_for_line("Task tests.query moves to child processes")
-            assert scene.run("query", 0.15, 0.05) != worker.pid
-            wait_until(
-                lambda: scene.outcome(scene.send("query", 0.0, 0.05, count=20)[-1]) and "moves back" in worker.output,
-                40,
-                "the move back",
-            )
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": postgresql_session.url()}
+    scene.start("worker", app="queries:app", environ=environ)
+    return scene
 
 
 @pytest.mark.full
+def test_slow_queries_do_not_keep_task_in_child_processes(scene: Scene) -> None:
+    (worker,) = scene.workers
+    assert [scene.run("query", 0.15, 0.0) for _ in range(2)] == [worker.pid] * 2
+    worker.wait_for_line("Task tests.query moves to child processes")
+    assert scene.run("query", 0.15, 0.05) != worker.pid
+    wait_until(
+        lambda: scene.outcome(scene.send("query", 0.0, 0.05, count=20)[-1]) and "moves back" in worker.output,
+        40,
+        "the move back",
+    )
+
+
+@pytest.mark.packages
 def test_grpcio_works_in_the_threads_of_a_child(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True)
     (scene.folder / "calls.py").write_text(load_program("isolation/with_grpcio"))
@@ -44,11 +45,5 @@ def test_grpcio_works_in_the_threads_of_a_child(open_scene: OpenScene) -> None:
 
 
 @pytest.mark.full
-def test_two_threads_of_a_child_use_psycopg2(request: pytest.FixtureRequest, open_scene: OpenScene) -> None:
-    skip_or_fail(request, missing())
-    scene = open_scene("redis", results="redis")
-    (scene.folder / "queries.py").write_text(load_program("isolation/queries"))
-    with Postgres(30) as server:
-        environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
-        with scene.worker(app="queries:app", environ=environ):
-            assert scene.run("lock_in_two_threads") == "psycopg2.extensions"
+def test_two_threads_of_a_child_use_psycopg2(scene: Scene) -> None:
+    assert scene.run("lock_in_two_threads") == "psycopg2.extensions"

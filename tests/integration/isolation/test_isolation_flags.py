@@ -28,7 +28,7 @@ def test_one_task_per_child_gives_each_task_a_fresh_process(open_scene: OpenScen
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("idle", [0, pytest.param(IDLE_TIMEOUT + 2, marks=full)])
+@pytest.mark.parametrize("idle", [0, IDLE_TIMEOUT + 2])
 def test_concurrency_of_one_has_one_process_from_the_start(open_scene: OpenScene, idle: float) -> None:
     scene = open_scene("redis", results="redis")
     with shop(scene, "celery", "-c", "1", **NO_GREEN_TASK):
@@ -72,7 +72,8 @@ def test_other_flags_leave_tasks_green(open_scene: OpenScene, flags: str) -> Non
         assert scene.run("where") == worker.pid
 
 
-@pytest.mark.parametrize("flags", ["", pytest.param("--min-concurrency 2", marks=full)])
+@pytest.mark.full
+@pytest.mark.parametrize("flags", ["", "--min-concurrency 2"])
 def test_tasks_that_compute_and_wait_get_more_children_than_in_prefork_only_with_a_flag(
     open_scene: OpenScene, flags: str
 ) -> None:

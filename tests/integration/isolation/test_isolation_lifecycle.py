@@ -66,6 +66,7 @@ def test_no_process_outlives_the_worker(open_scene: OpenScene, signum: signal.Si
         assert scene.waiting() == 1
 
 
+@pytest.mark.environment("arguments")
 @full
 @pytest.mark.parametrize("arguments", [(), ("--processes", "2")])
 def test_a_reload_lets_children_finish_and_forks_new_ones(
@@ -83,6 +84,7 @@ def test_a_reload_lets_children_finish_and_forks_new_ones(
         assert scene.call("pinned_process").get(timeout=40) != child
 
 
+@pytest.mark.full
 def test_if_no_child_can_start_auto_tasks_run_in_the_worker_and_the_others_wait(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     with shop(scene, "celery") as worker:

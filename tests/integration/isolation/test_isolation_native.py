@@ -10,7 +10,6 @@ import pytest
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
-from tests.support.tiers import quick_only
 
 pytestmark = pytest.mark.quick_cases("celery")
 
@@ -80,7 +79,8 @@ def test_time_limits_reach_a_coroutine(scene: Scene, where: str) -> None:
 PATCHES = [(pool, when) for pool in ("gevent", "eventlet") for when in ("at import", "in the task")]
 
 
-@pytest.mark.parametrize(("pool", "when"), quick_only(PATCHES, PATCHES[0]))
+@pytest.mark.full
+@pytest.mark.parametrize(("pool", "when"), PATCHES)
 def test_a_project_that_patches_itself_has_patched_children(open_scene: OpenScene, pool: str, when: str) -> None:
     scene = open_scene("redis", results="redis")
     for name in "shop", "self_patching":

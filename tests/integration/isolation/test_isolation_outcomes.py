@@ -7,35 +7,27 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.scene import OpenScene, Scene
+from tests.support.tiers import quick_only
+
+pytestmark = pytest.mark.every_environment
 
 APP = "tests.support.task_modules.outcome_tasks:app"
 ERRORS = {"group": "some requests failed", "frozen": "7", "child only": "unknown to the worker"}
-both_kinds = pytest.mark.parametrize("scene", ["project", "app"], indirect=True)
 
 
-@pytest.fixture(scope="module")
-def scenes(open_module_scene: OpenScene) -> Iterator[dict[str, Scene]]:
-    scenes = {kind: open_module_scene("redis", app=APP, results="redis") for kind in ("project", "app")}
-    for kind, scene in scenes.items():
-        environ = {"BROKER": scene.url, "BACKEND": scene.results_url} if kind == "project" else {}
+@pytest.fixture(scope="module", params=quick_only(["project", "app"], "project"))
+def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Scene]:
+    with open_module_scene("redis", app=APP, results="redis") as scene:
+        environ = {"BROKER": scene.url, "BACKEND": scene.results_url} if request.param == "project" else {}
         scene.start("worker", environ=environ, arguments=["--isolation", "process", "-c", "1"])
-    yield scenes
-    for scene in scenes.values():
-        scene.workers[0].kill()
+        yield scene
 
 
-@pytest.fixture
-def scene(request: pytest.FixtureRequest, scenes: dict[str, Scene]) -> Scene:
-    return scenes[request.param]
-
-
-@both_kinds
 @pytest.mark.parametrize("error", ERRORS)
 def test_retry_works_with_unpicklable_exception(scene: Scene, error: str) -> None:
     assert scene.run("retries", error) == "retried"
 
 
-@both_kinds
 @pytest.mark.parametrize("error", ERRORS)
 def test_failure_keeps_exception_message_and_traceback(scene: Scene, error: str) -> None:
     failed = scene.call("fails", error)
@@ -43,16 +35,15 @@ def test_failure_keeps_exception_message_and_traceback(scene: Scene, error: str)
     assert "raise ERRORS[error]()" in failed.traceback
 
 
-@both_kinds
 def test_an_ignored_value_need_not_unpickle(scene: Scene) -> None:
     (task_id,) = scene.send("returns")
     assert scene.run("retries", "frozen") == "retried"  # there is one child, so this runs afterwards
     assert not [line for line in scene.workers[0].output.splitlines() if task_id in line and "ERROR" in line]
 
 
+@pytest.mark.parametrize("scene", ["project"], indirect=True)
 @pytest.mark.parametrize("how", ["cannot be pickled", "cannot be unpickled"])
-def test_an_unreadable_report_is_logged_and_fails_its_task(scenes: dict[str, Scene], how: str) -> None:
-    scene = scenes["project"]
+def test_an_unreadable_report_is_logged_and_fails_its_task(scene: Scene, how: str) -> None:
     failed = scene.call("retries_with_header", how, link_error=scene.client.signature("tests.errback"))
     assert "cannot be passed between processes" in str(failed.get(timeout=20, propagate=False))
     assert scene.wait_notes(1, failed)[0]["event"] == "errback"

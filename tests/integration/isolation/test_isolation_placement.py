@@ -68,15 +68,17 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
         yield scene
 
 
+@pytest.mark.environment("slots")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "broker", "kind", "slots"),
     [
         ("warns", "redis", "celery", 20),
-        pytest.param("raises", "redis", "celery", None, marks=full),
-        pytest.param("retries", "redis", "celery", None, marks=full),
-        pytest.param("raises", "rabbitmq", "celery", 2, marks=full),
-        pytest.param("raises", "redis", "celery", 200, marks=full),
-        pytest.param("warns", "sqlite", "app", None, marks=full),
+        ("raises", "redis", "celery", None),
+        ("retries", "redis", "celery", None),
+        ("raises", "rabbitmq", "celery", 2),
+        ("raises", "redis", "celery", 200),
+        ("warns", "sqlite", "app", None),
     ],
 )
 def test_task_with_one_global_socket_moves_after_few_failures(
@@ -138,6 +140,7 @@ def test_task_with_a_bug_is_tried_once_and_stays(scene: Scene) -> None:
     assert {note["pid"] for note in scene.wait_notes(10, *ids, timeout=60)} == {worker.pid}
 
 
+@pytest.mark.full
 def test_trial_takes_two_children_and_leaves_the_rest_green(open_scene: OpenScene, tmp_path: Path) -> None:
     scene = open_scene("redis", results="redis")
     with fragile_shop(scene, "-c", "100") as worker:
@@ -218,9 +221,8 @@ def test_task_that_hangs_beside_others_moves(open_scene: OpenScene) -> None:
         worker.kill()
 
 
-@pytest.mark.parametrize(
-    "flag", ["--max-memory-per-child=150000", pytest.param("--max-tasks-per-child=20", marks=full)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("flag", ["--max-memory-per-child=150000", "--max-tasks-per-child=20"])
 def test_task_that_leaks_moves_and_others_stay(open_scene: OpenScene, flag: str) -> None:
     scene = open_scene("redis", results="redis")
     with fragile_shop(scene, "-c", "4", flag) as worker:
@@ -254,6 +256,7 @@ def test_worker_restarts_if_the_leaking_task_cannot_move(open_scene: OpenScene) 
         assert worker.rss_bytes < 200 * MIB
 
 
+@pytest.mark.full
 def test_large_children_are_no_more_than_in_prefork(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     with fragile_shop(scene, "--min-concurrency", "2") as worker:
@@ -270,13 +273,14 @@ def test_small_children_are_more_than_in_prefork(open_scene: OpenScene, tmp_path
         (tmp_path / "gate").touch()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "flags",
     [
         "--min-concurrency 20 --isolation process",
-        pytest.param("--min-concurrency 20", marks=full),
-        pytest.param("--min-concurrency 20 --max-tasks-per-child 1", marks=full),
-        pytest.param("-c 20", marks=full),
+        "--min-concurrency 20",
+        "--min-concurrency 20 --max-tasks-per-child 1",
+        "-c 20",
     ],
 )
 def test_waiting_tasks_get_as_many_children_as_the_concurrency(

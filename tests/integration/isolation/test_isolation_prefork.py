@@ -59,6 +59,7 @@ def test_terminate_raises_system_exit(scene: Scene, isolation: str) -> None:
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
 
 
+@pytest.mark.full
 def test_worker_proc_alive_timeout_limits_child_startup(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     with project_worker(scene, worker_proc_alive_timeout=0.5) as worker:

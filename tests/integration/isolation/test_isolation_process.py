@@ -15,6 +15,8 @@ from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import run
 
+pytestmark = pytest.mark.quick_cases("celery")
+
 full = pytest.mark.full
 SETUPS = [
     ("celery", "gevent", "redis"),

@@ -15,6 +15,7 @@ from tests.support.polling import wait_until
 from tests.support.scheduling.limits import open_limit_scene
 
 
+@pytest.mark.full
 def test_task_suspended_after_time_limit_releases_permit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     with open_limit_scene("sqlite", tmp_path, request, workers=1) as scene:
         endless = scene.app.tasks["limits.endless"]

@@ -69,6 +69,8 @@ def waits_of_free_tasks(scene: LimitScene, count: int) -> list[float]:
     return [line["waited"] for line in scene.lines(task="limits.free")][before:]
 
 
+@pytest.mark.environment("workers")
+@pytest.mark.scale
 @pytest.mark.parametrize(("broker", "workers"), [*((broker, 4) for broker in BROKERS), ("redis", 1)])
 def test_backlog_of_one_tenant_does_not_delay_another(
     broker: str, workers: int, request: pytest.FixtureRequest, tmp_path: Path, told: Told

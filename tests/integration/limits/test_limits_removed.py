@@ -25,6 +25,7 @@ from tests.support.tiers import quick_only
 COUNT = 101
 
 
+@pytest.mark.every_environment
 @pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
 def test_side_queues_of_removed_limits_are_drained_into_original_queue(
     broker: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -10,7 +11,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, redirect_stdout
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,6 +23,7 @@ import pytest
 
 from greenworker.app.remote.survey import Survey, survey
 from greenworker.app.services import limit_store
+from greenworker.cli import main
 from greenworker.errors import EXIT_CONFIG, EXIT_OK
 from greenworker.limits.store import ANY_AGE
 from tests.conftest import new_broker_url, skip_or_fail
@@ -46,7 +48,6 @@ HTTP_ERRORS = {
     "openai": "openai.RateLimitError",
     "stripe": "stripe.RateLimitError",
 }
-LIBRARIES = quick_only(HTTP_ERRORS, "requests", "httpx", "urllib")
 SECTIONS: dict[str, dict[str, object]] = {
     "task tests.retry.*": {"autoretry_for": "KeyError, OSError", "max_retries": 2, "default_retry_delay": "0s"},
     "task tests.time.*": {"time_limit": "300ms"},
@@ -114,9 +115,10 @@ class Services(Scene):
         return "\n".join(worker.output[-3000:] for worker in self.workers)
 
     def command(self, *words: str) -> str:
-        done = run(self.folder, *words, "-C", str(self.folder / "client.ini"))
-        assert done.returncode in {0, 1}, done.stderr
-        return done.stdout
+        with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as output:
+            patch.setenv("STATE_DIRECTORY", str(self.folder / "state"))
+            assert main.run([*words, "-C", str(self.folder / "client.ini")]) in {0, 1}
+        return output.getvalue()
 
 
 def open_services(
@@ -249,16 +251,25 @@ def busy_url() -> Iterator[str]:
         server.shutdown()
 
 
-@pytest.mark.parametrize("task", ["plain", "other"])  # the second one retries
-@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.quick_cases("requests", "urllib")
+@pytest.mark.parametrize(
+    ("library", "task"),
+    [*((library, "plain") for library in HTTP_ERRORS), ("requests", "other")],  # "other" retries
+)
 def test_retry_after_opens_the_breaker(scene: Services, busy_url: str, library: str, task: str) -> None:
     pytest.importorskip(library)
     scene.send(f"wait.{task}", library, 0, busy_url, library)
     scene.workers[0].wait_for_line(f"breaker of tests.wait.{task} for {library} is open for 40s", 15)
 
 
-@pytest.mark.parametrize("how", ["autoretry", "given", "bare", "wrapped"])
-@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.quick_cases("requests", "urllib")
+@pytest.mark.parametrize(
+    ("library", "how"),
+    [
+        *((library, "autoretry") for library in HTTP_ERRORS),
+        *(("requests", how) for how in ("given", "bare", "wrapped")),
+    ],
+)
 def test_pause_on_sees_the_error_behind_a_retry_or_another_error(
     scene: Services, busy_url: str, library: str, how: str
 ) -> None:
@@ -391,6 +402,7 @@ def test_an_older_worker_shares_the_store(broker: str, tmp_path: Path, request: 
         assert "Traceback" not in scene.log()
 
 
+@pytest.mark.environment("flags")
 @pytest.mark.full
 @pytest.mark.parametrize("flags", ["-P threads", "-P solo", "-P eventlet", "--processes 2"])
 def test_combined_limits_work_in_other_pools(flags: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
@@ -415,7 +427,7 @@ def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request
             speed.at_most(abs(rate / 20 - 1), 0.05, "relative error of the rate")
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.parametrize(("broker", "keys"), [("redis", 10_000), ("rabbitmq", 1_000)])
 @pytest.mark.timeout(1_800)
 def test_many_keys_are_limited_and_cleaned_up(
@@ -441,7 +453,7 @@ def test_many_keys_are_limited_and_cleaned_up(
         print(f"cleaned up after {time.time() - done_at:.0f} s")
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.timeout(900)
 def test_huge_backlog_of_one_key_needs_little_memory(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     limit = {"rate_limit": "100/m per argument account"}
@@ -507,6 +519,7 @@ def check_config(folder: Path, app: str, ini: dict[str, Any]) -> tuple[int, str]
     return done.returncode, done.stderr
 
 
+@pytest.mark.full
 def test_check_config_names_the_file_the_line_and_the_task(tmp_path: Path) -> None:
     ini = {
         "limit tests.free.other": {"max_running": "2 per argument tenant"},

@@ -17,12 +17,14 @@ from greenworker.app.send import stale_locks
 from greenworker.app.send.unique import add_lock, publish_locked
 from greenworker.app.services import connection_options, limit_store
 from greenworker.broker.drivers import open_any
+from greenworker.cli.main import run
 from greenworker.limits.store import TAKEN, LimitStore, PermitClaim, TaskLocation
 from greenworker.protocol.locks import LOCK_HEADER
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, amqp_channel
 from tests.support.scheduling.limits import LimitScene, open_limit_scene
-from tests.support.worker import run
+
+pytestmark = pytest.mark.every_environment
 
 
 @pytest.fixture(params=BROKERS)
@@ -45,7 +47,7 @@ def test_purge_revoke_and_expiry_release_the_lock(scene: LimitScene, caplog: pyt
     assert f"not sent: an equal task is waiting or running: {first.id}" in caplog.text
 
     once.apply_async(("b",), countdown=600)
-    assert run(scene.folder, "purge", "-C", "client.ini", "--force").returncode == 0
+    assert run(["purge", "-C", str(scene.folder / "client.ini"), "--force"]) == 0
     scene.app.send_task("limits.free", (0.0,))  # so that the queue is not empty
     third = once.delay("a")
     assert not third.duplicate
@@ -58,6 +60,7 @@ def test_purge_revoke_and_expiry_release_the_lock(scene: LimitScene, caplog: pyt
     wait_until(lambda: not once.delay("d").duplicate, 5.0, "it has expired")
 
 
+@pytest.mark.full
 def test_stale_lock_location_is_confirmed_by_asking_worker(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """An old location is not trusted, because the worker may have been killed since."""
     with open_limit_scene("sqlite", tmp_path, request, workers=1) as scene:

@@ -109,7 +109,7 @@ def demand(port):
 @pytest.mark.full
 @pytest.mark.parametrize(
     "install",
-    [False, pytest.param(True, marks=[pytest.mark.full, pytest.mark.timeout(600)])],
+    [False, pytest.param(True, marks=[pytest.mark.packages, pytest.mark.timeout(600)])],
     ids=["as installed", "from a git URL"],
 )
 def test_a_pod_waits_for_its_broker_and_finishes_its_task(install, tmp_path, request):

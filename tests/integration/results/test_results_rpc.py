@@ -27,7 +27,6 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import client
-from tests.support.tiers import quick_only
 from tests.support.worker import Worker, write_ini
 
 NOW = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
@@ -162,6 +161,7 @@ def exists(connection: Any, queue: str) -> bool:
     return True
 
 
+@pytest.mark.full
 def test_a_thousand_waits_share_one_connection(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
     run_patched(
         "gevent",
@@ -170,10 +170,11 @@ def test_a_thousand_waits_share_one_connection(rabbitmq: RabbitMQ, rabbitmq_url:
     )
 
 
+@pytest.mark.environment("kind")
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("url", "kind"),
-    quick_only(product(BROKERS, ["unpatched", "gevent", "eventlet"]), ("rabbitmq", "unpatched"), ("redis", "gevent")),
+    list(product(BROKERS, ["unpatched", "gevent", "eventlet"])),
     indirect=["url"],
 )
 def test_patched_and_unpatched_clients_get_their_results(kind: str, url: str, tmp_path: Path) -> None:

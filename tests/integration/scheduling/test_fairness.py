@@ -17,7 +17,6 @@ from tests.support.scheduling.limits import peak_concurrency
 from tests.support.scheduling.side_queues import TASK, LimitedScene
 from tests.support.servers.proxy import Proxy
 from tests.support.task_modules.service_tasks import down_file
-from tests.support.tiers import quick_only
 
 FAIR = {"fair": "per argument account"}
 CAPPED = {"max_running": "2 per argument account"}
@@ -54,6 +53,7 @@ def scene(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
         yield scene
 
 
+@pytest.mark.environment("options")
 @pytest.mark.quick_cases("total-cap")
 @pytest.mark.parametrize(
     ("broker", "limit", "options"),
@@ -93,7 +93,8 @@ def test_nobody_waits_behind_large_customers(scene: FairScene, limit: dict[str, 
         assert peak_concurrency(lines) <= int(limit["max_running"][0])
 
 
-@pytest.mark.parametrize("broker", quick_only(BROKERS, "sqlite"))
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
 def test_lone_customer_uses_all_slots_and_keeps_its_order(scene: FairScene) -> None:
     ids = scene.send(TASK, "alone", 0.05, count=300)
     scene.start_with(FAIR, **FOUR_SLOTS)
@@ -116,7 +117,7 @@ def test_nothing_is_parked_without_a_backlog_or_for_small_customers(scene: FairS
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("broker", quick_only(BROKERS, "rabbitmq"))
+@pytest.mark.parametrize("broker", BROKERS)
 def test_kill_while_sorting_loses_nothing(scene: FairScene) -> None:
     ids = scene.send_each(TASK, [(str(number % 3), 0.2) for number in range(1_500)])
     options = {"app": "tests.support.task_modules.service_tasks:app", "broker": {"lease_timeout": "3s"}}  # it acks late

@@ -5,8 +5,6 @@ from __future__ import annotations
 import bisect
 import json
 import re
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -14,15 +12,15 @@ from typing import NamedTuple
 
 import pytest
 
+from greenworker.cli.main import run
 from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import BROKERS, QUEUE, OpenScene, Scene
 from tests.support.servers.rabbitmq import RabbitMQ
-from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
-pytestmark = pytest.mark.quick_cases("redis")
+pytestmark = [pytest.mark.quick_cases("redis"), pytest.mark.environment("backlog")]
 
 BACKLOG = 600
 SECONDS = {"query": 0.4, "query_in_child": 0.8}  # ten start in a second, on two cores
@@ -90,7 +88,7 @@ def test_another_queue_flows_past_the_backlog(backlog: Backlog) -> None:
     assert len(scene.ids("begin")) - before < 100
 
 
-def test_the_commands_say_what_a_task_waits_for(backlog: Backlog) -> None:
+def test_the_commands_say_what_a_task_waits_for(backlog: Backlog, capsys: pytest.CaptureFixture[str]) -> None:
     scene, task, _ = backlog
     (scene.folder / "lock").touch()
     try:
@@ -103,9 +101,9 @@ def test_the_commands_say_what_a_task_waits_for(backlog: Backlog) -> None:
             return bool(reserved) and reserved[0]["waits_for"].startswith((REASONS[task], LIMIT))
 
         wait_until(is_held, 30, "a held task", lambda: reserved[:1])
-        command = [sys.executable, "-m", "greenworker", "task", "-C", "client.ini", reserved[0]["id"]]
-        output = subprocess.run(command, cwd=scene.folder, capture_output=True, text=True, timeout=60, check=False)
-        assert re.search(f"RECEIVED: waiting for ({REASONS[task]}|{LIMIT})", output.stdout), output
+        run(["task", "-C", str(scene.folder / "client.ini"), reserved[0]["id"]])
+        output = capsys.readouterr()
+        assert re.search(f"RECEIVED: waiting for ({REASONS[task]}|{LIMIT})", output.out), output
     finally:
         (scene.folder / "lock").unlink()
 
@@ -131,8 +129,8 @@ def test_a_purge_reaches_every_waiting_task(backlog: Backlog) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet", "threads"], "gevent"))
-@pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
+@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
+@pytest.mark.parametrize("broker", BROKERS)
 def test_a_rate_holds_after_a_stall(open_scene: OpenScene, broker: str, pool: str) -> None:
     """The stall also outlasts the pool's timeout, which is no failure while tasks are using its connections."""
     scene = open_scene(broker)
@@ -147,6 +145,7 @@ def test_a_rate_holds_after_a_stall(open_scene: OpenScene, broker: str, pool: st
     assert max(bisect.bisect(times, at + 1) - index for index, at in enumerate(times)) <= 18
 
 
+@pytest.mark.full
 def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScene) -> None:
     """The queries hold their connections until the pool's timeout has passed for a task that waits."""
     scene = open_scene("redis")
@@ -161,8 +160,9 @@ def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScen
     assert worker.output.count(warning) == 1
 
 
-@pytest.mark.parametrize("task", quick_only(["ask", "ask_in_child"], "ask"))
-@pytest.mark.parametrize("broker", quick_only([*BROKERS, "quorum"], "rabbitmq"))
+@pytest.mark.full
+@pytest.mark.parametrize("task", ["ask", "ask_in_child"])
+@pytest.mark.parametrize("broker", [*BROKERS, "quorum"])
 def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(open_scene: OpenScene, broker: str, task: str) -> None:
     """They give up before their limit would grow for runs that do not end."""
     scene = open_scene(broker, results="redis")

@@ -179,6 +179,7 @@ def test_running_task_can_be_inspected_and_terminated(scene: Scene, browser: Bro
     browser.wait_for(f"{text_of('running-note')} === '0'")
 
 
+@pytest.mark.full
 def test_task_can_be_paused_limited_terminated_and_purged(scene: Scene, browser: Browser) -> None:
     def act(button: str, said: str, confirm: str = "") -> None:
         click(browser, "Act on a task")
@@ -219,6 +220,7 @@ def test_queue_can_be_paused_and_dead_letters_deleted(scene: Scene, browser: Bro
     browser.wait_for("document.getElementById('letters').hidden")
 
 
+@pytest.mark.full
 def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Browser) -> None:
     gate = scene.folder / "gate"
     os.mkfifo(gate)
@@ -247,6 +249,7 @@ def test_focusable_elements_have_accessible_names(browser: Browser) -> None:
     assert len(reached) > 20 and not nameless
 
 
+@pytest.mark.full
 def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_polling(
     browser: Browser, stub_server: StubServer
 ) -> None:
@@ -308,6 +311,7 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     assert browser.evaluate("asked") == asked, "it asks nothing while nobody sees it"
 
 
+@pytest.mark.full
 def test_progress_is_drawn_names_stay_whole_and_errors_add_up(browser: Browser, stub_server: StubServer) -> None:
     status = healthy_status(browser)
     name = "assistant.tasks.summarize_conversation"
@@ -355,6 +359,7 @@ def test_progress_is_drawn_names_stay_whole_and_errors_add_up(browser: Browser, 
             assert browser.evaluate("document.documentElement.scrollWidth") == width, table
 
 
+@pytest.mark.full
 def test_a_customers_text_does_not_reorder_what_follows_it(browser: Browser, stub_server: StubServer) -> None:
     status = healthy_status(browser)
     keys = "acme\u202egnp.exe", "\u05e9\u05dc\u05d5\u05dd \u05e2\u05d5\u05dc\u05dd"  # an override, and Hebrew

@@ -23,6 +23,7 @@ from tests.support.scene import OpenScene
 GROUP = "KeyError in green.early"
 
 
+@pytest.mark.full
 def test_errors_survive_a_restart_and_can_be_retried_and_dropped(
     request: pytest.FixtureRequest, open_scene: OpenScene
 ) -> None:

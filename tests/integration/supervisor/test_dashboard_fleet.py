@@ -15,8 +15,9 @@ from tests.support.scene import BROKERS, OpenScene, Scene, node
 from tests.support.servers import redis_server
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
-from tests.support.tiers import quick_only
 from tests.support.worker import Worker
+
+pytestmark = pytest.mark.full
 
 TOKEN = "0123456789abcdef"
 HTTP = {"listen": "127.0.0.1:0", "token": TOKEN}
@@ -52,7 +53,7 @@ class Site:
         self.wait("/metrics", lambda found: {f"greenworker_{line}" for line in lines} <= set(found))
 
 
-@pytest.fixture(scope="module", params=quick_only(BROKERS, "redis"))
+@pytest.fixture(scope="module", params=BROKERS)
 def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[Scene, Site, dict[str, str]]]:
     """A worker that serves HTTP, a second worker on which tasks fail, and a queue without a consumer."""
     scene = open_module_scene(request.param, **{"route tests.add": {"queue": "forgotten"}})
@@ -133,7 +134,6 @@ def test_concurrency_limit_is_reported_per_task(fleet: tuple[Scene, Site, dict[s
     assert [reply["tests.held"] for reply in replies.values()] == [task]
 
 
-@pytest.mark.full
 def test_queue_depths_are_recorded_without_open_dashboard(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", **{"route tests.add": {"queue": "forgotten"}})
     scene.send("add", 1, 2, count=5, queue="forgotten")
@@ -142,7 +142,6 @@ def test_queue_depths_are_recorded_without_open_dashboard(open_scene: OpenScene)
         wait_until(lambda: '"depths": {"forgotten": 5}' in site.get("/history").text, DEADLINE)
 
 
-@pytest.mark.full
 def test_celery_worker_is_listed_and_counted_as_consumer(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     with scene.worker(http=HTTP) as worker, scene.celery_worker("old", "-Q", "legacy"):
@@ -152,7 +151,6 @@ def test_celery_worker_is_listed_and_counted_as_consumer(open_scene: OpenScene) 
         assert site.wait("/tasks?search=anything", bool) == {"tasks": []}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "app", [None, "tests.support.celery_compat.celery_tasks:app"], ids=["own app", "Celery project"]
 )
@@ -170,7 +168,6 @@ def test_result_backend_outage_is_reported(open_scene: OpenScene, tmp_path: Path
             site.wait_for_metrics("results_failing 0.0")
 
 
-@pytest.mark.full
 def test_redis_evictions_are_reported(open_scene: OpenScene, tmp_path: Path) -> None:
     with (
         RedisServer(tmp_path / "broker", options={"maxmemory": "8mb", "maxmemory-policy": "volatile-lru"}) as broker,
@@ -185,7 +182,6 @@ def test_redis_evictions_are_reported(open_scene: OpenScene, tmp_path: Path) -> 
         assert site.wait("/status", lambda found: found["broker"]["evicted_at"])["broker"]["evicted_keys"] > 0
 
 
-@pytest.mark.full
 def test_rabbitmq_memory_alarm_is_reported(open_scene: OpenScene, tmp_path: Path, rabbitmq: RabbitMQ) -> None:
     server = RabbitMQ(tmp_path / "rabbitmq")
     server.start()

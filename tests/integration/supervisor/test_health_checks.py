@@ -81,6 +81,7 @@ def test_cli_commands_use_accepted_serializer(worker: Worker) -> None:
     assert (ping.returncode, OWN_NAME in ping.stdout) == (0, True), ping
 
 
+@pytest.mark.full
 def test_a_supervisor_with_pid_1_reaps_orphans(tmp_path: Path, redis_url: str) -> None:
     container = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
     if not shutil.which("unshare") or subprocess.run([*container, "true"], check=False, timeout=TIMEOUT).returncode:

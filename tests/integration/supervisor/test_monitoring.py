@@ -154,6 +154,7 @@ def test_reloaded_worker_keeps_name_and_counters(scene: Scene, worker: Worker, v
     assert worker.stop() == EXIT_OK
 
 
+@pytest.mark.full
 def test_readiness_reports_broker_outage_and_reconnects_are_counted(open_scene: OpenScene) -> None:
     scene = open_scene("redis", worker={"processes": 2})
     proxy, path = scene.proxy(), str(scene.folder / "http")
@@ -172,7 +173,7 @@ def test_readiness_reports_broker_outage_and_reconnects_are_counted(open_scene: 
         wait_until(lambda: re.search(r"^greenworker_reconnects_total [2-9]", client.get("/metrics").text, re.MULTILINE))
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.timeout(1_200)
 def test_million_requests_leak_no_memory_and_tasks_keep_running(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True)

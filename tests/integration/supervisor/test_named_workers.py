@@ -112,6 +112,8 @@ def test_each_worker_has_its_own_queues_flags_and_signals_from_one_import(servic
     assert {line["worker"] for line in lines} == {"default", "ledger", "export"}
 
 
+@pytest.mark.environment("shared")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broker", "shared"),
     [

@@ -16,13 +16,12 @@ import psutil
 import pytest
 from celery.utils.nodenames import worker_direct
 
-from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_versions import install
 from tests.support.polling import wait_until
 from tests.support.programs import PROGRAMS, load_program
 from tests.support.scene import OpenScene, Scene, node
 from tests.support.servers.agent_sink import open_sink
-from tests.support.servers.postgres import Postgres, missing
+from tests.support.servers.postgres import Postgres
 from tests.support.servers.rabbitmq import free_port
 from tests.support.tiers import quick_only
 from tests.support.worker import REPOSITORY, Worker
@@ -87,6 +86,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
+@pytest.mark.environment("mode")
 @pytest.mark.parametrize("mode", quick_only(MODES, "default"))
 def test_processes_share_the_import_and_nothing_else(project: Project, mode: str) -> None:
     with project.worker(*MODES[mode], "--logfile", "%n%I.log") as worker:
@@ -141,6 +141,7 @@ def test_nothing_outlives_a_killed_supervisor(project: Project) -> None:
         wait_until(lambda: not any(map(is_running, family)), TIMEOUT)
 
 
+@pytest.mark.full
 def test_reload_imports_new_code_once_and_survives_broken_code(project: Project) -> None:
     with project.worker() as worker:
         old = [project.pid_of(name) for name in NODES]
@@ -176,7 +177,9 @@ def served_by(port: int) -> int:
         return int(reply.read())
 
 
-@pytest.mark.parametrize("mode", quick_only(MODES, "default"))
+@pytest.mark.environment("mode")
+@pytest.mark.full
+@pytest.mark.parametrize("mode", MODES)
 def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Project, mode: str) -> None:
     project.write_extra(load_program("preload/parent"))
     ports = {"IMPORT_PORT": str(free_port()), "READY_PORT": str(free_port())}
@@ -256,7 +259,9 @@ def test_what_would_break_in_a_fork_is_named_and_keeps_working(project: Project)
     assert "asyncio loop" in warning
 
 
-@pytest.mark.parametrize("mode", quick_only(["default", "eventlet", "threads"], "default"))
+@pytest.mark.environment("mode")
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["default", "eventlet", "threads"])
 def test_preload_insists_and_names_what_the_forks_share(project: Project, mode: str) -> None:
     project.write_extra(load_program("preload/hazards"))
     with project.worker(*MODES[mode], "--worker-preload") as worker:
@@ -268,15 +273,14 @@ def test_preload_insists_and_names_what_the_forks_share(project: Project, mode: 
     assert "this may break: an asyncio loop" in worker.output
 
 
-@pytest.mark.parametrize("mode", quick_only(MODES, "default"))
-def test_libraries_that_connect_at_import_reconnect(
-    request: pytest.FixtureRequest, project: Project, mode: str
-) -> None:
-    skip_or_fail(request, missing())
+@pytest.mark.environment("mode")
+@pytest.mark.full
+@pytest.mark.parametrize("mode", MODES)
+def test_libraries_that_connect_at_import_reconnect(postgresql_session: Postgres, project: Project, mode: str) -> None:
     project.write_extra(load_program("preload/connections"))
-    with Postgres(30) as server, open_sink() as sentry:
+    with open_sink() as sentry:
         dsn = f"http://key@127.0.0.1:{sentry.server_port}/1"
-        with project.worker(*MODES[mode], DATABASE=server.url("postgresql+psycopg2"), SENTRY=dsn):
+        with project.worker(*MODES[mode], DATABASE=postgresql_session.url("postgresql+psycopg2"), SENTRY=dsn):
             assert len(project.pids("import")) == 1
             results = project.run_on_each("use")
         assert len({value for result in results for value in result}) == 12
@@ -284,7 +288,7 @@ def test_libraries_that_connect_at_import_reconnect(
             assert sum(event.encode() in body for body in sentry.bodies("/envelope")) == 1
 
 
-@pytest.mark.full
+@pytest.mark.packages
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("mode", "at_import", "imports"), [("default", "", 1), ("eventlet", "", 1), ("default", "yes", 3)]

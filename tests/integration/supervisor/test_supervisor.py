@@ -90,6 +90,7 @@ def test_first_task_exiting_its_process_is_not_a_failed_start(scene: Scene) -> N
         scene.wait_notes(2, *scene.send("work", 0.01))
 
 
+@pytest.mark.full
 def test_max_memory_below_a_fresh_process_recycles_nothing(scene: Scene) -> None:
     with scene.worker(worker={"processes": 1, "max_memory": "10MB"}) as supervisor:
         supervisor.wait_for_line("max_memory is .* but a fresh worker process uses", 30.0)
@@ -99,6 +100,7 @@ def test_max_memory_below_a_fresh_process_recycles_nothing(scene: Scene) -> None
         assert supervisor.output.count("a fresh worker process uses") == 1
 
 
+@pytest.mark.full
 def test_supervisor_exits_if_workers_cannot_start(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("import nowhere\n")
     done = run(tmp_path, "worker", "-A", "broken:app", "--processes", "2")

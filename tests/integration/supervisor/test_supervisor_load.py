@@ -15,7 +15,7 @@ from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.scale, pytest.mark.timeout(900)]
 BACKLOG = 3_000  # tasks used to measure the throughput of two workers
 MAX_TASKS = 400
 RECYCLES, RELOADS = 50, 10

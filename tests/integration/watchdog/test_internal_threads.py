@@ -14,9 +14,10 @@ from tests.support.scene import OpenScene
 TASKS = ["-I", "tests.support.task_modules.watchdog_tasks"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "pool",
-    ["gevent", pytest.param("eventlet", marks=pytest.mark.full), pytest.param("threads", marks=pytest.mark.full)],
+    ["gevent", "eventlet", "threads"],
 )
 def test_stacks_are_read_while_finalizers_release_the_gil(pool: str, open_scene: OpenScene) -> None:
     """In green pools the watchdog reads the task's stack. In the ``threads`` pool, the SIGUSR1 handler does."""

@@ -52,6 +52,7 @@ def test_no_task_starts_after_the_signal_and_no_system_call_is_interrupted(pool:
     assert (intact(scene), scene.waiting()) == ([True], 3)
 
 
+@pytest.mark.full
 @green_pools
 def test_time_limit_of_one_task_preempts_no_other(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True, worker={"pool": pool, "concurrency": 10})
@@ -66,7 +67,7 @@ def test_time_limit_of_one_task_preempts_no_other(pool: str, open_scene: OpenSce
     assert intact(scene) == [True] * 2
 
 
-@pytest.mark.quick_cases("15")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("pool", "signum", "timeout"),
     [("gevent", signal.SIGTERM, 1.0), ("eventlet", signal.SIGTERM, 1.0), ("gevent", signal.SIGQUIT, 0.0)],

@@ -49,6 +49,7 @@ def stop(folder, pid):
     wait_until(lambda: not (folder / "node.pid").exists(), TIMEOUT)
 
 
+@pytest.mark.environment("flags")
 @pytest.mark.parametrize(
     "flags",
     [
@@ -121,7 +122,7 @@ def extend_project(folder, *programs):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", ["", pytest.param("--processes 2", marks=pytest.mark.full)])
+@pytest.mark.parametrize("flags", ["", "--processes 2"])
 def test_failure_after_the_import_is_reported(flags, tmp_path, client):
     extend_project(tmp_path, "helper", "failing_step")
     done = run(tmp_path, "-A", "proj", "worker", *flags.split(), *DETACH, timeout=TIMEOUT)

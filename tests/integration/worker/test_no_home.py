@@ -21,9 +21,10 @@ def launcher():
     return [*as_stranger, "env", "-u", "HOME", "-u", "XDG_DATA_HOME", "-u", "STATE_DIRECTORY"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broker", "flags"),
-    [("redis", ""), pytest.param("rabbitmq", "--processes 1 --isolation process -B", marks=pytest.mark.full)],
+    [("redis", ""), ("rabbitmq", "--processes 1 --isolation process -B")],
 )
 def test_worker_starts_if_the_project_names_a_broker(broker, flags, launcher, tmp_path, request):
     url = request.getfixturevalue(f"{broker}_url")
@@ -37,6 +38,7 @@ def test_worker_starts_if_the_project_names_a_broker(broker, flags, launcher, tm
     assert "Traceback" not in worker.output
 
 
+@pytest.mark.full
 def test_embedded_broker_asks_for_a_directory(launcher, tmp_path):
     files = {"shop.py": "from greenworker import App\napp = App('shop')"}
     worker = Worker(tmp_path, app="shop", files=files, launcher=launcher)
@@ -46,7 +48,7 @@ def test_embedded_broker_asks_for_a_directory(launcher, tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("variable", [pytest.param("HOME", marks=pytest.mark.full), "STATE_DIRECTORY"])
+@pytest.mark.parametrize("variable", ["HOME", "STATE_DIRECTORY"])
 def test_worker_starts_with_a_directory_that_it_may_not_enter(variable, launcher, tmp_path, redis_url):
     forbidden = tmp_path / "root"
     forbidden.mkdir(mode=0)

@@ -106,6 +106,7 @@ def test_hup_during_restart_is_not_lost(shop: Shop) -> None:
         assert shop.run("say") == ["old", worker.pid]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", ["gevent"], indirect=True)
 def test_hup_of_a_closed_terminal_is_a_warm_shutdown(shop: Shop) -> None:
     worker = shop.worker()  # never started; it only writes the files
@@ -170,6 +171,7 @@ def test_usr1_logs_task_stacks_and_other_signals_are_ignored(shop: Shop) -> None
         assert worker.stop() == EXIT_OK
 
 
+@pytest.mark.full
 def test_alarm_reaches_only_task_that_set_it(shop: Shop) -> None:
     with shop.worker() as worker:
         gate = shop.folder / "gate"

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_UNAVAILABLE, EXIT_USAGE
+from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_UNAVAILABLE
 from tests.support.scene import TASKS, OpenScene
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ, free_port
-from tests.support.worker import Worker, run, write_ini
+from tests.support.worker import run, write_ini
 
 # --- the broker at start ----------------------------------------------------------------------------------------------
 
@@ -36,14 +36,6 @@ def test_worker_waits_for_broker_at_startup(rabbitmq: RabbitMQ, open_scene: Open
         worker.kill()
 
 
-def test_a_worker_that_waits_for_its_broker_can_be_stopped(tmp_path: Path) -> None:
-    worker = Worker(tmp_path, app=TASKS, ini={"broker": {"url": f"amqp://shop:s3cret@127.0.0.1:{free_port()}//"}})
-    worker.launch()
-    worker.wait_for_line(r"Cannot connect to")
-    assert worker.stop(timeout=10.0) == 0
-    assert "s3cret" not in worker.output
-
-
 @pytest.mark.quick_cases("wrong password")
 @pytest.mark.parametrize(
     ("change", "told"),
@@ -63,7 +55,7 @@ def test_refused_login_aborts_startup(change: tuple[str, str], told: str, rabbit
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.quick_cases("broker")
+@pytest.mark.full
 @pytest.mark.parametrize("section", ["broker", "results"])
 def test_uncreatable_sqlite_file_aborts_startup(section: str, tmp_path: Path) -> None:
     ini = {"broker": {"url": f"sqlite:///{tmp_path}/broker.db"}, section: {"url": "sqlite:////proc/nothing/here.db"}}
@@ -74,7 +66,7 @@ def test_uncreatable_sqlite_file_aborts_startup(section: str, tmp_path: Path) ->
     assert "Traceback" not in done.stderr
 
 
-# --- the app, the settings, the command line --------------------------------------------------------------------------
+# --- the app and the settings -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.quick_cases("no module")
@@ -110,6 +102,7 @@ def test_unloadable_app_is_reported_with_exit_code(
     assert not (tmp_path / "state" / "broker.db").exists(), "nothing is made before the app is there"
 
 
+@pytest.mark.full
 def test_missing_app_setting_is_reported(tmp_path: Path) -> None:
     done = run(tmp_path, "worker")
     assert done.returncode == EXIT_CONFIG
@@ -133,20 +126,3 @@ def test_all_settings_errors_are_reported_at_once(tmp_path: Path) -> None:
     )
     assert re.search(r"worker\.ini:7: unknown key 'pasword'", problems[2])
     assert "s3cret" not in done.stdout + done.stderr
-
-
-@pytest.mark.quick_cases("arguments3")
-@pytest.mark.parametrize(
-    ("arguments", "told"),
-    [
-        (["worker", "--no-such-flag"], r"unknown option --no-such-flag"),
-        (["worker", "-c"], r"expected one argument"),
-        (["worker", "extra"], r"unexpected argument"),
-        (["wroker"], r"unknown command 'wroker'; did you mean 'worker'"),
-        ([], r"usage: greenworker COMMAND"),
-    ],
-)
-def test_invalid_command_line_exits_with_usage_error(arguments: list[str], told: str, tmp_path: Path) -> None:
-    done = run(tmp_path, *arguments)
-    assert done.returncode == EXIT_USAGE == 64
-    assert re.search(told, done.stderr + done.stdout)

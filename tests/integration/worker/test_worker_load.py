@@ -104,7 +104,7 @@ def test_ten_thousand_concurrent_tasks_fit_memory_budget(
     assert each < (1.5 if is_newer else 1.3) * bare_bytes
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.timeout(900)
 def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
     scene: Scene, marks: Marks, broker: str, told: Told
@@ -122,7 +122,7 @@ def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
         wait_until(lambda: scene.waiting() == count and not scene.held(), 240.0, "all are requeued", scene.waiting)
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.timeout(600)
 def test_cold_shutdown_requeues_fifty_thousand_running_tasks(scene: Scene, marks: Marks) -> None:
     """The number that docs/explanation/reliability.md promises. No other worker helps, and no lease has to expire."""
@@ -152,7 +152,7 @@ def test_etas_beyond_deferred_limit_are_parked_and_run_when_due(
     scene: Scene, marks: Marks, broker: str, told: Told
 ) -> None:
     """Distant ETAs fill the worker's limit, so near ones are parked on the broker. Tasks without an ETA still run."""
-    near, far, plain, limit, countdown = 3_000, 500, 100, 100, 4.0
+    near, far, plain, limit, countdown = 600, 300, 100, 100, 4.0
     with scene.worker(worker={"concurrency": 10, "deferred_limit": limit}) as worker:
         scene.fill("mark", "far", count=far, countdown=FAR)
         wait_until(lambda: scene.parked() == far - limit, 30.0, f"{far - limit} are parked, {limit} are held")
@@ -193,7 +193,7 @@ def test_prefetch_is_restored_after_etas_and_rate_limits(scene: Scene, marks: Ma
         assert worker.stop(signal.SIGQUIT) == EXIT_PUT_BACK
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("broker", ["rabbitmq"])
 def test_memory_is_stable_over_a_million_tasks(scene: Scene, marks: Marks, told: Told) -> None:

@@ -78,6 +78,7 @@ def test_coroutines_and_green_tasks_can_log_concurrently(pool: str, open_scene: 
     assert sorted(own.read_text().splitlines()) == expected
 
 
+@pytest.mark.full
 def test_received_and_succeeded_lines_have_their_own_level(open_scene: OpenScene) -> None:
     """Each is logged once. They can be silenced without silencing failures."""
     for level, expected in (("INFO", 1), ("DEBUG", 0)):
@@ -113,6 +114,7 @@ format = ini %(levelname)s %(message)s
 """
 
 
+@pytest.mark.full
 def test_app_logging_config_does_not_hide_errors(open_scene: OpenScene) -> None:
     """The app configures logging at import, in a receiver and in a task. The last one removes all handlers."""
     scene = open_scene(log={"format": "text"})
@@ -156,6 +158,7 @@ def test_a_password_is_never_printed(open_scene: OpenScene) -> None:
     assert password not in worker.output
 
 
+@pytest.mark.full
 def test_password_on_command_line_causes_warning(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq", log={"format": "text"})
     with scene.worker(arguments=["-b", scene.url]) as worker:
@@ -166,6 +169,7 @@ def test_password_on_command_line_causes_warning(open_scene: OpenScene) -> None:
     assert "guest:guest" not in worker.output
 
 
+@pytest.mark.full
 def test_url_without_password_on_command_line_causes_no_warning(open_scene: OpenScene) -> None:
     scene = open_scene()
     with scene.worker(arguments=["-b", scene.url]) as worker:

@@ -88,7 +88,7 @@ def test_pool_grows_to_500_slots_within_two_seconds_and_shrinks_without_interrup
     speed.at_most(grown_after, 2.0, "seconds to grow")
 
 
-@pytest.mark.full
+@pytest.mark.scale
 @pytest.mark.timeout(400)
 def test_throttle_keeps_loop_lag_low_at_little_cost(open_scene: OpenScene, capsys: pytest.CaptureFixture[str]) -> None:
     """Nine in ten tasks wait, and one computes for 20 ms. Compares backlogged workers with and without throttle."""

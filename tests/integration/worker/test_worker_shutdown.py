@@ -75,6 +75,7 @@ def test_warm_shutdown_finishes_running_tasks_and_requeues_others_at_once(
     assert there.waiting() == 7, "running tasks were acked, nothing else was"
 
 
+@pytest.mark.full
 def test_solo_finishes_its_task_then_requeues_others(open_scene: OpenScene, tmp_path: Path) -> None:
     there = open_scene("sqlite", worker=worker_settings("solo"))
     gate = tmp_path / "gate"
@@ -122,7 +123,7 @@ def test_tasks_exceeding_shutdown_timeout_are_cancelled_and_requeued(
     assert {line["retries"] for line in there.journal.lines()} == {0}, "being put back is no retry"
 
 
-@pytest.mark.quick_cases("SIGTERM+SIGTERM", "SIGINT+SIGINT", "SIGQUIT")
+@pytest.mark.quick_cases("SIGTERM+SIGTERM", "SIGINT+SIGINT")
 @pytest.mark.parametrize(
     ("signals", "cold"),
     [
@@ -165,6 +166,8 @@ def test_task_that_swallows_its_interruption_is_requeued(pool: str, open_scene: 
     speed.at_most(took, 0.5 + 5.0, "seconds to stop")
 
 
+@pytest.mark.every_environment
+@pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads", pytest.param("solo", marks=full)])
 def test_task_that_never_yields_does_not_prevent_shutdown(pool: str, open_scene: OpenScene) -> None:
     """With solo, only the guardian's native thread can run."""
@@ -211,6 +214,7 @@ def test_tstp_stops_consuming_and_cont_resumes(pool: str, broker: str, open_scen
     assert len(there.ids("begin")) == 7
 
 
+@pytest.mark.full
 def test_quiet_mode_cancelled_before_loop_handles_it_is_not_logged(open_scene: OpenScene, tmp_path: Path) -> None:
     """With solo, a task outlasts both signals. The log must not end by saying that the worker is quiet."""
     there = open_scene("sqlite", worker=worker_settings("solo"))
@@ -229,6 +233,7 @@ def test_quiet_mode_cancelled_before_loop_handles_it_is_not_logged(open_scene: O
     assert "Quiet" not in worker.output
 
 
+@pytest.mark.full
 def test_thread_left_by_a_task_does_not_keep_the_process(open_scene: OpenScene) -> None:
     there = open_scene("sqlite", worker=worker_settings("threads"))
     with there.worker() as worker:
@@ -286,6 +291,7 @@ def test_shutdown_while_reconnecting_finishes_running_tasks(pool: str, open_scen
     wait_until(lambda: there.waiting() == 1, what="its ack was lost with the connection")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", FULL_BUT_GEVENT)
 def test_shutdown_on_frozen_connection_ends_in_time(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("rabbitmq", worker=worker_settings(pool, shutdown_timeout="1s"))
@@ -305,11 +311,13 @@ def test_shutdown_on_frozen_connection_ends_in_time(pool: str, open_scene: OpenS
 # --- during startup -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.environment("signum")
+@pytest.mark.full
 @pytest.mark.parametrize(
     "signum",
-    [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.full), pytest.param(signal.SIGQUIT, marks=full)],
+    [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT],
 )
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full)])
+@pytest.mark.parametrize("pool", ["gevent", "threads"])
 def test_signal_at_any_point_of_startup_stops_worker(pool: str, signum: signal.Signals, open_scene: OpenScene) -> None:
     there = open_scene(worker=worker_settings(pool))
     # Until the handlers are installed, the signal has its default action. For INT before our first line runs, the
