@@ -66,7 +66,7 @@ def backlog(
 
 
 def create_webhooks(database: Postgres, url: str) -> None:
-    """Create the project's table anew, with ROWS webhooks to ``url``."""
+    """Recreate the project's table, with ROWS webhooks to ``url``."""
     database.execute(
         "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
         "CREATE TABLE shop_webhook (id bigserial PRIMARY KEY, url varchar(200), status integer);"

@@ -49,10 +49,20 @@ NOT_FAST = (
 
 QUICK_ON_POSTGRESQL = ("_contract", "_store", "_stores")  # how the names of these files end
 
-# Slow tests that share no worker with the rest of their file, and so need not run in the same process
+# Slow files whose tests share no worker, and so need not run in the same process
 INDEPENDENT = (
-    *("/test_reliability.py::", "/test_side_queues_random.py::", "/test_limits_random.py::", "/test_fuzz.py::"),
-    *("/test_broker_pressure.py::", "/test_library_versions.py::", "/test_manual.py::test_examples_on_page_run"),
+    "tests/fault/",
+    "/test_broker_pressure.py",
+    "/test_fairness.py",
+    "/test_fuzz.py",
+    "/test_library_versions.py",
+    "/test_limits_load.py",
+    "/test_manual.py::test_examples_on_page_run",
+    "/test_named_workers.py",
+    "/test_preload.py",
+    "/test_rolling_upgrade.py",
+    "/test_side_queues.py",
+    "/test_worker_load.py",
 )
 
 

@@ -37,6 +37,7 @@ full = pytest.mark.full
 HUGE = {"many_tasks", "many_etas", "many_revokes"}  # in their long forms
 # These take many seconds even in their short forms, and tests of the quick tier cover their parts.
 ONLY_FULL = {
+    *("idle_workers", "many_revokes", "deadly_task_on_other_nodes"),
     "moved_from_frozen_redis",
     "killed_cluster_node",
     *("lost_node", "lost_mailbox", "lost_lease", "lost_lease_in_upgrade"),  # these start a RabbitMQ cluster

@@ -9,6 +9,7 @@ Everything that waits has a timeout, and every failure shows what the worker pri
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import signal
@@ -18,8 +19,10 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Self
+from unittest import mock
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 READY = r"\bready\b"
@@ -60,6 +63,15 @@ def run(folder: Path, *arguments: str, timeout: float = 90.0) -> subprocess.Comp
         timeout=timeout,
         check=False,
     )
+
+
+def run_in_process(folder: Path, *arguments: str) -> tuple[int, str]:
+    """Return the exit code and output of a command that imports no project, without the cost of a process."""
+    from greenworker.cli import main
+
+    variables = mock.patch.dict(os.environ, STATE_DIRECTORY=str(folder / "state"))
+    with variables, redirect_stdout(io.StringIO()) as output:
+        return main.run(arguments), output.getvalue()
 
 
 def imported_ini(folder: Path, app: str, environ: Mapping[str, str]) -> Path:

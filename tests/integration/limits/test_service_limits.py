@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import re
@@ -11,7 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, redirect_stdout
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,7 +22,6 @@ import pytest
 
 from greenworker.app.remote.survey import Survey, survey
 from greenworker.app.services import limit_store
-from greenworker.cli import main
 from greenworker.errors import EXIT_CONFIG, EXIT_OK
 from greenworker.limits.store import ANY_AGE
 from tests.conftest import new_broker_url, skip_or_fail
@@ -36,7 +34,7 @@ from tests.support.scene import BROKERS, Scene
 from tests.support.scheduling.limits import Line, peak_concurrency
 from tests.support.task_modules.service_tasks import down_file
 from tests.support.tiers import quick_only
-from tests.support.worker import REPOSITORY, run, write_ini
+from tests.support.worker import REPOSITORY, run, run_in_process, write_ini
 
 MODULE = "tests.support.task_modules.service_tasks"
 HTTP_ERRORS = {
@@ -115,10 +113,9 @@ class Services(Scene):
         return "\n".join(worker.output[-3000:] for worker in self.workers)
 
     def command(self, *words: str) -> str:
-        with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as output:
-            patch.setenv("STATE_DIRECTORY", str(self.folder / "state"))
-            assert main.run([*words, "-C", str(self.folder / "client.ini")]) in {0, 1}
-        return output.getvalue()
+        code, output = run_in_process(self.folder, *words, "-C", str(self.folder / "client.ini"))
+        assert code in {0, 1}
+        return output
 
 
 def open_services(

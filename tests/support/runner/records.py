@@ -21,8 +21,8 @@ from tests.support.runner.selection import keep_only
 
 KEPT_FILES = 50
 SHOWN_ROWS = 20
-# These take milliseconds, and how often they run depends on timing or on the number of pytest processes.
-NOT_COUNTED = {"erl_call", "epmd", "git", "ldconfig", "openssl", "redis-cli", "redis-server", "tar", "uname"}
+# These are cheap, and how often they run depends on timing or on the number of pytest processes.
+NOT_COUNTED = {"erl_call", "epmd", "git", "openssl", "setpriv", "tar"}  # setpriv starts Redis and PostgreSQL
 
 
 @dataclass
@@ -51,7 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.pending or config.option.costs:
         config.pluginmanager.register(Overview(config.option.records))
         return
-    config.pluginmanager.register(Meter())
+    config.pluginmanager.register(Meter(config))
     if is_main:
         config.pluginmanager.register(Recorder(config.option.records))
     if config.option.resume and is_main:
@@ -90,7 +90,7 @@ def cost_table(records: Iterable[Record], by: str, *, of_files: bool) -> list[st
 class Meter:
     """Adds the cost of each phase of a test to its report, which is all that the main process receives under xdist."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: pytest.Config) -> None:
         self._starts = 0
         self._cpu_seconds = 0.0
         start = subprocess.Popen.__init__
@@ -102,7 +102,9 @@ class Meter:
                 self._starts += 1
             start(process, args, *more, **options)
 
-        subprocess.Popen.__init__ = count_and_start
+        patch = pytest.MonkeyPatch()
+        patch.setattr(subprocess.Popen, "__init__", count_and_start)
+        config.add_cleanup(patch.undo)
 
     def pytest_runtest_logstart(self) -> None:
         self._starts = 0

@@ -14,7 +14,7 @@ from tests.conftest import new_broker_url
 from tests.support.polling import wait_until
 from tests.support.scene import Scene
 from tests.support.servers.redis_server import client
-from tests.support.worker import Worker, run
+from tests.support.worker import Worker, run_in_process
 
 TASK, PATTERN = "tests.rate.plain", "tests.rate.*"
 HOURLY = {"rate_limit": "1/h per argument account", "rate_scope": "cluster"}
@@ -51,9 +51,9 @@ class LimitedScene(Scene):
         assert [list(answer) for reply in replies for answer in reply.values()] == [["ok"]] * nodes, replies
 
     def command(self, *words: str) -> str:
-        done = run(self.folder, *words, "-C", str(self.folder / "client.ini"), timeout=120.0)
-        assert done.returncode == EXIT_OK, done.stderr
-        return done.stdout
+        code, output = run_in_process(self.folder, *words, "-C", str(self.folder / "client.ini"))
+        assert code == EXIT_OK
+        return output
 
     def empty_limit_store(self) -> None:
         with client(self.results_url) as redis:

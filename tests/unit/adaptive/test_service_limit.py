@@ -35,6 +35,7 @@ def test_workers_and_names_share_a_small_service(seed, workers, names):
     assert min(backlog.rate(name=name) for name in backlog.bodies) > 50 / names
 
 
+@pytest.mark.full
 @seeds
 @pytest.mark.parametrize(("workers", "time_slice", "later_share"), [(3, 0.083, 0.02), (8, 0.013, 0.05)])
 def test_workers_on_a_busy_host_do_not_get_used_to_the_refusals_that_they_cause(seed, workers, time_slice, later_share):
@@ -153,6 +154,7 @@ def test_a_token_bucket_that_the_baseline_stays_within_costs_few_calls(burst):
     assert backlog.rate() > 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("quota", [15, 50])
 def test_a_quota_per_second_that_the_baseline_stays_within_becomes_a_ceiling(quota):
     backlog = Backlog(task=Server(refuses=window_quota(False, quota, period=1)).call).run(600)

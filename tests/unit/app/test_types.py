@@ -25,7 +25,7 @@ def test_mypy_reports_only_invalid_calls() -> None:
     assert reported == WRONG, done.stdout + done.stderr
 
 
-@pytest.mark.full
+@pytest.mark.packages
 def test_pyright_reports_only_invalid_calls(tmp_path: Path) -> None:
     """Downloads pyright (38 MB) from the npm registry."""
     if shutil.which("npx") is None:

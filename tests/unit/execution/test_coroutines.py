@@ -7,7 +7,8 @@ import pytest
 from tests.support.greenproc import GREEN_POOLS, POOLS, run_patched
 from tests.support.programs import load_program
 
-pytestmark = pytest.mark.quick_cases("gevent", "threads")
+pytestmark = [pytest.mark.every_environment, pytest.mark.quick_cases("gevent")]
+
 
 every_pool = pytest.mark.parametrize("pool", POOLS)
 green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
@@ -24,13 +25,11 @@ def test_coroutine_result_and_exception_are_propagated(pool: str) -> None:
 
 
 @every_pool
-@pytest.mark.quick_cases("gevent")
 def test_coroutine_run_leaves_no_reference_cycles(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/no_garbage"))
 
 
 @every_pool
-@pytest.mark.quick_cases("gevent")
 def test_many_coroutines_wait_concurrently(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/many_waiting"))
 
@@ -41,7 +40,6 @@ def test_coroutine_sees_callers_context_without_changing_it(pool: str) -> None:
 
 
 @every_pool
-@pytest.mark.quick_cases("gevent")
 def test_sockets_name_lookups_and_helper_threads_work(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/sockets_and_threads"))
 

@@ -7,6 +7,8 @@ import pytest
 from tests.support.greenproc import green_pools, run_patched
 from tests.support.programs import load_program
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @green_pools
 def test_tasks_share_the_default_loop_without_disturbing_each_other(pool: str) -> None:
@@ -18,7 +20,6 @@ def test_tasks_take_turns_with_a_global_loop(pool: str) -> None:
     run_patched(pool, load_program("prefork_habits/turns"))
 
 
-@pytest.mark.quick_cases("gevent")
 @green_pools
 def test_extra_connections_for_nested_sessions_are_bounded(pool: str) -> None:
     run_patched(pool, load_program("prefork_habits/spare_pools"))

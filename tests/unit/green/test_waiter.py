@@ -7,7 +7,7 @@ import pytest
 from tests.support.greenproc import POOLS, run_patched
 from tests.support.programs import load_program
 
-pytestmark = pytest.mark.parametrize("pool", [*POOLS, "hub"])
+pytestmark = [pytest.mark.quick_cases("gevent"), pytest.mark.parametrize("pool", [*POOLS, "hub"])]
 rare_case = pytest.mark.quick_cases("gevent")
 
 

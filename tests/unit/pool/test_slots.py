@@ -7,7 +7,7 @@ import pytest
 from tests.support.greenproc import each_pool, green_pools, pool_scene
 from tests.support.programs import load_program
 
-pytestmark = pytest.mark.quick_cases("gevent", "threads")
+pytestmark = pytest.mark.quick_cases("gevent")
 
 
 @each_pool
@@ -32,7 +32,6 @@ def test_each_job_has_a_context_of_its_own(pool: str, reuse: bool) -> None:
 
 
 @each_pool
-@pytest.mark.quick_cases("gevent")
 def test_idle_slot_holds_no_reference_to_last_job(pool: str) -> None:
     """Otherwise a thousand idle slots would retain a thousand messages."""
     pool_scene(pool, load_program("pool_slots/idle_slot"))
@@ -44,7 +43,6 @@ def test_grow_starts_waiting_jobs_and_shrink_interrupts_none(pool: str) -> None:
 
 
 @each_pool
-@pytest.mark.quick_cases("gevent")
 def test_cancelled_run_never_starts_and_started_run_cannot_be_cancelled(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/cancel"))
 
@@ -60,7 +58,6 @@ def test_close_refuses_new_jobs_and_stop_cancels_waiting_ones(pool: str) -> None
 
 
 @each_pool
-@pytest.mark.quick_cases("gevent")
 def test_jobs_queued_before_close_still_run(pool: str) -> None:
     pool_scene(pool, load_program("pool_slots/queued_at_close"))
 

@@ -7,6 +7,8 @@ import pytest
 from tests.support.greenproc import green_pools, pool_scene
 from tests.support.programs import load_program
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @green_pools
 def test_a_throw_reaches_a_job_wherever_it_waits(pool: str) -> None:
@@ -14,19 +16,16 @@ def test_a_throw_reaches_a_job_wherever_it_waits(pool: str) -> None:
 
 
 @green_pools
-@pytest.mark.quick_cases("gevent")
 def test_throw_into_uninterruptible_job_is_dropped(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/not_interruptible"))
 
 
 @green_pools
-@pytest.mark.quick_cases("gevent")
 def test_late_throws_do_not_reach_other_jobs(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/late_throws"))
 
 
 @green_pools
-@pytest.mark.quick_cases("gevent")
 def test_terminate_throws_into_running_jobs_and_cancels_the_rest(pool: str) -> None:
     pool_scene(pool, load_program("pool_throws/terminate"))
 

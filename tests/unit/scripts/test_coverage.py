@@ -53,6 +53,7 @@ def test_process_that_exits_saves_and_prints_nothing(tmp_path: Path) -> None:
     assert read_records(tmp_path)[resources.__file__]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_lines_count_in_green_threads_native_threads_and_forks(pool: str, tmp_path: Path) -> None:
     process = run_recorded(load_program("coverage_recorder/everywhere"), tmp_path, pool)

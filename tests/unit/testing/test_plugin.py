@@ -56,11 +56,13 @@ def test_project_fixture_can_provide_the_app(project: pytest.Pytester) -> None:
     run(project, EXAMPLE, passed=1)
 
 
+@pytest.mark.full
 def test_missing_app_error_suggests_ini_option(project: pytest.Pytester) -> None:
     project.makeini("[pytest]\n")
     assert "greenworker_app = shop.tasks:app" in run(project, EXAMPLE, errors=1)
 
 
+@pytest.mark.full
 def test_failed_assertion_lists_sent_tasks(project: pytest.Pytester) -> None:
     output = run(
         project,
@@ -79,6 +81,7 @@ def test_assert_enqueued_fails_on_mismatch(project: pytest.Pytester) -> None:
     run(project, code, failed=len(assertions))
 
 
+@pytest.mark.full
 def test_unique_tasks_are_enqueued_once(project: pytest.Pytester) -> None:
     run(
         project,
@@ -101,6 +104,7 @@ def test_tasks_behave_as_in_a_worker(project: pytest.Pytester) -> None:
     project.runpytest_subprocess("-q", timeout=110.0).assert_outcomes(passed=19)
 
 
+@pytest.mark.full
 def test_worker_consumes_every_named_queue(project: pytest.Pytester) -> None:
     run(
         project,
@@ -117,6 +121,7 @@ def test_worker_disables_beat_and_autoscale() -> None:
     assert settings.worker.slots == (CONCURRENCY, CONCURRENCY)
 
 
+@pytest.mark.full
 def test_worker_startup_failure_errors_test_with_reason(project: pytest.Pytester) -> None:
     output = run(
         project,

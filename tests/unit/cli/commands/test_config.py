@@ -128,6 +128,7 @@ def test_a_misspelt_flag_never_shows_its_value(tmp_path: Path, arguments: list[s
         assert "did you mean --broker-url?" in done.stderr
 
 
+@pytest.mark.full
 def test_imported_password_is_masked_only_on_a_terminal(tmp_path: Path) -> None:
     (tmp_path / "proj.py").write_text('from celery import Celery\napp = Celery("p", broker="amqp://u:hunter2@h//")\n')
     arguments = ["print-config", "--import", "-A", "proj"]
@@ -162,6 +163,7 @@ max_running = 1
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("app", ["from greenworker import App", "from celery import Celery as App"])
 def test_import_warns_of_sections_without_effect(tmp_path: Path, app: str) -> None:
     tasks = [f"@app.task(name='shop.{name}')\ndef {name}(): ..." for name in ("mail", "ship", "sell")]

@@ -7,6 +7,8 @@ import pytest
 from tests.support.greenproc import GREEN_POOLS, POOLS, run_patched
 from tests.support.programs import load_program
 
+pytestmark = pytest.mark.quick_cases("gevent")
+
 
 @pytest.mark.parametrize("pool", POOLS)
 def test_native_thread_calls_run_in_hub(pool: str) -> None:

@@ -10,7 +10,8 @@ from greenworker.worker.process.signals import ShutdownMode, ShutdownSignals
 from tests.support.greenproc import POOLS, run_patched
 from tests.support.programs import load_program
 
-pytestmark = pytest.mark.quick_cases("gevent", "threads")
+pytestmark = [pytest.mark.every_environment, pytest.mark.quick_cases("gevent")]
+
 
 TERM, INT, QUIT = signal.SIGTERM, signal.SIGINT, signal.SIGQUIT
 WARM, COLD = ShutdownMode.WARM, ShutdownMode.COLD

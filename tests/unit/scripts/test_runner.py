@@ -1,0 +1,115 @@
+"""The plugins of scripts/test: which cases run, what is recorded, and how a run goes on."""
+
+import subprocess
+from collections import defaultdict
+
+import pytest
+
+from tests.support.programs import load_program
+from tests.support.runner import selection
+from tests.support.runner.checkout import revision
+from tests.support.runner.records import read_records
+
+pytest_plugins = ["pytester"]
+BROKERS = {"redis", "rabbitmq", "sqlite"}
+
+
+@pytest.fixture
+def run(pytester, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makeini("[pytest]\naddopts = --import-mode=importlib -W ignore")
+    plugins = ["-p", "tests.support.runner.selection", "-p", "tests.support.runner.records"]
+    return lambda *more: pytester.runpytest(*plugins, "--records=records.jsonl", *more, no_reraise_ctrlc=True)
+
+
+@pytest.fixture
+def select(pytester, run):
+    """A function that returns the ids of each test's selected cases, split into their parameters."""
+
+    def selected(*arguments, folder="integration/limits"):
+        pytester.makepyfile(**{f"tests/{folder}/test_it": load_program("runner/scenarios")})
+        cases = defaultdict(list)
+        for line in run("--collect-only", "-q", *arguments).outlines:
+            if "::test_" in line:
+                name, _, case = line.partition("::test_")[2].partition("[")
+                cases[name].append(case.removesuffix("]").split("-"))
+        return cases
+
+    return selected
+
+
+def commit(folder):
+    git = ["git", "-C", folder, "-c", "user.name=tests", "-c", "user.email=", "-c", "commit.gpgsign=no"]
+    for command in ["init"], ["add", "."], ["commit", "--allow-empty", "--message=Change"]:
+        subprocess.run([*git, *command], check=True, timeout=30)
+
+
+def test_each_scenario_runs_green_and_in_a_child_and_the_brokers_take_turns(select):
+    seen = set()
+    for seed in range(5):
+        cases = select("--tier=full", f"--rotation={seed}")
+        workers = {worker for worker, _ in cases["shared"]}
+        assert sorted(worker.split()[1] for worker in workers) == ["green", "process"]
+        assert len(cases["shared"]) == 4, "both libraries use the same two workers"
+        assert ["0"] in cases["seeded"] and len(cases["seeded"]) <= 2
+        assert len(cases["whole"]) == 3
+        assert "huge" not in cases
+        seen |= {worker.split()[0] for worker in workers}
+    assert seen == BROKERS
+
+
+def test_a_fault_keeps_each_broker_and_pool_and_runs_long_once(select):
+    lengths, pools, brokers = zip(*select("--tier=full", folder="fault")["promise"], strict=True)
+    assert sorted(lengths) == ["long", "short", "short"]
+    assert set(pools) == {"gevent", "eventlet"}
+    assert set(brokers) == BROKERS
+
+
+def test_what_is_asked_for_runs(select):
+    assert select() == {"seeded": [["0"]]}
+    assert list(select("--tier=scale")) == ["huge"]
+    assert list(select("tests/integration/limits/test_it.py::test_huge")) == ["huge"]
+    assert len(select("--tier=full", "--every-environment")["shared"]) == 12
+    assert len(select("--tier=full", "-k", "sqlite")["shared"]) == 4
+
+
+def test_touched_folders_add_a_bounded_number_of_cases(select, pytester, monkeypatch):
+    monkeypatch.setattr(selection, "TOUCHED_CASES", 2)
+    pytester.makefile("", **{".gitignore": "tests"})
+    for folder, count in ("beat", 1), ("limits", 3):
+        pytester.makepyfile(**{f"greenworker/{folder}/store": ""})
+        commit(pytester.path)
+        assert sum(map(len, select("--tier=touched").values())) == count
+
+
+def test_a_resumed_run_repeats_nothing_and_keeps_its_failures(pytester, run):
+    pytester.makepyfile(test_it=load_program("runner/interrupted"))
+    assert run().ret == pytest.ExitCode.INTERRUPTED
+    pending = run("--pending")
+    assert pending.ret == 1
+    pending.stdout.fnmatch_lines(["NOT RUN test_it.py (1)", "FAILED test_it.py::test_flaky"])
+    run("--resume").assert_outcomes(passed=1, errors=1, deselected=1)
+    run("test_it.py::test_flaky").assert_outcomes(passed=1)
+    pending = run("--pending")
+    assert pending.ret == 0
+    pending.stdout.fnmatch_lines(["FLAKY test_it.py::test_flaky *"])
+    assert run("--resume").ret == pytest.ExitCode.OK
+
+
+def test_too_many_process_starts_fail_the_run(pytester, run):
+    pytester.makepyfile(test_it=load_program("runner/interrupted"))
+    assert run("-k", "two", "--max-quick-starts=2").ret == pytest.ExitCode.OK
+    assert run("-k", "two", "--max-quick-starts=1").ret == pytest.ExitCode.TESTS_FAILED
+    assert run("-k", "two", "--tier=full", "--max-starts=1").ret == pytest.ExitCode.TESTS_FAILED
+    assert [record.starts for record in read_records(pytester.path / "records.jsonl")] == [2, 2, 2]
+
+
+def test_results_belong_to_one_state_of_the_code(tmp_path):
+    commit(tmp_path)
+    revisions = [revision(tmp_path)]
+    for text in "new", "edited":
+        (tmp_path / "module.py").write_text(text)
+        revisions.append(revision(tmp_path))
+    assert len(set(revisions)) == 3
+    (tmp_path / "module.py").unlink()
+    assert revision(tmp_path) == revisions[0]
