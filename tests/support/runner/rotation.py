@@ -36,6 +36,9 @@ def rotate(cases: Iterable[Case], seed: str) -> Iterator[Case]:
             yield case
     for cases_of_test in tests.values():
         names = _environment_parameters(cases_of_test)
+        if not names or not any(case.get_closest_marker("full") for case in cases_of_test):
+            yield from cases_of_test
+            continue
         scenarios = defaultdict(list)
         for case in cases_of_test:
             scenario = [value for name, value in case.callspec.params.items() if name not in names]
@@ -53,10 +56,15 @@ def _environment_parameters(cases: Sequence[Case]) -> list[str]:
     marked = {name for mark in cases[0].iter_markers("environment") for name in mark.args}
     names = []
     for name in cases[0].callspec.params:
-        words = _words([case.callspec.params[name] for case in cases])
-        if name in marked or (words and words <= WORDS):
+        if name in marked or all(_is_environment(case.callspec.params[name]) for case in cases):
             names.append(name)
     return names
+
+
+def _is_environment(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_environment, value))
+    return isinstance(value, str) and set(re.split("[ -]", value)) <= WORDS
 
 
 def _shuffled(scenario: Sequence[Case], names: Sequence[str], seed: str) -> list[Case]:
