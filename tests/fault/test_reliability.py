@@ -1,6 +1,6 @@
 """Every promise of docs/explanation/reliability.toml, on every broker and in every pool that it names.
 
-The full tier runs one long cell of each promise, and short ones for its other brokers and pools.
+Each run has one long cell of a promise, and short ones for its other brokers and pools.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from tests.support.servers import rabbitmq, redis_server
 Scenario = Callable[[Trial], Figures]
 PROMISES = read_promises()
 full = pytest.mark.full
-HUGE = {"many_tasks", "many_etas", "many_revokes"}  # in their long forms
+# The long forms of these have 50,000 tasks or more, 40 workers, or ten restarts of the broker.
+HUGE = {"many_tasks", "many_etas", "many_revokes", "idle_workers", "killed_broker"}
 # These take many seconds even in their short forms, and tests of the quick tier cover their parts.
 ONLY_FULL = {
     *("idle_workers", "many_revokes", "deadly_task_on_other_nodes"),
@@ -101,6 +102,6 @@ def test_every_promise_has_a_test_and_every_test_a_promise() -> None:
 
 def test_every_promise_has_a_case_in_the_quick_tier() -> None:
     quick = {case.values[0] for case in cells() if full not in case.marks}
-    slow = {"sqs"}  # brokers that only the full tier has
+    slow = {"sqs"}  # brokers that only the job `packages` has
     names = {promise.name for promise in PROMISES if not set(promise.brokers) <= slow}
     assert names - quick == ONLY_FULL, "name a broker in `quick` in docs/explanation/reliability.toml"

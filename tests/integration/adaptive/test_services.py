@@ -270,11 +270,14 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
     with service.running(free_port()) as host:
         with shop.worker() as worker:
             assert 0 < shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False) <= 6 * cpu_count()
-            limit = shop.inspect("services")[host]["limit"]
+            assert shop.inspect("services")[host]["limit"] is not None
             assert worker.stop() == 0
+        # That limit differs from the learned one if the last tasks ran during a probe or a back-off.
+        [saved] = (shop.scene.folder / "state").glob("services-*.json")
+        learned = json.loads(saved.read_text())[host]["ceiling"]
         with shop.worker():
             shop.run(f"{place}.alert", host)
-            assert shop.inspect("services")[host]["limit"] == limit is not None
+            assert shop.inspect("services")[host]["limit"] == learned
 
 
 @pytest.mark.full

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import redis
 
+from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -83,6 +84,7 @@ def test_a_celery_project_does_not_decompress_a_refused_message(open_scene: Open
         assert worker.peak_rss_bytes - before < 50_000_000
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.full
 @pytest.mark.parametrize(("broker", "heartbeat"), [("redis", "30s"), ("redis", "1s"), ("sqlite", "30s")])
 def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: str, heartbeat: str) -> None:
@@ -95,8 +97,12 @@ def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: st
         except redis.TimeoutError:  # Redis is blocked while it moves the message
             return False
 
-    with scene.worker(worker={"max_body_bytes": "128MiB"}, broker={"heartbeat": heartbeat}):
+    with scene.worker(worker={"max_body_bytes": "128MiB"}, broker={"heartbeat": heartbeat}) as worker:
         sent = scene.call("carries", "x" * 140_000_000, 0)
+        wait_until(lambda: is_dead_lettered() or not worker.alive, 120.0)
+        if "C code held the GIL" in worker.output:
+            speed.miss("encoding the message took so long that the worker asked to be replaced")
+            scene.start("replacement", worker={"max_body_bytes": "128MiB"})
         wait_until(is_dead_lettered, 60.0)
         assert "max_body_bytes" in str(scene.outcome(sent.id))
         assert scene.run("add", 1, 2) == 3

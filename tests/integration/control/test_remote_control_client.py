@@ -24,7 +24,7 @@ def queues(folder: Path) -> set[str]:
         return {name for (name,) in connection.execute("SELECT name FROM queues")}
 
 
-@pytest.mark.full  # the quick tier has test_node_embedded.py
+@pytest.mark.full
 def test_a_node_answers_on_the_embedded_broker(tmp_path: Path) -> None:
     with Worker(
         tmp_path, app="inside:app", files={"inside.py": TASKS}, name="w", environ={"TMPDIR": str(tmp_path)}

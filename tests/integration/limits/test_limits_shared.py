@@ -66,7 +66,7 @@ def one_of_many_equal_tasks_runs(scene: LimitScene) -> None:
 
 
 def the_rate_is_that_of_both_together(scene: LimitScene) -> None:
-    """The full tier measures the rate's accuracy, in test_limits_load.py."""
+    """test_limits_load.py measures the rate's accuracy."""
     seconds = 3
     scene.app.bulk(("limits.steady",) for _ in range(RATE * seconds))
     wait_until(lambda: len(scene.lines(task="limits.steady")) == RATE * seconds, 20.0, "all have run")

@@ -1,6 +1,6 @@
 """Fuzz targets for every parser of untrusted input. Each takes bytes, and raises only if there is a bug.
 
-Hypothesis drives them in the quick tier (tests/property/test_fuzz.py), and atheris in the full tier (``python -m
+Hypothesis drives them in the quick tier (tests/property/test_fuzz.py), and atheris in the job fuzz (``python -m
 tests.support.fuzz TARGET``). Both mutate each target's seeds, which are complete, valid inputs.
 """
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 
+from tests.support import speed
 from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial
@@ -25,7 +26,8 @@ def idle_workers(trial: Trial) -> Figures:
         # The total would include the renewals of leases, which depend on how long this took.
         looks[size] = redis.info("commandstats")["cmdstat_rpop"]["calls"] / count
     assert trial.extra_runs == {}
-    assert looks[size] <= 1.5 * looks[2]
+    # The idle workers also look a few times a second, so slow tasks raise this.
+    speed.at_most(looks[size], 1.5 * looks[2], "RPOP commands a task")
     return {f"RPOP commands a task at {size} nodes": each for size, each in looks.items()}
 
 

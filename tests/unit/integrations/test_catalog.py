@@ -10,7 +10,7 @@ from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.registry import DECLINED, Registry
 from greenworker.settings.worker import INTEGRATION_NAMES
 
-# The full tier installs these for their own tests.
+# The job `packages` installs these for their own tests.
 NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis"}
 
 
