@@ -1,4 +1,4 @@
-# The full tier: soak, fuzz and kill tests, systemd, a RabbitMQ cluster and older Celery versions.
+# The full tier and the jobs, each night in other environments: see "Tiers and jobs" in CONTRIBUTING.md.
 # It takes the newest version of each dependency, to show a release that breaks us before anyone updates the lock.
 # That includes Celery: tests/conformance/test_differential.py compares each new release with greenworker.
 name: Nightly
@@ -12,8 +12,12 @@ permissions:
   contents: read
 
 jobs:
-  full:
+  long:
+    strategy:
+      fail-fast: false
+      matrix:
+        tests: [--full, --job packages, --job fuzz, --job scale]
     uses: ./.github/workflows/tests.yml
     with:
-      full: true
+      long: ${{ matrix.tests }} --rotation=${{ github.run_number }}
       dependencies: newest

@@ -8,10 +8,10 @@ on:
   pull_request:
   workflow_call:
     inputs:
-      full:
-        description: Run the full tier instead, on the oldest Python
-        type: boolean
-        default: false
+      long:
+        description: Run scripts/test with these options instead, on the oldest Python
+        type: string
+        default: ""
       dependencies:
         description: The versions to install, locked or newest
         type: string
@@ -21,20 +21,20 @@ permissions:
   contents: read
 
 concurrency:
-  group: tests-${{ github.workflow }}-${{ github.ref }}
+  group: tests-${{ github.workflow }}-${{ github.ref }}-${{ inputs.long }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   test:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.full && 330 || 60 }}
+    timeout-minutes: ${{ inputs.long && 330 || 60 }}
     env:
       DEPENDENCIES: ${{ inputs.dependencies || 'locked' }}
     strategy:
       fail-fast: false
       matrix:
-        python: ${{ fromJSON(inputs.full && '["3.11"]' || '["3.11", "3.12", "3.13", "3.14"]') }}
+        python: ${{ fromJSON(inputs.long && '["3.11"]' || '["3.11", "3.12", "3.13", "3.14"]') }}
     # The scripts install Debian's packages as root. On the runner itself, Chromium's packages are snaps, and AppArmor
     # restricts user namespaces.
     container:
@@ -53,16 +53,16 @@ jobs:
         if: ${{ matrix.python == '3.14' }}
         run: scripts/test --fast
       # The threshold of the benchmark in .ci/run was measured on Python 3.11.
-      - if: ${{ !inputs.full && matrix.python == '3.11' }}
+      - if: ${{ !inputs.long && matrix.python == '3.11' }}
         run: .ci/run
       - name: Keep the manual's site, which .ci/run has built
-        if: ${{ !inputs.full && matrix.python == '3.11' }}
+        if: ${{ !inputs.long && matrix.python == '3.11' }}
         uses: actions/upload-artifact@v6
         with:
           name: manual
           path: build/site/
           if-no-files-found: error
-      - if: ${{ !inputs.full && matrix.python != '3.11' }}
+      - if: ${{ !inputs.long && matrix.python != '3.11' }}
         run: scripts/check && scripts/test -ra
-      - if: ${{ inputs.full }}
-        run: scripts/test --full -ra
+      - if: ${{ inputs.long }}
+        run: scripts/test ${{ inputs.long }} -ra
