@@ -51,8 +51,9 @@ def miss(message: str) -> None:
 @contextmanager
 def recording() -> Iterator[list[str]]:
     """Collect the misses of all threads during the block. The caller must report them."""
-    _misses[os.getpid()] = []
+    pid = os.getpid()  # only once, since a test may patch it
+    _misses[pid] = []
     try:
-        yield _misses[os.getpid()]
+        yield _misses[pid]
     finally:
-        del _misses[os.getpid()]
+        del _misses[pid]

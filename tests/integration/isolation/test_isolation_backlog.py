@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -80,5 +81,10 @@ def test_tasks_that_partly_wait_get_preforks_children_if_they_fill_the_loop(open
 
         wait_until(uses_all_children, 120, "runs in eight children", lambda: worker.output)
         worker.wait_for_line("moves to child processes: its backlog needs more than one core")
-        wait_until(lambda: scene.run("export0") == worker.pid, 30, "a green run in the lull", lambda: worker.output)
+        wait_until(
+            lambda: scene.run("export0") == worker.pid,
+            what="a green run in the lull",
+            state=lambda: worker.output,
+            step=lambda: time.sleep(1.0),  # runs without a pause are no lull, if a busy machine has slowed the loop
+        )
         wait_until(uses_all_children, 120, "eight children for the next backlog", lambda: worker.output)
