@@ -1,6 +1,6 @@
 """The setup of a test: a broker, its workers, a client, and a journal of what the tasks did.
 
-    scene = open_scene("redis", worker={"concurrency": 4}, broker={"lease_timeout": "2s"})
+    scene = open_scene("redis", results=True, worker={"concurrency": 4}, broker={"lease_timeout": "2s"})
     with scene.worker() as worker:
         assert scene.run("add", 1, 2) == 3
         (task_id,) = scene.send("work", 0.5)

@@ -1,4 +1,4 @@
-"""Tests of which one fails, and one is interrupted, but only in the first run."""
+"""Tests of which one fails, and is interrupted in its teardown, but only in the first run."""
 
 import subprocess
 from pathlib import Path
@@ -11,11 +11,16 @@ def test_starts_two_processes():
         subprocess.run(["true"], timeout=30)
 
 
-def test_flaky():
-    assert RESUMED.exists()
-
-
-def test_interrupted():
+def interrupt():
     if not RESUMED.exists():
         RESUMED.touch()
         raise KeyboardInterrupt
+
+
+def test_flaky(request):
+    request.addfinalizer(interrupt)
+    assert RESUMED.exists()
+
+
+def test_last():
+    pass

@@ -1,7 +1,9 @@
 """A pytest plugin for scripts/test: records each test's outcome and cost, resumes runs, and limits process starts.
 
-Only the main process writes, one line for each finished test, so an interruption loses only the running ones.
-Resuming never repeats a test that has failed: a second try could hide a lost task.
+Rules:
+
+* Only the main process writes, as each test ends or fails, so an interruption loses only the running tests.
+* A failure stands for as long as the code is the same. Otherwise a second try could hide a lost task.
 """
 
 from __future__ import annotations
@@ -17,10 +19,13 @@ from typing import Any
 
 import pytest
 
+from tests.support.runner.checkout import revision
 from tests.support.runner.selection import keep_only
 
 KEPT_FILES = 50
 SHOWN_ROWS = 20
+ERROR_LENGTH = 200
+FAILURES = {"failed", "flaky"}
 # These are cheap, and how often they run depends on timing or on the number of pytest processes.
 NOT_COUNTED = {"erl_call", "epmd", "git", "openssl", "setpriv", "tar"}  # setpriv starts Redis and PostgreSQL
 
@@ -30,7 +35,8 @@ class Record:
     """One run of a test, with its fixtures. ``starts`` counts the processes that pytest's own process started."""
 
     test: str
-    outcome: str = "passed"  # or skipped, too slow, failed
+    outcome: str = "not run"  # or passed, skipped, too slow, failed; or flaky, if it has both failed and passed
+    error: str = ""
     is_quick: bool = False
     seconds: float = 0.0
     cpu_seconds: float = 0.0  # of pytest's process, and of those that it has waited for
@@ -40,6 +46,7 @@ class Record:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--records", type=Path, help="the file with this commit's results")
     parser.addoption("--resume", action="store_true")
+    parser.addoption("--too-slow", action="store_true", help="select only the tests that were too slow")
     parser.addoption("--pending", action="store_true")
     parser.addoption("--costs", action="store_true")
     parser.addoption("--max-quick-starts", type=int)
@@ -47,30 +54,35 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    is_main = not hasattr(config, "workerinput")
-    if config.option.pending or config.option.costs:
-        config.pluginmanager.register(Overview(config.option.records))
+    option = config.option
+    register = config.pluginmanager.register
+    if option.pending or option.costs:
+        register(Overview(option.records))
         return
-    config.pluginmanager.register(Meter(config))
-    if is_main:
-        config.pluginmanager.register(Recorder(config.option.records))
-    if config.option.resume and is_main:
-        outcomes = {record.test: record.outcome for record in read_records(config.option.records)}
-        config.pluginmanager.register(Resumer(outcomes))
-    elif config.option.resume:
-        config.pluginmanager.register(Resumer(config.workerinput["outcomes"]))
+    register(Meter(config))
+    if hasattr(config, "workerinput"):
+        register(Resumer({fields["test"]: Record(**fields) for fields in config.workerinput["records"]}))
+        return
+    resumer = Resumer(read_records(option.records) if option.resume or option.too_slow else {})
+    register(resumer)
+    register(Recorder(config, resumer))
 
 
-def read_records(path: Path) -> list[Record]:
-    """Return the records, oldest first."""
+def read_records(path: Path) -> dict[str, Record]:
+    """Return the record that counts for each test."""
+    records: dict[str, Record] = {}
     if not path.exists():
-        return []
-    records = []
+        return records
     for line in path.read_text(errors="replace").splitlines():
         try:
-            records.append(Record(**json.loads(line)))
+            record = Record(**json.loads(line))
         except (ValueError, TypeError):
             continue  # cut off by a crash or a full disk, so its test counts as not run
+        earlier = records.get(record.test, record)
+        if earlier.outcome not in FAILURES or record.outcome == "failed":
+            records[record.test] = record
+        elif record.outcome == "passed":
+            earlier.outcome = "flaky"
     return records
 
 
@@ -81,7 +93,7 @@ def cost_table(records: Iterable[Record], by: str, *, of_files: bool) -> list[st
         name = record.test.partition("::")[0] if of_files else record.test
         for row in rows["total"], rows[name]:
             row.update(seconds=record.seconds, cpu_seconds=record.cpu_seconds, starts=record.starts)
-    lines = ["seconds     CPU  starts"]
+    lines = [f"seconds     CPU  starts  {'files' if of_files else 'tests'}, by {by.replace('_', ' ')}"]
     for name, row in sorted(rows.items(), key=lambda pair: -pair[1][by])[: SHOWN_ROWS + 1]:
         lines.append(f"{row['seconds']:7.1f} {row['cpu_seconds']:7.1f} {row['starts']:7}  {name}")
     return lines
@@ -122,34 +134,49 @@ class Meter:
 class Recorder:
     """Writes the records of this run, and checks its process starts."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, config: pytest.Config, resumer: Resumer) -> None:
+        self._path = config.option.records
+        self._resumer = resumer
+        self._revision = revision(config.rootpath)
         self._records: dict[str, Record] = {}
-        path.parent.mkdir(parents=True, exist_ok=True)
-        for old in sorted(path.parent.glob("*.jsonl"), key=os.path.getmtime)[:-KEPT_FILES]:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        for old in sorted(self._path.parent.glob("*.jsonl"), key=os.path.getmtime)[:-KEPT_FILES]:
             old.unlink(missing_ok=True)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if self._resumer.has_failed(report.nodeid):
+            return  # it has not run again
         record = self._records.setdefault(report.nodeid, Record(report.nodeid))
         record.seconds = round(record.seconds + report.duration, 3)
-        if not report.passed and record.outcome != "failed":
-            record.outcome = "too slow" if getattr(report, "may_rerun", False) else report.outcome
-        if report.when in {"setup", "call"}:
-            return
-        if report.when == "teardown":  # otherwise, xdist reports that the test has crashed its process
+        if report.failed and record.outcome != "failed":
+            record.outcome = "too slow" if getattr(report, "may_rerun", False) else "failed"
+            error = str(getattr(report.longrepr, "reprcrash", report.longrepr))
+            record.error = error.partition("\n")[0][:ERROR_LENGTH]
+        elif record.outcome == "not run" and (report.skipped or report.when == "call"):
+            record.outcome = report.outcome
+        if report.when == "teardown":
             record.is_quick = report.is_quick
             record.starts = report.starts
             record.cpu_seconds = round(report.cpu_seconds, 2)
-        with self._path.open("a") as file:
-            file.write(json.dumps(asdict(record)) + "\n")
+        if report.failed or (report.when == "teardown" and record.outcome != "not run"):
+            self._write(record)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        option = session.config.option
-        records = list(self._records.values())
+        config = session.config
+        records = [*self._records.values(), *self._resumer.already_passed()]
         quick = [record for record in records if record.is_quick]
-        self._check_starts(session, "the quick tier", quick, option.max_quick_starts)
-        if option.tier == "full" and not option.every_environment:
-            self._check_starts(session, "the full tier", records, option.max_starts)
+        self._check_starts(session, "the quick tier", quick, config.option.max_quick_starts)
+        if config.option.tier == "full" and not config.option.every_environment:
+            self._check_starts(session, "the full tier", records, config.option.max_starts)
+        if revision(config.rootpath) != self._revision:
+            config.get_terminal_writer().write("\nThe code has changed during this run, so its passes are not kept.")
+            for record in self._records.values():
+                if record.outcome == "passed":
+                    self._write(Record(record.test))
+
+    def _write(self, record: Record) -> None:
+        with self._path.open("a") as file:
+            file.write(json.dumps(asdict(record)) + "\n")
 
     def _check_starts(self, session: pytest.Session, tier: str, records: list[Record], budget: int | None) -> None:
         starts = sum(record.starts for record in records)
@@ -167,29 +194,53 @@ class Recorder:
 
 
 class Resumer:
-    """Leaves out the tests that have passed, and reports those that have failed."""
+    """Leaves out the tests that have passed ``earlier``, and reports those that have failed."""
 
-    def __init__(self, outcomes: dict[str, str]) -> None:
-        self._outcomes = outcomes
+    def __init__(self, earlier: dict[str, Record]) -> None:
+        self._earlier = earlier
+        self._left_out: list[str] = []
+
+    def already_passed(self) -> list[Record]:
+        return [self._earlier[test] for test in self._left_out]
+
+    def has_failed(self, test: str) -> bool:
+        return self._outcome(test) in FAILURES
+
+    def _outcome(self, test: str) -> str:
+        return self._earlier.get(test, Record(test)).outcome
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node: Any) -> None:
         """xdist's processes must select the same tests, even if another run is adding to the file."""
-        node.workerinput["outcomes"] = self._outcomes
+        node.workerinput["records"] = [vars(record) for record in self._earlier.values()]
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node: Any) -> None:
+        self._left_out = getattr(node, "workeroutput", {}).get("left_out", self._left_out)
 
     @pytest.hookimpl(wrapper=True)  # after the rotation, which would otherwise choose among the remaining cases
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
         yield
-        keep_only([item for item in items if self._outcomes.get(item.nodeid) != "passed"], config, items)
+        self._left_out = [item.nodeid for item in items if self._outcome(item.nodeid) == "passed"]
+        if hasattr(config, "workeroutput"):
+            config.workeroutput["left_out"] = self._left_out
+        wanted = {"too slow", *FAILURES}
+        if not config.option.too_slow:
+            wanted |= {"not run", "skipped"}
+        keep_only([item for item in items if self._outcome(item.nodeid) in wanted], config, items)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        if self._outcomes.get(item.nodeid) == "failed":
-            pytest.fail(f"it has failed on this commit. To see why: scripts/test '{item.nodeid}'", pytrace=False)
+        if self.has_failed(item.nodeid):
+            pytest.fail(f"it has already failed on this commit: {self._earlier[item.nodeid].error}", pytrace=False)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._outcomes:
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._left_out:
             session.exitstatus = pytest.ExitCode.OK
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if self._left_out:
+            terminalreporter.write_line(f"{len(self._left_out)} had already passed on this commit")
 
 
 class Overview:
@@ -197,32 +248,30 @@ class Overview:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._history = read_records(path)
-        self._latest = {record.test: record for record in self._history}
 
     @pytest.hookimpl(tryfirst=True)
-    def pytest_runtestloop(self, session: pytest.Session) -> None:
-        if session.testsfailed or not session.items:
-            return  # pytest reports that
-        records = [self._latest.get(item.nodeid, Record(item.nodeid, "not run")) for item in session.items]
+    def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
+        if session.testsfailed:
+            return None  # pytest's own loop reports the errors of the collection
+        known = read_records(self._path)
+        records = [known.get(item.nodeid, Record(item.nodeid)) for item in session.items]
         counts = Counter(record.outcome for record in records)
         if session.config.option.costs:
             lines = cost_table(records, "cpu_seconds", of_files=True)
             lines += ["", *cost_table(records, "seconds", of_files=False)]
         else:
             lines = self._pending(records)
-        print("\n".join(lines))
-        is_pending = session.config.option.pending and counts["passed"] + counts["skipped"] < len(records)
+            session.testsfailed = len(records) - counts["passed"] - counts["skipped"]
         summary = ", ".join(f"{count} {outcome}" for outcome, count in counts.most_common())
-        pytest.exit(f"{summary} on {self._path.stem}", returncode=int(is_pending))
+        print(*lines, f"{self._path.stem}: {summary or 'no test is selected'}", sep="\n")
+        return True
 
     def _pending(self, records: list[Record]) -> list[str]:
         not_run = Counter(record.test.partition("::")[0] for record in records if record.outcome == "not run")
         lines = [f"NOT RUN {file} ({count})" for file, count in not_run.items()]
-        once_failed = {record.test for record in self._history if record.outcome == "failed"}
         for record in records:
             if record.outcome not in {"passed", "not run"}:
                 lines.append(f"{record.outcome.upper()} {record.test}")
-            elif record.test in once_failed:
-                lines.append(f"FLAKY {record.test} has failed, and then passed")
+            if record.error:
+                lines.append(f"    {record.error}")
         return lines

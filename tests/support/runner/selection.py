@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from pathlib import PurePath
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 
 import pytest
 
@@ -39,9 +39,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    if config.option.tier in {"fast", "quick"} or config.option.every_environment:
-        return []
-    return [f"environments: --rotation={config.option.rotation}"]
+    lines = []
+    if config.option.tier not in {"fast", "quick"} and not config.option.every_environment:
+        lines.append(f"environments: --rotation={config.option.rotation}")
+    if config.option.tier == "touched":
+        folders = sorted({path.rpartition("/")[0].removeprefix("tests/") for path in _touched_tests(config)})
+        lines.append(f"up to {TOUCHED_CASES} cases of the full tier from: {', '.join(folders) or 'nowhere'}")
+    return lines
 
 
 @pytest.hookimpl(trylast=True)  # after -k, so that the environment is one of those that it selects
@@ -51,10 +55,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not option.every_environment:
         chosen = set(rotate(chosen, option.rotation))
     if option.tier == "touched":
-        paths = tests_of(touched_files(config.rootpath, TOUCHED_COMMITS))
+        paths = _touched_tests(config)
         sample = _sample([item for item in chosen if item.nodeid.startswith(paths)], option.rotation)
         chosen = sample + [item for item in chosen if _is_in("quick", item)]
-    keep_only([*chosen, *_named(config, items)], config, items)
+    keep_only([*chosen, *_named(config, items, set(chosen))], config, items)
 
 
 def keep_only(chosen: Iterable[pytest.Item], config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -64,19 +68,19 @@ def keep_only(chosen: Iterable[pytest.Item], config: pytest.Config, items: list[
     items[:] = [item for item in items if item in kept]
 
 
-def tests_of(files: Iterable[str]) -> tuple[str, ...]:
-    """Return the folders and files with the tests of these files."""
+def _touched_tests(config: pytest.Config) -> tuple[str, ...]:
+    """Return the folders and files with the tests of what the latest commits touch."""
     paths = []
-    for file in files:
-        match PurePath(file).parts:
+    for file in touched_files(config.rootpath, TOUCHED_COMMITS):
+        match Path(file).parts:
             case "greenworker", folder, _, *_:
                 folders = [f"unit/{folder}", f"integration/{folder}", *ALSO_TESTED_IN.get(folder, [])]
                 paths += [f"tests/{each}/" for each in folders]
             case "docs" | "examples", *_:
                 paths.append("tests/integration/manual/")
-            case "tests", *_:
+            case "tests", *_, name if name.startswith("test_"):
                 paths.append(file)
-    return tuple(paths)
+    return tuple(path for path in paths if (config.rootpath / path).exists())
 
 
 def _is_in(tier: str, item: pytest.Item) -> bool:
@@ -101,6 +105,11 @@ def _sample(items: Sequence[pytest.Item], seed: str) -> list[pytest.Item]:
     return list(cases.values())[:TOUCHED_CASES]
 
 
-def _named(config: pytest.Config, items: Sequence[pytest.Item]) -> list[pytest.Item]:
-    """Return the cases whose whole id is on the command line. They run whatever their tier and environment."""
-    return [item for item in items if item.nodeid in config.args]
+def _named(config: pytest.Config, items: Sequence[pytest.Item], chosen: set[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield what the command line names, whatever its tier: a case, or a test of which none is ``chosen``."""
+    for argument in config.args:
+        file, _, name = argument.partition("::")
+        path = Path(file).resolve()
+        cases = [item for item in items if name in {item.name, item.originalname} and item.path.resolve() == path]
+        if chosen.isdisjoint(cases):
+            yield from cases

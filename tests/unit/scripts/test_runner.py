@@ -8,7 +8,6 @@ import pytest
 from tests.support.programs import load_program
 from tests.support.runner import selection
 from tests.support.runner.checkout import revision
-from tests.support.runner.records import read_records
 
 pytest_plugins = ["pytester"]
 BROKERS = {"redis", "rabbitmq", "sqlite"}
@@ -68,7 +67,7 @@ def test_a_fault_keeps_each_broker_and_pool_and_runs_long_once(select):
 def test_what_is_asked_for_runs(select):
     assert select() == {"seeded": [["0"]]}
     assert list(select("--tier=scale")) == ["huge"]
-    assert list(select("tests/integration/limits/test_it.py::test_huge")) == ["huge"]
+    assert list(select("./tests/integration/limits/test_it.py::test_huge")) == ["huge"]
     assert len(select("--tier=full", "--every-environment")["shared"]) == 12
     assert len(select("--tier=full", "-k", "sqlite")["shared"]) == 4
 
@@ -90,10 +89,19 @@ def test_a_resumed_run_repeats_nothing_and_keeps_its_failures(pytester, run):
     pending.stdout.fnmatch_lines(["NOT RUN test_it.py (1)", "FAILED test_it.py::test_flaky"])
     run("--resume").assert_outcomes(passed=1, errors=1, deselected=1)
     run("test_it.py::test_flaky").assert_outcomes(passed=1)
-    pending = run("--pending")
-    assert pending.ret == 0
-    pending.stdout.fnmatch_lines(["FLAKY test_it.py::test_flaky *"])
-    assert run("--resume").ret == pytest.ExitCode.OK
+    run("--pending").stdout.fnmatch_lines(["FLAKY test_it.py::test_flaky", "*AssertionError*", "*2 passed, 1 flaky"])
+    assert run("--resume").ret == run("--pending").ret == pytest.ExitCode.TESTS_FAILED
+    assert run("--resume", "-k", "two").ret == pytest.ExitCode.OK
+    assert run("--resume", "-k", "misspelt").ret == pytest.ExitCode.NO_TESTS_COLLECTED
+
+
+def test_only_a_test_that_ran_on_unchanged_code_has_passed(pytester, run):
+    pytester.makepyfile(test_it="def test_edits(): open('module.py', 'w').close()")
+    pytester.makefile("", **{".gitignore": "*\n!*.py"})
+    commit(pytester.path)
+    for options in ["--setup-plan"], []:
+        assert run(*options).ret == pytest.ExitCode.OK
+        run("--pending").stdout.fnmatch_lines(["records: 1 not run"])
 
 
 def test_too_many_process_starts_fail_the_run(pytester, run):
@@ -101,7 +109,7 @@ def test_too_many_process_starts_fail_the_run(pytester, run):
     assert run("-k", "two", "--max-quick-starts=2").ret == pytest.ExitCode.OK
     assert run("-k", "two", "--max-quick-starts=1").ret == pytest.ExitCode.TESTS_FAILED
     assert run("-k", "two", "--tier=full", "--max-starts=1").ret == pytest.ExitCode.TESTS_FAILED
-    assert [record.starts for record in read_records(pytester.path / "records.jsonl")] == [2, 2, 2]
+    assert run("-k", "two", "--max-quick-starts=1", "--resume").ret == pytest.ExitCode.TESTS_FAILED
 
 
 def test_results_belong_to_one_state_of_the_code(tmp_path):
