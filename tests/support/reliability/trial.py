@@ -118,7 +118,7 @@ class Trial:
 
     def promised(self, seconds: float) -> float:
         """Return the bound for a speed check. A short trial gets extra time, because it shares the machine."""
-        return self.pick(seconds + 20.0, seconds)
+        return self.pick(seconds + 3.0, seconds)
 
     @property
     def amqp(self) -> bool:
