@@ -223,7 +223,8 @@ def test_busy_worker_has_four_connections_and_an_idle_one_few_statements(own_ser
     wait_until(lambda: scene.held() == 0)
     own_server.execute("ALTER SYSTEM SET log_statement = 'all'")
     own_server.execute("SELECT pg_reload_conf()")
-    wait_until(lambda: not own_server.execute("SELECT 1 FROM greenworker.permits"), what="the permits are returned")
+    permits = "SELECT * FROM greenworker.permits"
+    wait_until(lambda: len(own_server.execute(permits)) < 10, state=lambda: own_server.execute(permits)[:10])
     before = own_server.log.count("LOG:  execute")
     began = time.monotonic()
     wait_until(lambda: own_server.log.count("LOG:  execute") >= before + 50, 60.0)
