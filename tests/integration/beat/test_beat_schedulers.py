@@ -34,6 +34,7 @@ def add_hourly_entry(url: str) -> None:
         client.send_task("add_entry", ["stored", 1])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "flags"), [("django", ["--scheduler", "django"]), pytest.param("redbeat", [], marks=pytest.mark.full)]
 )

@@ -23,8 +23,9 @@ def unstarted(scene: Scene, sent: int, begun: int) -> int:
     return sent - scene.waiting() - len(scene.ids("begin"))
 
 
+@pytest.mark.full
 @pytest.mark.environment("is_late")
-@pytest.mark.parametrize("is_late", quick_only([False, True], False))
+@pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("broker", quick_only(["classic", "quorum"], "quorum"))
 def test_slow_tasks_that_follow_quick_ones_are_shared(open_scene: OpenScene, broker: str, is_late: bool) -> None:
     scene = open_scene(broker)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from celery import Celery
 
 from tests.support.polling import wait_until
@@ -13,6 +14,7 @@ from tests.support.servers.redis_server import RedisServer
 from tests.support.worker import Worker
 
 
+@pytest.mark.full
 def test_results_are_in_no_span_and_no_breadcrumb(tmp_path: Path) -> None:
     with RedisServer(tmp_path / "redis") as redis, open_sink() as sink:  # a new server, which knows no script yet
         environ = {"BROKER": redis.url(), "SINK_DSN": f"http://key@127.0.0.1:{sink.server_port}/1", "no_proxy": "*"}

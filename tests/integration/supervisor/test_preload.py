@@ -118,7 +118,8 @@ def test_killed_fork_is_replaced_without_an_import_and_its_task_is_reported(proj
         assert len(project.pids("import")) == 1
 
 
-@pytest.mark.parametrize("signum", quick_only([signal.SIGKILL, signal.SIGSTOP], signal.SIGKILL))
+@pytest.mark.full
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
 def test_lost_template_costs_no_task_and_is_replaced(project: Project, signum: signal.Signals) -> None:
     with project.worker() as worker:
         held = project.send("hold", "worker-2")

@@ -12,7 +12,7 @@ from tests.support.runner.rotation import rank, rotate
 from tests.support.tiers import JOBS
 
 TOUCHED_COMMITS = 10
-TOUCHED_CASES = 40  # about two minutes on two cores
+TOUCHED_CASES = 40
 TOUCHED_TIMEOUT = 180  # cases that ask for more are left to the full tier
 
 # Where a folder of the package is tested, besides the folders of its own name in tests/unit and tests/integration

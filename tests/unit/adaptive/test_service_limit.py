@@ -61,7 +61,7 @@ def test_an_outage_does_not_erase_a_ceiling():
     assert backlog.rate(since=25) > 70
 
 
-@pytest.mark.quick_cases("0.1-HTTP 503")
+@pytest.mark.full
 @pytest.mark.parametrize(("share", "refusal"), [(0.002, "timeout"), (0.03, TOO_MANY_REQUESTS), (0.1, "HTTP 503")])
 def test_random_refusals_do_not_reduce_throughput(share, refusal):
     server = Server(refuses=lambda run: run.dice.random() < share and (refusal,))
@@ -90,6 +90,7 @@ def test_a_hard_limit_is_found_among_random_refusals():
     assert backlog.rate() > 60
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("raises", [False, True])
 @pytest.mark.parametrize("fault", [{"capacity": 0}, {"capacity": 1}, {"seconds": 100}], ids=str)
 def test_bad_hosts_among_many_do_not_slow_the_others(raises, fault):
@@ -102,6 +103,7 @@ def test_bad_hosts_among_many_do_not_slow_the_others(raises, fault):
     assert Backlog(task=body).run(15).rate(since=7) > 0.95 * FULL_RATE
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("other_calls", [1, 3])
 def test_a_second_service_of_each_run_is_protected_too(other_calls):
     roomy = Server("roomy:443", seconds=0.01)
@@ -139,6 +141,7 @@ def bucket_quota(burst):
     return refuses
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seconds", [0.02, 0.2, 2])
 @pytest.mark.parametrize("sends_retry_after", [False, True])
 def test_a_quota_of_300_a_minute_costs_only_the_samples_of_each_pause(seconds, sends_retry_after):

@@ -87,6 +87,7 @@ def test_a_queueing_service_is_kept_busy_without_timeouts(seed, workers, seconds
     assert backlog.rate() > 36
 
 
+@pytest.mark.full
 @seeds
 def test_timeouts_correct_a_fleet_that_has_taken_its_own_queue_for_the_usual_time(seed):
     """A known limit: workers that join one after another have never seen the service idle.
@@ -145,7 +146,7 @@ def test_collisions_that_grow_with_concurrency_lower_the_limit():
     assert mean(Backlog(seed, task=body).run(20).lost_share(since=5) for seed in range(10)) < 0.25
 
 
-@pytest.mark.quick_cases("0.3")
+@pytest.mark.full
 @pytest.mark.parametrize("share", [0.01, 0.05, 0.3, 0.7])
 def test_failures_unrelated_to_load_do_not_reduce_throughput(share):
     """Like a crawler's dead links. A few trials go wrong by chance, so the test checks the mean."""

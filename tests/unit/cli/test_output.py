@@ -32,6 +32,7 @@ def run(command: str, folder: Path, **environ: str) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_full_disk_exits_with_output_error(unbuffered: str, tmp_path: Path) -> None:
     assert run("greenworker print-config 2>&1 >/dev/full", tmp_path, PYTHONUNBUFFERED=unbuffered) == (EXIT_OUTPUT, FULL)
@@ -54,6 +55,7 @@ def test_closed_standard_streams_are_tolerated(tmp_path: Path) -> None:
     assert run("greenworker check-config <&- >&- 2>&-", tmp_path) == (EXIT_OK, "")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", ["check-config", "print-config"])
 def test_unencodable_characters_are_escaped(command: str, tmp_path: Path) -> None:
     code, text = run(f"greenworker {command} -Q café", tmp_path, PYTHONIOENCODING="ascii", PYTHONUTF8="0")

@@ -86,6 +86,7 @@ def test_an_urgent_task_passes_the_backlog(world: World, reason: str, urgent: di
     assert world.started().index(task) - before <= 6
 
 
+@pytest.mark.quick_cases("redis")
 @reasons(*FLOWING, but=("quarantine", "max_running"))
 def test_queues_share_the_starts_by_weight(world: World, reason: str) -> None:
     """``max_running`` has permits for each queue."""
@@ -153,6 +154,7 @@ def test_a_rate_limit_never_delays_other_names(world: World) -> None:
 # --- 2. A worker holds only what it will start soon. Crash suspects are needed together, to find the cause.
 
 
+@pytest.mark.quick_cases("redis")
 @reasons(but=("quarantine",))
 def test_a_worker_holds_twenty_seconds_of_work(world: World, reason: str) -> None:
     if reason == "rate" and not world.can_release:  # as in Celery, so that other tasks pass: see test_dispatch
@@ -170,6 +172,7 @@ def test_a_worker_holds_twenty_seconds_of_work(world: World, reason: str) -> Non
     assert world.deliveries <= BACKLOG * (15 if reason == "rate" else 7)  # it does not spin
 
 
+@pytest.mark.quick_cases("redis")
 @reasons(*FLOWING, but=("quarantine", "max_running"))
 def test_a_new_worker_gets_its_share(world: World, reason: str) -> None:
     first = with_backlog(world, reason, seconds=15)
@@ -241,6 +244,7 @@ def test_a_task_that_has_given_up_its_permit_still_starts(world: World, reason: 
 # --- 3. Rates hold for actual starts
 
 
+@pytest.mark.quick_cases("redis")
 @reasons(*FLOWING, but=("rate",))
 def test_a_rate_holds_after_a_stall(world: World, reason: str) -> None:
     world.start_worker(reason, "rate", rate="10/s")

@@ -11,6 +11,7 @@ from tests.support.programs import load_program
 in_both = pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 
 
+@pytest.mark.full
 @in_both
 def test_inspecting_ten_thousand_greenlets_takes_under_ten_milliseconds(pool: str) -> None:
     """Measures the watchdog thread's CPU time during a one-second block, including inspection and logging."""

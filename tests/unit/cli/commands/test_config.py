@@ -56,6 +56,7 @@ def test_check_config_reports_every_error(tmp_path: Path) -> None:
     assert "hunter2" not in done.stderr
 
 
+@pytest.mark.full
 def test_check_config_warns_of_a_password_in_the_process_list(tmp_path: Path) -> None:
     done = run(tmp_path, "check-config", "-b", "amqp://user:hunter2@host//")
     assert done.returncode == 0
@@ -90,6 +91,7 @@ def test_print_config_masks_secrets_in_comments(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.full
 def test_masked_value_is_rejected_when_read_back(tmp_path: Path) -> None:
     printed = run(tmp_path, "print-config", "-C", shop_ini(tmp_path)).stdout
     (tmp_path / "again.ini").write_text(printed.replace("#url", "url").replace("#    ", "    "))
