@@ -3,6 +3,7 @@
 Rules:
 
 * The store never endangers its server. When a series exceeds its size, the oldest chunks are deleted.
+* Only that size limits the number of chunks, which can be millions. So they are read and deleted in pages.
 * A chunk that has expired is never read, whether or not a worker is there to delete it.
 """
 
@@ -12,8 +13,6 @@ from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from greenworker.base.records import record
-
-MAX_CHUNKS = 100_000  # in a series; a search by id or key checks the terms of each
 
 
 @record

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from greenworker.broker.history import MAX_CHUNKS, Chunk
+from greenworker.broker.history import Chunk
 from greenworker.broker.postgresql.limits import Scope
 from greenworker.broker.postgresql.server import Database
 
 PAGE_SIZE = 2_000  # chunks whose terms one query checks
+ANY_COUNT = 2**31 - 1
 ROUNDING = 1.2  # for partly filled pages
 OVERHEAD_BYTES = 200  # the row's other columns, and its entries in the indexes
 
@@ -24,22 +25,24 @@ class PostgresHistory:
         cost = int((len(chunk.terms) + len(chunk.data)) * ROUNDING) + OVERHEAD_BYTES
         row = self._scope.prefix + series, chunk.lifetime, cost, chunk.terms, chunk.data
         add = "SELECT greenworker.add_history($1, $2, $3, $4, $5, $6, $7)"
-        self._database.call(add, *row, max_bytes * share, MAX_CHUNKS)
+        self._database.call(add, *row, max_bytes * share, ANY_COUNT)
 
     def read(self, series: str, terms: Sequence[bytes], since: float) -> Iterator[tuple[float, bytes | None]]:
         series, before = self._scope.prefix + series, 2**63 - 1
         has_terms = "".join(f" AND position(${place} IN terms) > 0" for place in range(3, 3 + len(terms)))
+        # With a plain LIMIT, a planner that takes the series for shorter than that sorts all of it for each page.
         page = (
             f"SELECT id, stored_at, expires_at > greenworker.unix_time(){has_terms} FROM greenworker.history"
-            f" WHERE series = $1 AND id < $2 ORDER BY id DESC LIMIT {PAGE_SIZE}"
+            f" WHERE series = $1 AND id < $2 ORDER BY id DESC LIMIT (SELECT {PAGE_SIZE})"
         )
-        one = "SELECT data FROM greenworker.history WHERE series = $1 AND id = $2"
+        # After a failover, another chunk may have the same id.
+        one = "SELECT data FROM greenworker.history WHERE series = $1 AND id = $2 AND stored_at = $3"
         while rows := self._database.call(page, series, before, *terms):
             for id, stored_at, is_wanted in rows:
                 if stored_at < since:
                     return
                 if is_wanted:
-                    yield stored_at, self._database.value(one, series, id)
+                    yield stored_at, self._database.value(one, series, id, stored_at)
             before, stored_at, _ = rows[-1]
             yield stored_at, None
 

@@ -31,10 +31,12 @@ local function forget(member)
 end
 """
 # ARGV: the maximum count and cost, and for each value its member, lifetime (ms) and bytes. Idempotent. The first write
-# is a SET, so a Redis that is out of memory refuses the script.
+# is a SET, so a Redis that is out of memory refuses the script. It deletes enough for what it adds, and at most 1,000
+# values more: after the size was lowered, later calls delete the rest.
 ADD = Script(
     FORGET
-    + """
+    + f"""
+local deletions = 1000
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 for i = 3, #ARGV, 3 do
@@ -43,11 +45,14 @@ for i = 3, #ARGV, 3 do
     redis.call('ZADD', KEYS[1], time[1] * 1000000 + time[2] + i, ARGV[i])
     redis.call('ZADD', KEYS[2], now + ARGV[i + 1], ARGV[i])
     redis.call('INCRBY', KEYS[3], string.match(ARGV[i], '^%d+'))
+    deletions = deletions + math.ceil(string.match(ARGV[i], '^%d+') / {OVERHEAD_BYTES})
   end
 end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[2], '-inf', now, 'LIMIT', 0, 1000)) do forget(member) end
 while redis.call('ZCARD', KEYS[1]) > tonumber(ARGV[1]) or (redis.call('GET', KEYS[3]) or 0) + 0 > tonumber(ARGV[2]) do
   forget(redis.call('ZRANGE', KEYS[1], 0, 0)[1])
+  deletions = deletions - 1
+  if deletions == 0 then break end
 end
 local last = redis.call('ZRANGE', KEYS[2], -1, -1, 'WITHSCORES')[2]
 for i = 1, last and 3 or 0 do redis.call('PEXPIREAT', KEYS[i], math.floor(last)) end

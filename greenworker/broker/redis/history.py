@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.history import MAX_CHUNKS, Chunk
+from greenworker.broker.history import Chunk
 from greenworker.broker.redis.connection_pool import RedisConnectionPool
 from greenworker.broker.redis.expiring import ADD, FORGET, cost_of, keys_of, read_budget
 from greenworker.broker.redis.scripts import Script
@@ -20,6 +20,7 @@ from greenworker.protocol.history import term
 
 TIMEOUT = 5.0  # seconds
 MICROSECONDS = 1_000_000
+ANY_COUNT = 2**31 - 1
 
 # ARGV: the latest and the earliest score, then the terms. Returns the last score that it has looked at, and the score
 # and data of each chunk that it has found. Both bounds keep Redis busy for only a few milliseconds.
@@ -62,7 +63,7 @@ class RedisHistory:
         value = chunk.terms + chunk.data
         member = f"{cost_of(value)} {os.urandom(8).hex()} {len(chunk.terms)}"
         milliseconds = int(chunk.lifetime * 1_000)
-        self._pool.execute(ADD(self._keys(series), MAX_CHUNKS, budget, member, milliseconds, value), TIMEOUT)
+        self._pool.execute(ADD(self._keys(series), ANY_COUNT, budget, member, milliseconds, value), TIMEOUT)
 
     def read(self, series: str, terms: Sequence[bytes], since: float) -> Iterator[tuple[float, bytes | None]]:
         before = "+inf"

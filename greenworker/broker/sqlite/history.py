@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from greenworker.broker.history import MAX_CHUNKS, Chunk
+from greenworker.broker.history import Chunk
 from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
 from greenworker.errors import BrokerError
 from greenworker.limits.store import LimitStoreOptions
@@ -46,7 +46,14 @@ SCHEMA = Schema(
 _DELETE_EXPIRED = "DELETE FROM chunks WHERE id IN (SELECT id FROM chunks WHERE expires_at <= ? LIMIT ?)"
 _DELETE_OLDEST_IF_FULL = """
     DELETE FROM chunks WHERE id = (SELECT min(id) FROM chunks WHERE series = :series)
-    AND EXISTS (SELECT 1 FROM sizes WHERE series = :series AND (cost > :cost OR count > :count))"""
+    AND EXISTS (SELECT 1 FROM sizes WHERE series = :series AND cost > :cost)"""
+# After a long stop, more than a page of expired chunks may come first. The next to expire then counts as the oldest.
+_OLDEST = f"""
+    WITH page AS (SELECT stored_at, expires_at FROM chunks WHERE series = ? ORDER BY id LIMIT {PAGE_SIZE})
+    SELECT coalesce(
+        (SELECT min(stored_at) FROM page WHERE expires_at > ?),
+        (SELECT stored_at FROM chunks WHERE +series = ? AND expires_at > ? ORDER BY expires_at LIMIT 1)
+    )"""
 
 
 class SqliteHistory:
@@ -63,7 +70,7 @@ class SqliteHistory:
         now = time.time()
         cost = int((len(chunk.terms) + len(chunk.data)) * ROUNDING) + OVERHEAD_BYTES
         row = series, now, now + chunk.lifetime, cost, chunk.terms, chunk.data
-        bounds = {"series": series, "cost": max_bytes * share, "count": MAX_CHUNKS}
+        bounds = {"series": series, "cost": max_bytes * share}
         with self._opened().transaction() as tx:
             tx.execute("INSERT INTO chunks VALUES (NULL, ?, ?, ?, ?, ?, ?)", row)
             tx.execute(_DELETE_EXPIRED, (now, CHUNK))
@@ -91,9 +98,8 @@ class SqliteHistory:
     def oldest(self, series: str) -> float | None:
         if not self._path.exists():
             return None
-        first = "SELECT stored_at FROM chunks WHERE series = ? AND expires_at > ? ORDER BY id LIMIT 1"
-        rows = self._opened().read(first, (series, time.time()))
-        return rows[0][0] if rows else None
+        stored_at: float | None = self._opened().read(_OLDEST, (series, time.time()) * 2)[0][0]
+        return stored_at
 
     def close(self) -> None:
         database, self._database = self._database, None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sqlite3
 import time
 from contextlib import closing
 
@@ -12,11 +13,13 @@ from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.history import Chunk
+from greenworker.broker.sqlite.driver import HISTORY_FILE
 from greenworker.errors import RefusedError
 from greenworker.limits.store import LimitStoreOptions
 from greenworker.protocol.history import FIELDS, LONG_PERIOD, PERIODS, RUNS, SHORT_PERIOD, Query, pack, term, terms_of
 from tests.conftest import new_broker_url
 from tests.support.polling import wait_until
+from tests.support.servers.postgres import query
 from tests.support.servers.redis_server import RedisServer, client
 
 SIZE = 1_000_000
@@ -76,6 +79,59 @@ def test_oldest_chunks_make_room_and_expired_ones_are_not_read(store):
     add(store, "brief", lifetime=0.05)
     wait_until(lambda: not ids(store, id="brief"))
     assert len(ids(store)) == len(kept)
+
+
+def add_empty_chunks(url, folder, count):
+    """Store chunks that cost 500 bytes each, much faster than ``add`` would. The series must exist."""
+    now = int(time.time()) + 1
+    insert = f"""WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
+        INSERT INTO {{}} (series, stored_at, expires_at, cost, terms, data)
+        SELECT '{RUNS}', {now}, {now + 600}, 500, '', '' FROM numbers"""
+    if url.startswith("postgresql"):
+        query(url, insert.format("history"))
+        query(url, f"UPDATE history_sizes SET count = count + {count}, cost = cost + {500 * count}")
+    elif url.startswith("redis"):
+        redis = client(url)
+        [key] = redis.keys(f"*history:{RUNS}")
+        redis.zadd(key, {f"500 {number} 1": now * 1_000_000 + number for number in range(count)})
+        redis.incrby(key + b"_bytes", 500 * count)
+    else:
+        with closing(sqlite3.connect(next(folder.rglob(HISTORY_FILE)))) as database, database:
+            database.execute(insert.format("chunks"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "sqlite", "postgresql"])
+def test_only_the_size_limits_the_number_of_chunks(broker, tmp_path, request):
+    url = new_broker_url(broker, tmp_path, request)
+    with store_at(url) as store:
+        add(store, "first", lifetime=600.0)
+        add_empty_chunks(url, tmp_path, 100_000)
+        add(store, "last")
+        assert ids(store, id="first") == ["first"]
+
+
+def test_redis_shrinks_to_a_lowered_size_in_steps(redis_url, tmp_path):
+    with store_at(redis_url) as store:
+        add(store, "first")
+        add_empty_chunks(redis_url, tmp_path, 5_000)
+        redis = client(redis_url)
+        [key] = redis.keys(f"*history:{RUNS}")
+        for thousands in 4, 3, 2, 2:
+            add(store, "next", size=SIZE)
+            assert redis.zcard(key) == pytest.approx(thousands * 1_000, abs=10)
+
+
+def test_oldest_chunk_is_found_behind_pages_of_expired_ones(tmp_path, request):
+    url = new_broker_url("sqlite", tmp_path, request)
+    with store_at(url) as store:
+        add(store, "first")
+        add_empty_chunks(url, tmp_path, 3_000)
+        with closing(sqlite3.connect(next(tmp_path.rglob(HISTORY_FILE)))) as database, database:
+            database.execute("UPDATE chunks SET stored_at = 0, expires_at = 1")
+        assert store.oldest(RUNS) is None
+        add(store, "last")
+        assert store.oldest(RUNS) == pytest.approx(time.time(), abs=30)
 
 
 def test_damaged_and_newer_chunks_are_reported_and_skipped(store):
