@@ -31,11 +31,12 @@ _OLDEST_SNAPSHOT = """
     ) AS holders (transactions, seconds, holder)
     WHERE transactions > $1 OR (transactions > 0 AND seconds > $2) ORDER BY transactions DESC LIMIT 1"""
 _IN_QUEUE = f"greenworker.messages WHERE queue = wanted AND {READY}"
+# In one pass: if one queue has most messages, the planner expects that of each, and reads the table for each count.
+_DEPTHS = f"SELECT queue, count(*) FROM greenworker.messages WHERE queue = ANY ($1) AND {READY} GROUP BY queue"
 # The oldest message is the first of one of the priorities.
-_COUNTS = f"""
+_AGES = f"""
     SELECT
         EXISTS (SELECT FROM greenworker.queues WHERE name = wanted),
-        (SELECT count(*) FROM {_IN_QUEUE}),
         (
             WITH RECURSIVE firsts AS (
                 (SELECT rank, ready_at FROM {_IN_QUEUE} ORDER BY rank, id LIMIT 1)
@@ -68,9 +69,11 @@ def read_health(database: Database) -> ServerHealth:
 def count_queues(database: Database, queues: Sequence[str]) -> BrokerCounts:
     """See Driver.count_queues."""
     parked = {name: (count, due) for name, count, due in database.call(_PARKED_COUNTS, timeout=COUNT_TIMEOUT)}
-    rows = database.call(_COUNTS, TextArray(queues), timeout=COUNT_TIMEOUT)
+    depths: dict[str, int] = dict(database.call(_DEPTHS, TextArray(queues), timeout=COUNT_TIMEOUT))
+    rows = database.call(_AGES, TextArray(queues), timeout=COUNT_TIMEOUT)
     counts = {}
-    for name, (exists, depth, oldest) in zip(queues, rows, strict=True):
+    for name, (exists, oldest) in zip(queues, rows, strict=True):
+        depth = depths.get(name, 0)
         delayed, due = parked.get(name, (0, 0))
         age = None if oldest is None else round(max(0.0, oldest), 1)
         counts[name] = QueueCounts(depth if exists or depth else None, oldest=age, delayed=delayed, due=due)

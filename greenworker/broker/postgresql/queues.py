@@ -60,7 +60,8 @@ class PostgresQueues:
         self.database.call("SELECT greenworker.declare_queue($1)", dataclasses.asdict(queue))
 
     def has_queue(self, name: str) -> bool:
-        query = "SELECT EXISTS (SELECT FROM greenworker.queues WHERE name = $1) OR greenworker.has_messages($1)"
+        """A deleted queue counts while messages wait in it. Owned ones do not, since no index has them by queue."""
+        query = "SELECT EXISTS (SELECT FROM greenworker.queues WHERE name = $1) OR greenworker.next_in($1) < 'Infinity'"
         return bool(self.database.value(query, name))
 
     def refresh_queue(self, name: str) -> None:
