@@ -1,15 +1,21 @@
-"""The limit store on PostgreSQL. sql/1-limits.sql has the rules."""
+"""The limit store on PostgreSQL. sql/1-limits.sql has the rules.
+
+Callers need holders and side queues back in full. If one is stored as a digest, the table of states has its text.
+"""
 
 from __future__ import annotations
 
+import json
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from greenworker.broker.postgresql.long_names import DIGEST_PREFIX, index_key, paired_key
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.errors import BrokerError, LimitBrokerError
 from greenworker.limits.store import (
+    ANY_AGE,
     HORIZON,
     IN_USE_AFTER,
     MAX_BREAKERS,
@@ -30,6 +36,12 @@ _SIDE_QUEUES = """
     ORDER BY mark, entry LIMIT $3 OFFSET $4"""
 _BREAKERS = """
     SELECT name, state FROM greenworker.states WHERE kind = 'breaker' AND expires_at > greenworker.unix_time()"""
+# Without swaps, swap_states only takes its turn and deletes what has expired.
+_KEEP_NAME = """
+    INSERT INTO greenworker.states AS s SELECT 'name', $1, $2, false, greenworker.unix_time() + $3
+    WHERE NOT EXISTS (SELECT FROM greenworker.swap_states('name', '[]'))
+    ON CONFLICT (kind, name) DO UPDATE SET expires_at = greatest(s.expires_at, excluded.expires_at)"""
+NAME_MARGIN = 600.0  # seconds for which a holder's text outlasts its lease, which starts in a later call
 
 
 class Scope:
@@ -69,7 +81,13 @@ class PostgresLimits:
         statement = "SELECT * FROM greenworker.acquire($1, $2, $3)"
         rows = self._database.call(statement, list(map(self._fields, claims)), is_renewal, IN_USE_AFTER)
         return [
-            ClaimResult(holder, mark, state and TaskLocation(state, self._unscoped(queue), age), bool(purged), revoked)
+            ClaimResult(
+                self._in_full(holder),
+                mark,
+                state and TaskLocation(state, self._unscoped(queue), age),
+                bool(purged),
+                revoked,
+            )
             for holder, mark, state, queue, age, purged, revoked in rows
         ]
 
@@ -87,8 +105,9 @@ class PostgresLimits:
         return fields
 
     def _permit(self, claim: PermitClaim) -> dict[str, Any]:
-        side = claim.side and self._scoped(claim.side)
-        return {"name": self._scoped(claim.name), "holder": claim.holder, "side": side}
+        side = claim.side and self._entry(claim.side)
+        holder = self._keep(claim.holder, paired_key(claim.holder), claim.lease + NAME_MARGIN)
+        return {"name": self._scoped(paired_key(claim.name)), "holder": holder, "side": side}
 
     def release(self, permits: Sequence[tuple[PermitClaim, str]]) -> list[str | None]:
         claims = [{**self._permit(claim), "mark": mark} for claim, mark in permits]
@@ -98,21 +117,21 @@ class PostgresLimits:
         self._record("purged", TextArray(map(self._scoped, queues)))
 
     def record_revoked(self, ids: Sequence[str]) -> None:
-        self._record("revoked", TextArray(ids))
+        self._record("revoked", TextArray(map(paired_key, ids)))
 
     def _record(self, kind: str, names: TextArray) -> None:
         self._database.call("SELECT greenworker.record_removals($1, $2, $3)", kind, names, MAX_REMEMBERED)
 
     def mark_side_queue(self, *sides: SideQueue) -> None:
-        self._database.call("SELECT greenworker.mark($1)", TextArray(self._scoped(side.entry) for side in sides))
+        self._database.call("SELECT greenworker.mark($1)", TextArray(self._entry(side.entry) for side in sides))
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
         rows = self._database.call(_SIDE_QUEUES, within, self._scoped("["), SIDE_QUEUE_PAGE_SIZE, skip)
-        return [SideQueue.of(self._unscoped(entry), idle) for entry, idle in rows]
+        return [self._side_queue(entry, idle) for entry, idle in rows]
 
     def forget(self, side: SideQueue, mark: str) -> bool:
         statement = "SELECT greenworker.forget_side_queue($1, $2)"
-        return bool(self._database.value(statement, self._scoped(side.entry), mark))
+        return bool(self._database.value(statement, self._entry(side.entry), mark))
 
     def reserve_all(self, claims: Sequence[StartsClaim]) -> list[Starts]:
         asked = [
@@ -148,9 +167,32 @@ class PostgresLimits:
     def close(self) -> None:
         self._database.close()
 
+    def _entry(self, entry: str) -> str:
+        """Return a side queue's entry as it is stored. It stays a list of three, which older versions parse too."""
+        if index_key(entry) != entry:
+            origin, task, key = json.loads(entry)  # the key is short, and a project has only so many of the others
+            entry = json.dumps([*(self._keep(name, index_key(name, 0), ANY_AGE) for name in (origin, task)), key])
+        return self._scoped(entry)
+
+    def _side_queue(self, entry: str, idle: float) -> SideQueue:
+        origin, task, key = json.loads(self._unscoped(entry))
+        return SideQueue(self._in_full(origin), self._in_full(task), key, idle)
+
+    def _keep(self, name: str, key: str, lifetime: float) -> str:
+        """Return ``key``, for which ``_in_full`` returns ``name`` during the next ``lifetime`` seconds."""
+        if key != name:
+            self._database.call(_KEEP_NAME, key, name, lifetime)
+        return key
+
+    def _in_full(self, key: str) -> str:
+        if not key.startswith(DIGEST_PREFIX):
+            return key
+        query = "SELECT state FROM greenworker.states WHERE kind = 'name' AND name = $1"
+        return str(self._database.value(query, key) or key)
+
     def _scoped(self, name: str) -> str:
         try:
-            return self._scope.prefix + name
+            return self._scope.prefix + index_key(name)
         except BrokerError as exc:
             raise LimitBrokerError(f"limits: cannot tell which broker they belong to: {exc}") from exc
 

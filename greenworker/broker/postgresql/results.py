@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from greenworker.broker.postgresql.connection import InvalidDataError, Row
+from greenworker.broker.postgresql.long_names import index_key, paired_key
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.transactions import Transaction, joined
 from greenworker.broker.postgresql.values import TextArray
@@ -74,7 +75,7 @@ class PostgresResults(PolledResults):
         return self._read(self._database, task_ids)
 
     def forget(self, task_id: str) -> None:
-        self._database.call("DELETE FROM greenworker.results WHERE task_id = $1", task_id)
+        self._database.call("DELETE FROM greenworker.results WHERE task_id = $1", index_key(task_id))
 
     def store_joined(self, meta: ResultMeta) -> None:
         """Write a state in the caller's transaction (see transactions.py)."""
@@ -87,7 +88,8 @@ class PostgresResults(PolledResults):
 
     @staticmethod
     def _read(database: Database | Transaction, task_ids: Sequence[str]) -> dict[str, Document]:
-        return {task_id: Document(*document) for task_id, *document in database.call(_READ, TextArray(task_ids))}
+        ids = {index_key(task_id): task_id for task_id in task_ids}
+        return {ids[key]: Document(*document) for key, *document in database.call(_READ, TextArray(ids))}
 
     # --- called by the writer's thread --------------------------------------------------------------------------
 
@@ -111,7 +113,7 @@ class PostgresResults(PolledResults):
             return
         rows = [
             {
-                "task_id": record.task_id,
+                "task_id": index_key(record.task_id),
                 "status": record.meta.status,
                 "type": record.content_type,
                 "encoding": record.content_encoding,
@@ -151,17 +153,17 @@ class PostgresGroups:
         self._lifetime = chord_lifetime(expires) or math.inf
 
     def save_group(self, group_id: str, tree: Any) -> None:
-        self._database.call(_KEEP_GROUP.format(column="tree"), group_id, self._expires, json.dumps(tree))
+        self._call(_KEEP_GROUP.format(column="tree"), group_id, self._expires, json.dumps(tree))
 
     def restore_group(self, group_id: str) -> Any:
         tree, *_ = self._select("tree", group_id) or [None]
         return None if tree is None else json.loads(tree)
 
     def delete_group(self, group_id: str) -> None:
-        self._database.call("UPDATE greenworker.groups SET tree = NULL WHERE group_id = $1", group_id)
+        self._call("UPDATE greenworker.groups SET tree = NULL WHERE group_id = $1", group_id)
 
     def set_chord_size(self, group_id: str, size: int) -> None:
-        self._database.call(_KEEP_GROUP.format(column="size") + ", claim = NULL", group_id, self._lifetime, size)
+        self._call(_KEEP_GROUP.format(column="size") + ", claim = NULL", group_id, self._lifetime, size)
 
     def chord_progress(self, group_id: str) -> tuple[int, int | None]:
         counted, size = self._select("counted, size", group_id) or (0, None)
@@ -171,33 +173,36 @@ class PostgresGroups:
         for group, own in by_chord(records).items():
             parts = [each.part for each in own if each.part is not None]
             rows = [
-                {"place": part.index, "task_id": part.task_id, **place}
+                {"place": part.index, "task_id": paired_key(part.task_id), **place}
                 for part, (_, place) in zip(parts, _placed(own), strict=True)
             ]
             documents = b"".join(each.body for each in own)
-            [(has_ended, is_sized, claimant)] = self._database.call(
+            [(has_ended, is_sized, claimant)] = self._call(
                 "SELECT * FROM greenworker.count_parts($1, $2, $3, $4)", group, self._lifetime, rows, documents
             )
-            claiming = next((part for part in parts if part.task_id == claimant), None)
+            claiming = next((part for part in parts if paired_key(part.task_id) == claimant), None)
             for part in () if has_ended else parts:
                 part.claimed, part.sized = part is claiming, is_sized
         return {}
 
     def claim(self, group_id: str, task_id: str) -> bool:
         claim = "UPDATE greenworker.groups SET claim = $2 WHERE group_id = $1 AND coalesce(claim, $2) = $2 RETURNING 1"
-        return bool(self._database.value(claim, group_id, task_id))
+        return bool(self._database.value(claim, paired_key(group_id), paired_key(task_id)))
 
     def chord_parts(self, group_id: str) -> list[bytes]:
         query = "SELECT document FROM greenworker.chord_parts WHERE group_id = $1 ORDER BY place, arrival"
-        return [document for (document,) in self._database.call(query, group_id)]
+        return [document for (document,) in self._call(query, group_id)]
 
     def has_ended(self, group_id: str) -> bool:
         return self._select("claim", group_id) == ("",)
 
     def end_chord(self, group_id: str) -> None:
         end = "SELECT greenworker.end_chord($1, $2, $3)"
-        self._database.call(end, group_id, ENDED_LIFETIME, max(ENDED_LIFETIME, self._expires))
+        self._call(end, group_id, ENDED_LIFETIME, max(ENDED_LIFETIME, self._expires))
 
     def _select(self, columns: str, group_id: str) -> Row | None:
         query = f"SELECT {columns} FROM greenworker.groups WHERE group_id = $1 AND expires_at > greenworker.unix_time()"
-        return next(iter(self._database.call(query, group_id)), None)
+        return next(iter(self._call(query, group_id)), None)
+
+    def _call(self, statement: str, group_id: str, *parameters: object) -> list[Row]:
+        return self._database.call(statement, paired_key(group_id), *parameters)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from greenworker.broker.postgresql.connection import Row
+from greenworker.broker.postgresql.long_names import index_key
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.task_stores import MAX_REVOKES, START_RECORD_TTL, RevokedTasks, StartRecord
@@ -57,15 +58,15 @@ class PostgresStarts:
 
     def find(self, key: str) -> StartRecord | None:
         query = "SELECT deaths, is_alone, process FROM greenworker.starts WHERE key = $1"
-        rows = self._call(query, key)
+        rows = self._call(query, index_key(key))
         return StartRecord(*rows[0]) if rows else None
 
     def write(self, key: str, start: StartRecord) -> None:
-        row = key, start.deaths, start.alone, start.process, START_RECORD_TTL
+        row = index_key(key), start.deaths, start.alone, start.process, START_RECORD_TTL
         self._call(_WRITE_START, *row)
 
     def delete(self, key: str) -> None:
-        self._call("DELETE FROM greenworker.starts WHERE key = $1", key)
+        self._call("DELETE FROM greenworker.starts WHERE key = $1", index_key(key))
 
     def close(self) -> None:
         self._database.close()
