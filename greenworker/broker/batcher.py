@@ -15,7 +15,7 @@ Invariants:
 * A shared batch runs in its own greenlet (or thread). If a time limit interrupts the leader, the leader stops waiting
   but the batch continues. Aborting it would publish the other callers' messages twice.
 * Only time in which the broker is silent counts towards a caller's timeout. The timeout restarts whenever any batch is
-  confirmed, and time in which the event loop is blocked barely counts (WAIT_STEPS).
+  confirmed, and time in which the event loop is blocked barely counts (waiting.py).
 * A shared batch uses the longest timeout among its callers. A caller with a shorter one simply stops waiting.
 """
 
@@ -27,8 +27,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from greenworker.broker.connection_pool import WAIT_STEPS, not_confirmed, not_published
+from greenworker.broker.connection_pool import not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.waiting import SharedTimer, Waiter
 from greenworker.errors import PublishError, RefusedError
 from greenworker.green.backends import is_patched
 
@@ -37,22 +38,19 @@ SPLIT_THRESHOLD = 20  # callers; fewer are not worth a second batch
 OUTCOME_TIMEOUT = 1.0  # seconds that a timed-out caller still waits for its batch's outcome, to get the real error
 
 
-class _PublishCall:
+class _PublishCall(Waiter):
     """One caller's messages.
 
     ``pending`` holds those not yet confirmed, and is updated by the batch that carries them. ``alone`` means that they
-    need a batch of their own. ``remaining`` is the unused part of ``timeout``, in seconds.
+    need a batch of their own.
     """
-
-    __slots__ = ("alone", "failure", "leads", "pending", "remaining", "timeout", "woken")
 
     def __init__(self, messages: Sequence[Outgoing], timeout: float) -> None:
         self.pending = list(messages)
-        self.timeout = self.remaining = timeout
+        self.timeout = self.remaining = timeout  # super().__init__ would cost every publish a call
         self.alone = False
         self.failure: BaseException | None = None  # the error of the shared batch
         self.leads = False  # True if woken to lead a batch, False if another batch took the messages
-        self.woken: threading.Event
 
 
 class PublishBatcher:
@@ -69,7 +67,7 @@ class PublishBatcher:
         self._waiting: deque[_PublishCall] = deque()
         self._in_flight = 0  # callers whose messages are in flight
         self._lock = threading.Lock()  # guards the four fields above
-        self._confirmed = 0  # batches confirmed so far; callers only check whether it changed
+        self._timer = SharedTimer()
 
     def publish(self, messages: Sequence[Outgoing], timeout: float) -> None:
         """Publish ``messages`` and wait for all confirms. Raise a PublishError that lists the unconfirmed ones."""
@@ -89,7 +87,8 @@ class PublishBatcher:
                 self._free_connections -= 1
                 self._collecting = True
             else:
-                call.leads, call.woken = False, threading.Event()
+                call.leads = False
+                call.prepare()
                 self._waiting.append(call)
         if leads or self._wait_in_queue(call):
             self._lead(call)
@@ -100,7 +99,7 @@ class PublishBatcher:
         Raise PublishError on timeout.
         """
         try:
-            if self._wait(call):
+            if self._timer.wait(call):
                 return call.leads
         except BaseException:  # the greenlet was interrupted: it must leave the queue and release any permit
             self._leave_queue(call)
@@ -109,15 +108,6 @@ class PublishBatcher:
             reason = f"all {self._connections} connections are busy ([broker] publish_connections)"
             raise not_published(reason, call.pending)
         _await_outcome(call)
-        return False
-
-    def _wait(self, call: _PublishCall) -> bool:
-        """Wait until the call is woken. Return False on timeout."""
-        while call.remaining > 0:
-            confirmed, step = self._confirmed, min(call.remaining, call.timeout / WAIT_STEPS)
-            if call.woken.wait(step):
-                return True
-            call.remaining = call.remaining - step if confirmed == self._confirmed else call.timeout
         return False
 
     def _leave_queue(self, call: _PublishCall) -> bool:
@@ -144,12 +134,12 @@ class PublishBatcher:
         if not followers:
             self._run_batch([call])
             return
-        call.woken = threading.Event()
+        call.prepare()
         try:
             _thread.start_new_thread(self._run_batch, ([call, *followers],))
         except RuntimeError:  # the OS refuses to start another thread
             self._run_batch([call, *followers])
-        if not self._wait(call):
+        if not self._timer.wait(call):
             _await_outcome(call)
 
     def _run_batch(self, calls: Sequence[_PublishCall]) -> None:
@@ -158,7 +148,7 @@ class PublishBatcher:
         finally:
             if len(calls) > 1:
                 for each in calls:
-                    each.woken.set()
+                    each.wake()
             self._finish_batch(len(calls))
 
     def _finish_batch(self, callers: int) -> None:
@@ -183,7 +173,7 @@ class PublishBatcher:
                     missing = set(exc.unpublished or ())
                     each.pending = [message for message in each.pending if message in missing]
         else:
-            self._confirmed += 1
+            self._timer.restarted_at = time.monotonic()
             for each in calls:
                 each.pending = []
 
@@ -226,7 +216,7 @@ class PublishBatcher:
             self._collecting = True
             leader = self._waiting.popleft()
             leader.leads = True
-        leader.woken.set()
+        leader.wake()
 
 
 def _let_others_join() -> None:
@@ -240,7 +230,10 @@ def _let_others_join() -> None:
 
 def _await_outcome(call: _PublishCall) -> None:
     """Give the batch that carries a timed-out call a moment to finish. Raise PublishError if it does not."""
-    if not call.woken.wait(OUTCOME_TIMEOUT):
+    call.event.clear()
+    if not call.is_woken:
+        call.event.wait(OUTCOME_TIMEOUT)
+    if not call.is_woken:
         raise not_confirmed("the broker did not answer in time", call.pending)
 
 

@@ -7,13 +7,17 @@ for example) may have left half a message on the wire. The stores in Redis use s
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import queue
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.waiting import WAIT_STEPS as WAIT_STEPS  # noqa: PLC0414 - exported for the drivers
+from greenworker.broker.waiting import SharedTimer, Waiter
 from greenworker.errors import PublishError
 
 logger = logging.getLogger(__name__)
@@ -22,9 +26,6 @@ logger = logging.getLogger(__name__)
 # first write to a dropped connection raises no error.
 IDLE_LIMIT = 60.0
 CLOSE_TIMEOUT = 1.0
-# Waiting for a connection is split into this many steps, each counted at its nominal length. Time during which
-# CPU-bound tasks block the event loop, so that the broker's replies cannot be read, therefore barely counts.
-WAIT_STEPS = 50
 
 
 class PooledConnection(Protocol):
@@ -59,10 +60,12 @@ class ConnectionPool(Generic[ConnectionT]):
         self._size = size
         self._error, self._error_prefix, self._setting = error, error_prefix, setting
         # One entry per unused permit: the connection and its last use (monotonic), or None if none is open.
-        self._idle: queue.LifoQueue[tuple[ConnectionT, float] | None] = queue.LifoQueue()
+        # They are taken from the right, where the open ones are.
+        self._idle: deque[tuple[ConnectionT, float] | None] = deque([None] * size)
+        # Unused permits are reserved for the first waiters. If they were handed over, a killed waiter could lose one.
+        self._waiting: deque[Waiter] = deque()
+        self._timer = SharedTimer()
         self._closed = False
-        for _ in range(size):
-            self._idle.put(None)
 
     def acquire(self, deadline: float) -> ConnectionT | None:
         """Acquire a permit and return its connection, or None if the caller has to open one.
@@ -72,31 +75,40 @@ class ConnectionPool(Generic[ConnectionT]):
         """
         if self._closed:
             raise self._error(f"{self._error_prefix}: closed")
-        step = max(0.0, deadline - time.monotonic()) / WAIT_STEPS
-        for _ in range(WAIT_STEPS):
+        try:
+            entry = self._take(deadline)
+        except queue.Empty:
+            reason = f"all {self._size} connections are busy ({self._setting})"
+            raise self._error(f"{self._error_prefix}: {reason}") from None
+        while entry is not None:
+            connection, used_at = entry
             try:
-                entry = self._idle.get(timeout=step)
+                if not connection.is_lost() and time.monotonic() - used_at <= IDLE_LIMIT:
+                    return connection
+                connection.drop()
+            except BaseException:  # for example, the calling task's time limit
+                self.release(connection, usable=False)
+                raise
+            try:
+                entry = self._idle.pop()
+            except IndexError:  # there is no other permit to swap this one for
                 break
-            except queue.Empty:
-                continue
-        else:
-            raise self._error(f"{self._error_prefix}: all {self._size} connections are busy ({self._setting})")
-        if entry is None:
-            return None
-        connection, used_at = entry
-        if connection.is_lost() or time.monotonic() - used_at > IDLE_LIMIT:
-            connection.drop()
-            return None
-        return connection
+            self.release(None, usable=False)
+        return None
 
     def release(self, connection: ConnectionT | None, *, usable: bool) -> None:
         """Release the permit, with its connection if there is one. ``usable`` says whether the last use succeeded."""
-        if connection is not None and usable and not self._closed:
-            self._idle.put((connection, time.monotonic()))
-            return
-        if connection is not None:
-            connection.drop()
-        self._idle.put(None)
+        is_kept = usable and not self._closed
+        try:
+            if connection is not None and not is_kept:
+                connection.drop()
+        finally:
+            if connection is not None and is_kept:
+                self._idle.append((connection, time.monotonic()))
+            else:
+                self._idle.appendleft(None)
+            if self._waiting:
+                self._wake_first()
 
     def close(self) -> None:
         """Close the idle connections. Those in use are closed when they are released. Idempotent."""
@@ -106,11 +118,43 @@ class ConnectionPool(Generic[ConnectionT]):
         deadline = time.monotonic() + CLOSE_TIMEOUT
         for _ in range(self._size):
             try:
-                entry = self._idle.get(timeout=max(0.0, deadline - time.monotonic()))
+                entry = self._take(deadline)
             except queue.Empty:
                 return
             if entry is not None:
                 entry[0].drop()
+
+    def _take(self, deadline: float) -> tuple[ConnectionT, float] | None:
+        """Remove and return an entry of ``_idle``, after those who came earlier. Raise queue.Empty on timeout."""
+        if len(self._idle) > len(self._waiting):
+            try:
+                return self._idle.pop()
+            except IndexError:  # another thread was faster
+                pass
+        waiter = Waiter(deadline - time.monotonic())
+        waiter.prepare()
+        self._waiting.append(waiter)
+        try:
+            while True:
+                self._wake_first()
+                if not self._timer.wait(waiter):
+                    raise queue.Empty
+                with contextlib.suppress(IndexError):  # as above
+                    return self._idle.pop()
+                waiter.prepare()
+        finally:
+            self._waiting.remove(waiter)
+            self._wake_first()
+
+    def _wake_first(self) -> None:
+        """Wake one waiter for each unused permit."""
+        for place in range(len(self._idle)):
+            try:
+                waiter = self._waiting[place]  # an iterator would fail if another thread changed the queue
+            except IndexError:
+                return
+            if not waiter.is_woken:
+                waiter.wake()
 
 
 class BlockedState:

@@ -8,7 +8,7 @@ with kombu.Connection(URL) as other:
     declare_native_delayed_delivery_exchanges_and_queues(other, "classic")
 publisher = open_publisher(URL)
 publisher.publish(outgoing(1, delay=1.0))
-link = publisher._pool._idle.queue[-1][0]
+link = publisher._pool._idle[-1][0]
 assert len(link._connection.channels) == 2, link._connection.channels  # the connection's own, and the publishing one
 assert fetch(URL, 1) == [1]
 publisher.close()

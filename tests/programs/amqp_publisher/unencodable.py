@@ -5,7 +5,7 @@ from tests.support.broker.amqp_scenes import envelope, open_publisher
 
 publisher = open_publisher(URL)
 publisher.publish(outgoing(1))
-link = publisher._pool._idle.queue[-1][0]
+link = publisher._pool._idle[-1][0]
 try:
     publisher.publish([*outgoing(2), Outgoing(envelope(3), "q" * 300)])
 except EncodeError as exc:
@@ -13,6 +13,6 @@ except EncodeError as exc:
 else:
     raise AssertionError("published")
 publisher.publish(outgoing(4))
-assert publisher._pool._idle.queue[-1][0] is link
+assert publisher._pool._idle[-1][0] is link
 assert fetch(URL, 2) == [1, 4]
 publisher.close()

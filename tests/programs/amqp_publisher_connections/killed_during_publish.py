@@ -25,5 +25,5 @@ for number in range(60):
 numbers = fetch(URL, 61)
 assert set(range(1000, 1060)) <= set(numbers)
 assert all(len(delivery.envelope.body) in (400_000, len(envelope(number_of(delivery)).body)) for delivery in got)
-assert publisher._pool._idle.qsize() == 2, "a place was lost"
+assert len(publisher._pool._idle) == 2, "a place was lost"
 publisher.close()

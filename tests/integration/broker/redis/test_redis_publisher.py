@@ -298,7 +298,7 @@ def test_connections_are_bounded_and_exhaustion_raises(redis_url: str) -> None:
     busy = [threading.Thread(target=publisher.publish, args=([outgoing(99)], 20.0)) for _ in range(2)]
     for thread in busy:
         thread.start()
-    wait_until(lambda: publisher._pool._idle.qsize() == 0)
+    wait_until(lambda: len(publisher._pool._idle) == 0)
     with pytest.raises(PublishError, match="all 2 connections are busy"):
         publisher.publish([outgoing(100)])
     proxy.cut()  # the frozen proxy holds these connections, and resumes only with new ones
