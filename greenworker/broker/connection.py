@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 import ssl
 import time
@@ -17,7 +18,7 @@ from kombu.connection import Connection
 from greenworker.base.records import record
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.secrets import mask_url
-from greenworker.settings.urls import PARAMETERS, parameters_of
+from greenworker.settings.urls import PARAMETERS, is_postgresql, parameters_of, split_postgresql
 
 # URL prefix that selects kombu's transport even though greenworker has a native driver for the scheme. Celery projects
 # need it if they use options that only kombu understands.
@@ -92,8 +93,12 @@ def kombu_url(url: str) -> str:
     """Return ``url`` with the characters that kombu would misparse percent-encoded.
 
     kombu splits URLs at ``;``, and a password may contain any character. As in ``mask_url``, the credentials end at the
-    last ``@``, so logs show the host that is actually used.
+    last ``@``, so logs show the host that is actually used. For PostgreSQL, see ``split_postgresql``.
     """
+    if is_postgresql(url):
+        start, hosts, end = split_postgresql(url)
+        # urllib refuses a list of hosts in brackets. libpq needs none if the colons are escaped.
+        return start + re.sub(r"\[([^\]]+)\]", lambda host: host[1].replace(":", "%3A"), hosts) + end
     scheme, _, rest = url.partition("://")
     credentials, at, location = rest.rpartition("@")
     return f"{scheme.lower()}://{quote(credentials, safe=':%!$&()*+,=~')}{at}{location.replace(';', '%3B')}"

@@ -324,6 +324,8 @@ def _broker(broker: BrokerSettings) -> dict[str, Any]:
     heartbeat, timeout = broker.heartbeat, broker.connect_timeout
     info: dict[str, Any] = Connection(url, heartbeat=heartbeat, connect_timeout=timeout).info()  # type: ignore[no-untyped-call]
     del info["password"]
+    if "://" in (info["hostname"] or ""):  # a transport that parses the URL itself
+        info["hostname"] = mask_url(info["hostname"])
     return {**info, "alternates": [mask_url(url) for url in broker.url[1:]]}
 
 

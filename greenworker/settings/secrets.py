@@ -14,7 +14,7 @@ HIDDEN = "<hidden>"  # replaces a whole value in an error message
 
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.\-]*://")
 _USER = re.compile(r"[^/?#@]*")
-_HOST_AND_PORT = re.compile(r"(\[[0-9A-Fa-f:.%]*\]|[^:\[\]]*)(:\d*)?")
+_HOST_AND_PORT = re.compile(r"(\[[0-9A-Fa-f:.]*(?:%[\w.%-]*)?\]|[^:\[\]]*)(:\d*)?")
 
 
 def mask_url(url: str) -> str:

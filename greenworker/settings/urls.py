@@ -30,7 +30,14 @@ _URL = re.compile(r"(?P<scheme>[A-Za-z][A-Za-z0-9+.\-]*)://(?P<rest>[^\s]*)")
 _CLASS_URL = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*://\S*")
 _HOST = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^:\[\]#]*)(?::(?P<port>.*))?")
 _MASKED = re.compile(rf"(?://|[:=#&?]){re.escape(MASK)}(?=[@&#,;/?\s]|$)")  # wherever mask_url puts the mask
+_ANOTHER_URL = re.compile(r"[\s,;][A-Za-z][A-Za-z0-9+.\-]*://")
+_LIBPQ_HOST = r"(?:\[[^\]/@]+\]|[^\[:,/?@]*)(?::\d*)?"
+# The start of a query, unlike a ? in a password: a parameter's name after the login or the hosts, or part of a login.
+_LIBPQ_QUERY = re.compile(r"[^@/]*?\?(?=(?:[^@]*&)?(?:user|password|sslpassword)=)|[^@/]*[@/].*?\?(?=[a-z_]{3,}=)")
+# Valid hosts and a database whose name has an @. With a port or a path after that @, it would end a password.
+_LIBPQ_DATABASE = re.compile(rf"((?:[^/]*@)?){_LIBPQ_HOST}(?:,{_LIBPQ_HOST})*/[^/]*@[^/:]*")
 _MAX_PORT = 65_535
+_ONE_POSTGRESQL_URL = "one PostgreSQL URL; for failover, list its hosts: postgresql://user@one,two/database"
 _PASSWORD_HINT = "in a password, write @ : / ? % as %40 %3A %2F %3F %25"
 
 
@@ -56,6 +63,12 @@ def _check_redis(scheme: str, rest: str, expected: str) -> None:
         raise ValueError("a URL that ends in a database number, such as redis://host:6379/0")
     if scheme == SENTINEL and "master_name=" not in query:
         raise ValueError("a Sentinel URL that ends in ?master_name=NAME, the name of the monitored master")
+
+
+def _check_postgresql(scheme: str, rest: str, expected: str) -> None:
+    """libpq also allows any host in brackets, and an empty port."""
+    hosts = split_postgresql(f"{scheme}://{rest}")[1]
+    _check_hosts(scheme, re.sub(r"\[[^\]]+\]|:(?=,|$)", "", hosts), expected)
 
 
 def _check_file(scheme: str, rest: str, expected: str) -> None:
@@ -100,7 +113,7 @@ BROKERS = (
         stores_results=True,
         check=_check_redis,
     ),
-    BrokerKind(POSTGRESQL, (POSTGRESQL, "postgres"), stores_results=True),
+    BrokerKind(POSTGRESQL, (POSTGRESQL, "postgres"), stores_results=True, check=_check_postgresql),
     BrokerKind("sqlite", (EMBEDDED,), stores_results=True, check=_check_file),
     KOMBU,
 )
@@ -157,7 +170,7 @@ class BrokerURLs:
         _reject_masked(text)
         if _COMMA.search(text):
             raise ValueError("URLs separated by whitespace or ';', not by commas")
-        urls = tuple(url for url in _SPLIT.split(text) if url)
+        urls = tuple(url for url in _SPLIT.split(_escaped(text.strip())) if url)
         if not urls:
             raise ValueError(self.expected)
         # Broker URLs have no fragment, so a # (in a password, for example) is an ordinary character.
@@ -166,7 +179,7 @@ class BrokerURLs:
             if not _CLASS_URL.fullmatch(url):
                 _check_url(url, BROKERS, self.expected)
         if len(urls) > 1 and any(map(is_postgresql, urls)):
-            raise ValueError("one PostgreSQL URL; for failover, list its hosts: postgresql://user@one,two/database")
+            raise ValueError(_ONE_POSTGRESQL_URL)
         return urls
 
     def format(self, value: tuple[str, ...]) -> str:
@@ -195,6 +208,7 @@ class ResultsURL:
             )
         if re.search(r"[,;][A-Za-z][A-Za-z0-9+.\-]*://", text) and scheme_of(text) != SENTINEL:
             raise ValueError(f"one URL, not several: {self.expected}")
+        text = _escaped(text)
         _check_url(text, (*(broker for broker in BROKERS if broker.stores_results), _RPC), self.expected)
         return text
 
@@ -212,6 +226,7 @@ class StoreURL:
 
     def parse(self, text: str) -> str:
         _reject_masked(text)
+        text = _escaped(text)
         _check_url(text, (broker for broker in BROKERS if broker.driver in {POSTGRESQL, "redis"}), self.expected)
         return text
 
@@ -249,6 +264,32 @@ def is_rpc(url: str | None) -> bool:
 
 def is_postgresql(url: str) -> bool:
     return broker_of(url).driver == POSTGRESQL
+
+
+def split_postgresql(url: str) -> tuple[str, str, str]:
+    """Return what precedes the hosts of a PostgreSQL URL, the hosts, and the rest, escaped so that all parsers agree.
+
+    libpq ends the login at the first ``@``, and allows more in the database and the query. We allow them in the login
+    too, so it ends at the last ``@`` that is in neither of those.
+    """
+    scheme, _, rest = url.partition("://")
+    before_query = match[0] if (match := _LIBPQ_QUERY.match(rest)) else rest
+    end = match.end(1) if (match := _LIBPQ_DATABASE.fullmatch(before_query)) else before_query.rfind("@") + 1
+    login, at, _ = rest[:end].rpartition("@")
+    location, mark, query = re.sub("[@;#]", lambda found: quote(found[0]), rest[end:]).partition("?")
+    hosts, slash, database = location.partition("/")
+    query = "&".join("=".join(part.strip(" ") for part in pair.split("=", 1)) for pair in query.split("&"))
+    start = f"{scheme.lower()}://{quote(login, safe=':%!$&()*+,=~')}{at}"
+    return start, hosts, f"{slash}{database}{mark}{query.replace(' ', '%20')}"
+
+
+def _escaped(text: str) -> str:
+    """Return ``text``, escaped if it is a PostgreSQL URL. Raise ValueError if another URL follows that."""
+    if not is_postgresql(text):
+        return text
+    if _ANOTHER_URL.search(text):
+        raise ValueError(_ONE_POSTGRESQL_URL)
+    return "".join(split_postgresql(text))
 
 
 def is_embedded(urls: Iterable[str]) -> bool:

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, quote, urlencode
 from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, kombu_url
 from greenworker.settings.secrets import mask_url
+from greenworker.settings.urls import split_postgresql
 
 DEFAULT_SCHEMA = "greenworker"
 _OWN_PARAMETERS = ("schema", "join_transaction")
@@ -63,9 +64,18 @@ def with_tls(url: str, connecting: ConnectionOptions) -> str:
 
 
 def _split(url: str) -> tuple[str, dict[str, str]]:
-    login, at, location = url.rpartition("@")
-    location, _, query = location.partition("?")
-    return f"{login}{at}{location}", dict(parse_qsl(query.replace("+", "%2B")))
+    start, hosts, end = split_postgresql(url)
+    # Messages should show the brackets that kombu_url removes.
+    hosts = re.sub(r"(?<![^,])\w*%3A[^,:]*", lambda host: f"[{host[0].replace('%3A', ':')}]", hosts)
+    path, _, text = end.partition("?")
+    query: dict[str, str] = {}
+    for key, value in parse_qsl(text.replace("+", "%2B"), keep_blank_values=True):
+        if key == "ssl" and value == "true" and query.get("sslmode") in {"disable", "allow", "prefer"}:
+            del query["sslmode"]  # the later one counts, but _joined sorts them
+        # For these, a blank overrides the environment. libpq would refuse most others when it connects.
+        if value or key in {"host", "hostaddr", "port", "dbname", "user", "password", "options", "application_name"}:
+            query[key] = value
+    return f"{start}{hosts}{path}", query
 
 
 def _joined(base: str, query: Mapping[str, str]) -> str:
@@ -78,8 +88,11 @@ def _parameters(url: str, name: str) -> Mapping[str, Any]:
     from psycopg.conninfo import conninfo_to_dict
 
     try:
-        return {**_DEFAULTS, **conninfo_to_dict(url)}
-    except ProgrammingError as exc:
+        parameters = {**_DEFAULTS, **conninfo_to_dict(url)}
+        if not re.fullmatch(r"[\d\s,+]*", str(parameters.get("port", ""))):
+            raise ValueError("invalid port")  # it is the password if the host was forgotten
+        return parameters
+    except (ProgrammingError, ValueError) as exc:
         # libpq's other messages may quote the password.
         unknown = re.search(r'invalid URI query parameter: "\w+"', str(exc))
         reason = unknown[0] if unknown else "invalid URL: expected postgresql://user:password@host:5432/database"

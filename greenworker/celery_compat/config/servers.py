@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import ssl
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -22,7 +23,7 @@ from urllib.parse import quote
 from celery.app import backends
 
 from greenworker.app.services import connection_options, driver_for
-from greenworker.broker.connection import KOMBU_PREFIX, with_url_parameters
+from greenworker.broker.connection import KOMBU_PREFIX, kombu_url, with_url_parameters
 from greenworker.broker.drivers import driver_class_for
 from greenworker.celery_compat.config.conf import set_value
 from greenworker.errors import SettingsError
@@ -81,6 +82,7 @@ def with_broker(settings: Settings, celery: Any) -> Settings:
     URLs that need kombu's transport get KOMBU_PREFIX. ``[worker] queue_order`` follows the project's
     ``queue_order_strategy`` unless it is set.
     """
+    _escape_postgresql_urls(celery)
     broker, worker = settings.broker, settings.worker
     urls = tuple(_urls(celery)) if settings.origin("broker", "url").is_default else broker.url
     if (
@@ -91,6 +93,18 @@ def with_broker(settings: Settings, celery: Any) -> Settings:
     url = tuple(_with_driver(url, celery) for url in urls)
     broker = replace(broker, url=url, **_layout(settings, celery))
     return replace(settings, broker=broker, worker=worker, make_kombu=partial(_make_kombu, celery))
+
+
+def _escape_postgresql_urls(celery: Any) -> None:
+    """Rewrite those of the project's URLs that libpq accepts, but kombu would split or refuse."""
+    for name, variable in zip(BROKER_SETTINGS, BROKER_VARIABLES, strict=True):
+        url = getattr(celery.conf, name)
+        if not isinstance(url, str) or not is_postgresql(url) or re.search(r";\w+://", url):
+            continue
+        if os.environ.get(variable):
+            os.environ[variable] = kombu_url(url)
+        elif kombu_url(url) != url:
+            set_value(celery, name, kombu_url(url))
 
 
 def import_clients(settings: Settings, celery: Any) -> str:
