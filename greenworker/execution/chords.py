@@ -7,6 +7,8 @@ Rules:
   sending it and recording that.
 * Two deliveries of the last part may both hold the claim. Once one has ended the chord, the other neither sends nor
   fails the body: the parts that it has read may be incomplete.
+* A failover of the store may lose parts that were counted. The body never runs without them: the last part is counted
+  again, and the chord waits for the redeliveries of the others.
 * A task that will never run, because something before it failed, counts as a failed part of its own chord.
 * Celery links a chord's errbacks to the chords in its header too. An inner chord leaves those to the outer one, which
   fails with it, so that each is called once.
@@ -65,7 +67,8 @@ class Chords:
         If the part is the last, its chord is ended in ``context``, so that the body continues the part's trace.
         """
         record = self._record(task, state, result)
-        record.stored = partial(self._counted, task, record.part, context, done)
+        count_again = partial(self.count_now, task, state, result)
+        record.stored = partial(self._counted, task, record.part, context, done, count_again)
         return record
 
     def count_now(self, task: TaskMessage, state: str, result: Any) -> None:
@@ -84,10 +87,17 @@ class Chords:
             state, document = FAILURE, self._encode(task.id, FAILURE, exc)
         return part_record(Part(task.group, task.id, task.group_index), state, document)
 
-    def _counted(self, task: TaskMessage, part: Part | None, context: Context, done: Callable[[], None]) -> None:
+    def _counted(
+        self,
+        task: TaskMessage,
+        part: Part | None,
+        context: Context,
+        done: Callable[[], None],
+        count_again: Callable[[], None],
+    ) -> None:
         def end() -> None:
             try:
-                context.copy().run(self._end, task)
+                context.copy().run(self._end, task, count_again=count_again)
             except Exception:  # nothing above this thread would report it
                 logger.exception("Chord %s is complete, but could not be ended", task.group)
             done()
@@ -106,7 +116,9 @@ class Chords:
                 self._unsized.pop(part.group, None)
         return part.claimed
 
-    def _end(self, last: TaskMessage, error: Exception | None = None) -> None:
+    def _end(
+        self, last: TaskMessage, error: Exception | None = None, count_again: Callable[[], None] | None = None
+    ) -> None:
         """Send or fail the body of the chord that ``last`` has claimed."""
         assert last.group is not None
         has_ended = partial(self._groups.has_ended, last.group)
@@ -115,7 +127,13 @@ class Chords:
                 results = self._results(last.group)
                 if self._retry(has_ended):
                     return
-                self._send(last, results)
+                if results is not None:
+                    self._send(last, results)
+                elif count_again is not None:
+                    count_again()
+                    return
+                else:
+                    raise ChordError("The results of its parts are gone from the result store")
         except ChordError as exc:
             error = exc
         except Exception as exc:  # another program may have written anything into the body, or the broker is away
@@ -131,15 +149,16 @@ class Chords:
                 self.count_now(task, FAILURE, error)
         self._retry(partial(self._groups.end_chord, last.group))
 
-    def _results(self, group: str) -> list[Any]:
-        """Return the body's argument. Raise ChordError if a part has failed."""
+    def _results(self, group: str) -> list[Any] | None:
+        """Return the body's argument, or None if parts are missing. Raise ChordError if a part has failed."""
         parts = []
         for document in self._retry(partial(self._groups.chord_parts, group)):
             parts.append(self._decode(document))
             if len(parts) % DECODE_BATCH == 0:
                 time.sleep(0.001)  # let other green threads run
-        if not parts:
-            raise ChordError("The results of its parts are gone from the result store")
+        _, size = self._retry(partial(self._groups.chord_progress, group))
+        if len(parts) < (size or 1):
+            return None
         for task_id, state, result in parts:
             if state != SUCCESS:
                 cause = result if isinstance(result, BaseException) else None
