@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -19,6 +20,23 @@ from greenworker.green.unpatching import patch_attribute
 POLL_INTERVAL = 1.0  # seconds between checks that the hub is still serving calls
 
 Returned = TypeVar("Returned")
+
+_FORWARDED: contextvars.ContextVar[_ForwardedCall | None] = contextvars.ContextVar("forwarded_call", default=None)
+
+
+def in_calling_thread(function: Callable[..., Returned], *args: Any) -> Returned:
+    """Call ``function`` in the native thread whose call this greenlet serves, or else here.
+
+    This is for what belongs to the caller's thread, such as its Django connection.
+    """
+    call = _FORWARDED.get()
+    if call is None or call.greenlet != threading.get_ident():
+        return function(*args)
+    callback = _ForwardedCall(partial(function, *args), threading.Lock())
+    call.callback = callback
+    call.done.release()
+    callback.done.acquire()  # the thread waits for us, so this takes as long as its own call would
+    return cast(Returned, callback.outcome())
 
 
 class HubCalls:
@@ -40,14 +58,17 @@ class HubCalls:
         """
         if self._caller is None or self._thread_ident() == self._hub_thread:
             return function()
-        call = _ForwardedCall(partial(contextvars.copy_context().run, function), self._make_lock())
+        call = _ForwardedCall(function, self._make_lock())
         self._check_open()
-        self._caller.call(partial(self._runner.spawn, _ForwardedCall.run, call, None))
-        while not call.done.acquire(timeout=POLL_INTERVAL):
-            self._check_open()
-        if call.error is not None:
-            raise call.error
-        return cast(Returned, call.result)
+        self._caller.call(partial(self._runner.spawn, _ForwardedCall.serve, call, None))
+        while True:
+            while not call.done.acquire(timeout=POLL_INTERVAL):
+                self._check_open()
+            callback, call.callback = call.callback, None
+            if callback is None:
+                return cast(Returned, call.outcome())
+            callback.run()
+            self.call(callback.done.release)
 
     def proxy(self, get: Callable[[], Returned]) -> Returned:
         """Return the result of ``get()``. Native threads get a proxy whose methods are called in the hub."""
@@ -83,23 +104,39 @@ class HubCalls:
 
 
 class _ForwardedCall:
-    """A forwarded call. ``done`` is a native lock that is released once ``result`` or ``error`` is set."""
+    """A call for another thread. Its caller's lock ``done`` is released once it has an outcome, or a ``callback``."""
 
     def __init__(self, function: Callable[[], Any], done: Any) -> None:
         self._function = function
+        self._context = contextvars.copy_context()
         self.done = done
         self.done.acquire()
-        self.result: Any = None
-        self.error: BaseException | None = None
+        self.greenlet: int | None = None  # the id of the one that serves it
+        self.callback: _ForwardedCall | None = None
+        self._result: Any = None
+        self._error: BaseException | None = None
 
-    def run(self, _slot: SlotHandle) -> None:
-        """Run the call, in a greenlet of the hub."""
+    def serve(self, _slot: SlotHandle) -> None:
+        """Run the call in a greenlet of the hub, with the caller's contextvars."""
+        self.greenlet = threading.get_ident()
+        self._context.run(_FORWARDED.set, self)
         try:
-            self.result = self._function()
-        except BaseException as exc:  # re-raised in the caller's thread
-            self.error = exc
+            self._context.run(self.run)
         finally:
+            self.greenlet = None
+            del self._context  # it refers to this call
             self.done.release()
+
+    def run(self) -> None:
+        try:
+            self._result = self._function()
+        except BaseException as exc:  # re-raised in the caller's thread
+            self._error = exc
+
+    def outcome(self) -> Any:
+        if self._error is not None:
+            raise self._error
+        return self._result
 
 
 class _HubProxy:
