@@ -148,6 +148,8 @@ def open_first(
             return opener(url, replace(options, connect_timeout=min(options.connect_timeout, share)))
         except BrokerError as exc:
             errors.append(exc)
+    if len(errors) == 1:
+        raise errors[0]
     refused = bool(errors) and all(isinstance(error, LoginRefusedError) for error in errors)
     kind = LoginRefusedError if refused else BrokerError
     raise kind("; ".join(map(str, errors)) or "no broker URL is set")

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.waiting import WAIT_STEPS as WAIT_STEPS  # noqa: PLC0414 - exported for the drivers
 from greenworker.broker.waiting import SharedTimer, Waiter
 from greenworker.errors import PublishError
 

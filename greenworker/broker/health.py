@@ -18,7 +18,7 @@ class ServerHealth:
     ``alarms`` lists the resources for lack of which it refuses messages. If it is ``blocked``, a sender would wait
     until the alarm ends. ``clock_offset`` is the number of seconds by which its clock is ahead of ours. Unless it
     ``has_broadcasts``, workers cannot be asked anything. ``old_snapshot`` names what keeps PostgreSQL from removing
-    deleted rows.
+    deleted rows, and ``schema_revision`` is 0 if it has no schema of ours.
     """
 
     product: str
@@ -32,6 +32,7 @@ class ServerHealth:
     memory_limit_bytes: int | None = None  # 0: no limit
     has_broadcasts: bool = True
     old_snapshot: str | None = None
+    schema_revision: int | None = None
 
 
 @record

@@ -25,7 +25,8 @@ def in_transaction(connection: Any) -> contextlib.AbstractContextManager[None]:
     """Send the tasks of this block on ``connection``, so that they exist if and only if its transaction commits.
 
     The broker must be PostgreSQL, and ``connection`` a connection to the same database: psycopg's, psycopg2's, or
-    Django's. With SQLAlchemy, pass ``session.connection().connection``. With any other broker, this has no effect.
+    Django's, but not an asynchronous one. With SQLAlchemy, pass ``session.connection().connection``. With any other
+    broker, this has no effect.
     """
     if not callable(getattr(connection, "cursor", None)):
         raise TypeError(

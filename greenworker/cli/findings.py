@@ -9,6 +9,7 @@ from typing import Any
 from greenworker.app.remote.survey import Survey
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.broker.health import ServerHealth, StrayQueue
+from greenworker.broker.postgresql import schema
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
@@ -43,6 +44,7 @@ def check_server(role: str, url: str, health: ServerHealth) -> Iterator[Finding]
     """Check the broker or the result backend, as ``role`` says."""
     yield Finding(OK, role, f"{health.product} {health.version or '(version unknown)'} at {url}")
     if health.product == "PostgreSQL":  # which has no alarms
+        yield _check_schema(health.schema_revision or 0)
         if health.old_snapshot is None:
             yield Finding(OK, "vacuum", f"No old transaction keeps dead rows in the {role}")
     elif health.alarms is None:
@@ -51,6 +53,15 @@ def check_server(role: str, url: str, health: ServerHealth) -> Iterator[Finding]
         yield Finding(OK, "alarms", f"The {role} has no memory or disk alarm")
     if health.product in {"Redis", "Valkey"}:
         yield from _check_eviction(role, health)
+
+
+def _check_schema(revision: int) -> Finding:
+    if not revision:
+        return Finding(UNKNOWN, "schema", "There is no schema yet. The first worker or sender creates it")
+    if revision < schema.REVISION:
+        text = f"The schema has revision {revision} of {schema.REVISION}, and lacks the latest fixes"
+        return Finding(WARNING, "schema", text, schema.upgrade_advice(revision))
+    return Finding(OK, "schema", f"The schema has revision {revision}")
 
 
 def _check_eviction(role: str, health: ServerHealth) -> Iterator[Finding]:

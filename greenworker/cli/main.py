@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import greenworker
 from greenworker.base.platforms import IS_LINUX, NEEDS_LINUX
 from greenworker.base.spelling import close_matches
+from greenworker.broker.schema_changes import SchemaChanges
 from greenworker.cli.order import command_first
 from greenworker.cli.output import print_stderr, run_and_flush
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, EXIT_USAGE, GreenworkerError, SettingsError
@@ -42,6 +43,7 @@ COMMANDS = {
     "check-config": "greenworker.cli.commands.check_config",
     "print-config": "greenworker.cli.commands.print_config",
 }
+MAY_CHANGE_SCHEMA = ("worker", "call", "control", "migrate", "beat")
 # Celery's commands that have no counterpart here, and work beside greenworker's workers.
 CELERY_COMMANDS = ("amqp", "flower", "graph", "list", "logtool", "report", "result", "shell", "upgrade")
 
@@ -111,8 +113,10 @@ def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFi
     command = importlib.import_module(COMMANDS[name])
     namespace = parse(name, command, arguments)
     namespace.patch_findings = findings
+    only_looks = name not in MAY_CHANGE_SCHEMA or getattr(namespace, "list", False)
     try:
-        return int(command.run(namespace))
+        with SchemaChanges.allowed_if(not only_looks):
+            return int(command.run(namespace))
     except SettingsError as exc:
         print_stderr("\n".join(exc.problems))  # each starts with its own FILE:LINE
         return exc.exit_code

@@ -42,4 +42,5 @@ def broker_url_of(alias: str) -> str:
         host = port = ""
     login = escape(database["USER"] or "") + (f":{escape(str(database['PASSWORD']))}" if database["PASSWORD"] else "")
     url = f"postgresql://{login and f'{login}@'}{host}{port and f':{port}'}/{escape(database['NAME'] or '')}"
-    return f"{url}?{urlencode(query, quote_via=quote)}" if query else url
+    query["django_database"] = alias
+    return f"{url}?{urlencode(query, quote_via=quote)}"

@@ -22,6 +22,7 @@ from greenworker.app.services import connect
 from greenworker.base.clock import backoff
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import connection_driver_class
+from greenworker.broker.schema_changes import NoSchemaError
 from greenworker.errors import BrokerError
 from greenworker.protocol.events import EXCHANGE, Event
 
@@ -70,7 +71,11 @@ class Events:
     def __iter__(self) -> Iterator[Event]:
         """Raise BrokerError or StateFolderError if the first connection fails; after that, only LoginRefusedError."""
         self._reset_deadline()
-        connection = connect(self._app.settings)
+        try:
+            connection = connect(self._app.settings)
+        except NoSchemaError as exc:
+            logger.warning("Waiting for the first worker: %s", exc)
+            connection = self._reconnect()
         while connection is not None:
             try:
                 yield from self._receive(connection)

@@ -30,6 +30,7 @@ from greenworker.limits.store import MAX_REMEMBERED, SideQueue, all_side_queues,
 from greenworker.protocol.control_state import pause_patterns
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings import Settings
+from greenworker.settings.urls import is_postgresql
 
 MAX_ROUNDS = 10  # a continuous sender would otherwise keep the purge going forever
 MAX_TASK_ROUNDS = 3  # the same for one task, where each round reads every message
@@ -102,6 +103,8 @@ class Purge:
                 "nothing was deleted: RabbitMQ has an alarm, so the other messages cannot be republished. Free some "
                 "memory or disk space, or purge the whole queue"
             )
+        if is_postgresql(self._settings.broker.url[0]) and not driver_for(self._settings).health().schema_revision:
+            return Counter()
         deleted = self.purge_broker()  # first: a Redis that is out of memory carries no replies
         if self._only is not None:
             return deleted

@@ -138,7 +138,7 @@ def survey(
     health = driver.health()
     found: Mapping[str, NodeReport] = {}
     nodes = nodes and health.has_broadcasts
-    if nodes and not health.blocked:
+    if nodes and not health.blocked and health.schema_revision != 0:
         try:
             with Control(app).connected() as control:
                 found = ask_nodes(control, timeout)

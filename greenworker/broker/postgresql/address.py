@@ -1,4 +1,4 @@
-"""A ``postgresql://`` URL: libpq's syntax and parameters, and two of our own."""
+"""A ``postgresql://`` URL: libpq's syntax and parameters, and a few of our own."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from greenworker.settings.secrets import mask_url
 from greenworker.settings.urls import split_postgresql
 
 DEFAULT_SCHEMA = "greenworker"
-_OWN_PARAMETERS = ("schema", "join_transaction")
+_OWN_PARAMETERS = ("schema", "join_transaction", "django_database", "password_provider")
 _DEFAULTS = {
     "target_session_attrs": "read-write",  # of several hosts, find the primary
     "fallback_application_name": "greenworker",
@@ -24,12 +24,18 @@ _DEFAULTS = {
 
 @record
 class Address:
-    """``name`` is for messages. ``joined_alias`` names the Django database whose transactions new tasks join."""
+    """``name`` is for messages. ``joined_alias`` names the Django database whose transactions new tasks join.
+
+    Each connect takes its parameters from the Django database ``django_alias``, and its password from the function
+    ``password_provider``.
+    """
 
     url: str
     name: str
     schema: str
     joined_alias: str | None
+    django_alias: str | None
+    password_provider: str | None
 
     @property
     def parameters(self) -> Mapping[str, Any]:
@@ -45,7 +51,14 @@ def parse_address(url: str, section: str = "broker") -> Address:
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema):
         raise LoginRefusedError(f"{name}: schema: expected lowercase letters, digits and underscores, got {schema!r}")
     others = {key: value for key, value in query.items() if key not in _OWN_PARAMETERS}
-    return Address(_joined(base, others), name, schema, query.get("join_transaction"))
+    return Address(
+        _joined(base, others),
+        name,
+        schema,
+        joined_alias=query.get("join_transaction") or None,
+        django_alias=query.get("django_database") or None,
+        password_provider=query.get("password_provider") or None,
+    )
 
 
 def with_tls(url: str, connecting: ConnectionOptions) -> str:

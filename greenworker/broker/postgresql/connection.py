@@ -2,6 +2,10 @@
 
 psycopg connects, and its libpq wrapper runs the statements. Its cursors are not used: their waits have no timeout, and
 a project's instrumentation would count the broker's statements as its tasks' queries.
+
+A statement that we give up must not run later, when its sender has repeated it. Closing the connection does not ensure
+that, and a cancel request needs another one. So each statement is sent together with one that sets its timeout, for
+that transaction only, which also works through a pooler. The deadline is absolute, because the two may wait there.
 """
 
 from __future__ import annotations
@@ -11,7 +15,8 @@ import contextlib
 import math
 import os
 import selectors
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import psycopg
@@ -20,15 +25,19 @@ from psycopg.adapt import Transformer
 from psycopg.conninfo import make_conninfo
 
 from greenworker.broker.connection import LoginRefusedError
-from greenworker.broker.connection_pool import WAIT_STEPS
-from greenworker.broker.postgresql.address import Address
+from greenworker.broker.waiting import WAIT_STEPS
 from greenworker.errors import BrokerError
 
 Row = tuple[Any, ...]
 
-# Classes and codes of SQLSTATE after which the same statement may succeed on a new connection: connection errors,
-# deadlocks, shutdowns and cancellations, a lock timeout, a read-only server, a duplicate receipt, and a dropped schema.
-_TRANSIENT = ("08", "40", "57", "55P03", "25006", "23505", "3F000", "42P01", "42883")
+MIN_TIMEOUT, MAX_TIMEOUT = 0.2, 86_400.0  # seconds
+REPLY_MARGIN = 0.5  # seconds by which the server gives up before we do, so that we learn of it
+MIN_BYTES_PER_SECOND = 1_000_000  # the server's timeout includes the time to receive the parameters
+
+# Classes and codes of SQLSTATE after which the same statement may succeed: a deadlock, timeouts, a duplicate receipt.
+_CANCELLED = ("40", "57014", "55P03", "23505")
+# The same on a new connection: connection errors, shutdowns, a read-only server, and a dropped schema.
+_NEEDS_RECONNECT = ("08", "57", "25006", "3F000", "42P01", "42883")
 _INVALID_DATA = ("22", "54")
 # libpq reports no SQLSTATE for a failed login. In another language these do not match, and the login is retried.
 _REFUSALS = (
@@ -41,11 +50,18 @@ _REFUSALS = (
         "not permitted to log in",
     ),
 )
-_SUCCEEDED = (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK)
+_HAS_PIPELINE = psycopg.Pipeline.is_supported()  # from libpq 14; with an older one, only we have a timeout
+# After the deadline, the value is negative, which is an error. "| 1" avoids 0, which would mean no timeout.
+_SET_TIMEOUT = b"""SELECT date_part('epoch', now()),
+    set_config('statement_timeout', (least($1, $2 - date_part('epoch', now()) * 1000)::integer | 1)::text, true)"""
 
 
 class UnavailableError(BrokerError):
     """The server cannot be reached now. The statement was not sent."""
+
+
+class CancelledCallError(UnavailableError):
+    """The server has rolled a statement back, for a reason that may pass."""
 
 
 class InterruptedCallError(UnavailableError):
@@ -57,14 +73,16 @@ class InvalidDataError(BrokerError):
 
 
 class Connection:
-    """Used by one greenlet or thread at a time. After an exception, it must be dropped."""
+    """Used by one greenlet or thread at a time. Unless it ``is_usable`` after a call, it must be dropped."""
 
-    def __init__(self, address: Address, timeout: float) -> None:
+    def __init__(self, name: str, parameters: Mapping[str, Any], timeout: float) -> None:
         """Connect. Raise UnavailableError or LoginRefusedError."""
-        self._name = address.name
-        self.is_outdated = False  # set by its pool
+        self._name = name
+        self.is_usable = self.is_open = True
+        self.is_suspect = False  # set when another connection to its server has failed
+        self._clock_offset = math.inf  # at least what the server's Unix time is ahead of our monotonic time
         try:
-            self._pgconn = self._connect({"connect_timeout": math.ceil(timeout), **address.parameters})
+            self._pgconn = self._connect({"connect_timeout": math.ceil(timeout), **parameters})
         except psycopg.Error as exc:
             lines = [line.strip() for line in str(exc).splitlines()]
             reason = " ".join(lines[0].rpartition(" failed: ")[2].split()) if "FATAL" not in lines[0] else lines[0]
@@ -86,24 +104,39 @@ class Connection:
         """The id of the server's process, as told at login. A pooler makes one up."""
         return self._pgconn.backend_pid
 
+    @property
+    def host_and_port(self) -> tuple[str, str]:
+        return self._pgconn.host.decode(), self._pgconn.port.decode()
+
     def execute(self, statement: str, parameters: Sequence[str | bytes | None], timeout: float) -> list[Row]:
-        """Run one statement, unprepared. Raise InterruptedCallError if the server is silent for ``timeout`` seconds."""
+        """Run one statement, unprepared, for at most ``timeout`` seconds.
+
+        After that, raise CancelledCallError, or InterruptedCallError if the server is silent.
+        """
         values = [each.encode() if isinstance(each, str) else each for each in parameters]
         formats = [pq.Format.BINARY if isinstance(each, bytes) else pq.Format.TEXT for each in parameters]
+        timeout = min(max(timeout, MIN_TIMEOUT), MAX_TIMEOUT)
+        timeout += sum(map(len, filter(None, values))) // MIN_BYTES_PER_SECOND
+        pgconn = self._pgconn
+        self.is_usable = False
         try:
-            self._pgconn.send_query_params(statement.encode(), values, None, formats, pq.Format.BINARY)
-            result = self._result(timeout)
+            if _HAS_PIPELINE:
+                self._begin_pipeline(timeout - min(REPLY_MARGIN, timeout / 4))
+            pgconn.send_query_params(statement.encode(), values, None, formats, pq.Format.BINARY)
+            results = self._end_pipeline(timeout) if _HAS_PIPELINE else self._results(timeout)
         except (psycopg.Error, OSError) as exc:
             raise self._broken(exc) from exc
+        self._check(results)
         loader = Transformer()
-        loader.set_pgresult(result)
-        return loader.load_rows(0, result.ntuples, tuple)
+        loader.set_pgresult(results[0])
+        return loader.load_rows(0, results[0].ntuples, tuple)
 
     def run_script(self, script: str, timeout: float) -> None:
-        """Like ``execute``, for several statements without parameters."""
+        """Run several statements without parameters. The server has the timeout of the transaction's last call."""
+        self.is_usable = False
         try:
             self._pgconn.send_query(script.encode())
-            self._result(timeout)
+            self._check(self._results(timeout))
         except (psycopg.Error, OSError) as exc:
             raise self._broken(exc) from exc
 
@@ -123,26 +156,66 @@ class Connection:
             self._pgconn.consume_input()
         except psycopg.Error:
             return True
-        return self.is_outdated
+        return False
+
+    def can_write(self, timeout: float) -> bool:
+        """Return whether the server answers, and is still the primary."""
+        try:
+            return self.execute("SHOW transaction_read_only", (), timeout) == [("off",)]
+        except BrokerError:
+            return False
 
     def drop(self) -> None:
+        self.is_open = False
         self._pgconn.finish()
 
-    def _result(self, timeout: float) -> pq.abc.PGresult:
+    def _begin_pipeline(self, timeout: float) -> None:
+        deadline = time.monotonic() + self._clock_offset + timeout
+        self._pgconn.enter_pipeline_mode()
+        self._pgconn.send_query_params(_SET_TIMEOUT, [b"%f" % (timeout * 1000), b"%f" % (deadline * 1000)])
+
+    def _end_pipeline(self, timeout: float) -> list[pq.abc.PGresult]:
+        """Commit, and return the results of the caller's statement."""
+        sent_at = time.monotonic()
+        self._pgconn.pipeline_sync()
+        results: list[pq.abc.PGresult] = []
+        while not results or results[-1].status != pq.ExecStatus.PIPELINE_SYNC:
+            results += self._results(timeout)
+        self._pgconn.exit_pipeline_mode()
+        if results[0].status == pq.ExecStatus.TUPLES_OK:
+            self._clock_offset = float(results[0].get_value(0, 0) or math.inf) - sent_at
+            return results[1:]
+        if not isinstance(self._refused(results[0]), InvalidDataError):
+            return results
+        self._clock_offset = math.inf  # in case that the server's clock has jumped
+        self.is_usable = True
+        raise CancelledCallError(f"{self._name}: the statement reached the server after its timeout")
+
+    def _results(self, timeout: float) -> list[pq.abc.PGresult]:
+        """Return the results of the next query."""
         pgconn = self._pgconn
         while pgconn.flush():
             self._await(selectors.EVENT_READ | selectors.EVENT_WRITE, timeout)
-        last = None
+        results: list[pq.abc.PGresult] = []
         while True:
             while pgconn.is_busy():
                 self._await(selectors.EVENT_READ, timeout)
             result = pgconn.get_result()
             if result is None:
-                assert last is not None
-                return last
-            if result.status not in _SUCCEEDED:
+                if not results:
+                    raise InterruptedCallError(f"{self._name}: the server's reply is incomplete")
+                return results
+            is_error = result.status == pq.ExecStatus.FATAL_ERROR
+            if is_error and result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED) != b"ERROR":
+                raise InterruptedCallError(str(self._refused(result)))  # the connection has ended
+            results.append(result)
+
+    def _check(self, results: Sequence[pq.abc.PGresult]) -> None:
+        """Raise the first error of a complete reply."""
+        self.is_usable = True
+        for result in results:
+            if result.status == pq.ExecStatus.FATAL_ERROR:
                 raise self._refused(result)
-            last = result
 
     def _await(self, events: int, timeout: float) -> None:
         if not self._wait(events, timeout):
@@ -161,7 +234,10 @@ class Connection:
         state = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"08").decode()
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
         text = f"{self._name}: {message.decode(errors='replace').strip()}"
-        if state.startswith(_TRANSIENT):
+        if state.startswith(_CANCELLED):
+            return CancelledCallError(f"{text}; is a table locked, or the server overloaded?")
+        if state.startswith(_NEEDS_RECONNECT):
+            self.is_usable = False
             return InterruptedCallError(text)
         if state == "42501":
             return LoginRefusedError(f"{text}; greenworker migrate --sql prints what an administrator must run")

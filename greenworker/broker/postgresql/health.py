@@ -61,9 +61,15 @@ def read_health(database: Database) -> ServerHealth:
     """See Driver.health."""
     holder = database.value(_OLDEST_SNAPSHOT, OLD_TRANSACTIONS, OLD_SECONDS)
     before = time.time()
-    [(version, now)] = database.call("SELECT current_setting('server_version'), greenworker.unix_time()")
+    [(version, now)] = database.call("SELECT current_setting('server_version'), date_part('epoch', now())")
     offset = now - (before + time.time()) / 2
-    return ServerHealth(NAME, version.split()[0], clock_offset=round(offset, 3), old_snapshot=holder)
+    return ServerHealth(
+        NAME,
+        version.split()[0],
+        clock_offset=round(offset, 3),
+        old_snapshot=holder,
+        schema_revision=database.server.revision,
+    )
 
 
 def count_queues(database: Database, queues: Sequence[str]) -> BrokerCounts:
@@ -71,6 +77,7 @@ def count_queues(database: Database, queues: Sequence[str]) -> BrokerCounts:
     parked = {name: (count, due) for name, count, due in database.call(_PARKED_COUNTS, timeout=COUNT_TIMEOUT)}
     depths: dict[str, int] = dict(database.call(_DEPTHS, TextArray(queues), timeout=COUNT_TIMEOUT))
     rows = database.call(_AGES, TextArray(queues), timeout=COUNT_TIMEOUT)
+    rows = rows or [(False, None)] * len(queues)  # there is no schema
     counts = {}
     for name, (exists, oldest) in zip(queues, rows, strict=True):
         depth = depths.get(name, 0)

@@ -94,6 +94,8 @@ class Listener:
         self.is_listening = False
         self._connect = connect
         self._channel = channel
+        self._is_asked = False  # for its connection
+        self._spare: list[Connection] = []  # at most one
         self._watches: tuple[Watch, ...] = ()
         self._lock = threading.Lock()  # guards writes to ``_watches``, and starting and stopping the thread
         self._thread = LoopThread("postgresql-listener", self._run)
@@ -115,6 +117,16 @@ class Listener:
         for watch in self._watches:
             watch.notify(queues)
 
+    def ask_for_connection(self) -> None:
+        """Have the connection put aside for ``take_spare``. Consumers can do without notifications, but not calls."""
+        self._is_asked = not self._spare
+
+    def take_spare(self) -> Connection | None:
+        try:
+            return self._spare.pop()
+        except IndexError:
+            return None
+
     def _run(self) -> None:
         delays = backoff(0.1, 2.0)
         while not self._thread.stopping:
@@ -126,13 +138,20 @@ class Listener:
 
     def _listen(self) -> None:
         connection = self._connect()
+        self._is_asked = is_spare = False
         try:
             connection.execute(f'LISTEN "{self._channel}"', (), LISTEN_TIMEOUT)
             self.is_listening = True
             self.notify(None)
-            while not self._thread.stopping:
+            while not self._thread.stopping and not self._is_asked:
                 for payload in set(connection.notifications(STOP_INTERVAL)):
                     self.notify(from_column(payload.split("\n")) if payload else None)
+            if not self._thread.stopping:
+                connection.execute("UNLISTEN *", (), LISTEN_TIMEOUT)
+                is_spare = True
         finally:
             self.is_listening = False
-            connection.drop()
+            if is_spare:
+                self._spare.append(connection)
+            else:
+                connection.drop()

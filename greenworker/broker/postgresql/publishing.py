@@ -1,4 +1,4 @@
-"""The arguments and results of the SQL function ``publish``, and the notification after it."""
+"""The arguments and results of the SQL function ``publish_2``, and the notification after it."""
 
 from __future__ import annotations
 
@@ -11,9 +11,15 @@ from typing import Any
 
 from greenworker.base.clock import backoff
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.postgresql.connection import InterruptedCallError, Row, UnavailableError
+from greenworker.broker.postgresql.connection import (
+    REPLY_MARGIN,
+    CancelledCallError,
+    InterruptedCallError,
+    Row,
+    UnavailableError,
+)
 from greenworker.broker.postgresql.notifications import MAX_ANNOUNCED, NOTIFY
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.sql.store import Publication, declaration_for, parse_tag, unroutable
 from greenworker.errors import BrokerError
@@ -21,7 +27,7 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 NAME = "PostgreSQL"
-PUBLISH = "SELECT * FROM greenworker.publish($1, $2)"
+PUBLISH = "SELECT * FROM greenworker.publish_2($1, $2)"
 NOTIFY_TIMEOUT = 1.0
 RECEIPT_MARGIN = 30.0  # seconds for which a receipt outlasts its sender's timeout
 
@@ -84,29 +90,52 @@ def _fields(publication: Publication) -> dict[str, Any]:
     return fields
 
 
+class UnconfirmedError(InterruptedCallError):
+    """A batch may have been published. Publishing it again with this ``receipt`` adds no second copy."""
+
+    receipt: int
+
+
 def publish(
-    database: Database, publications: Sequence[Publication], timeout: float, *, waits_for_server: bool
+    database: Database,
+    publications: Sequence[Publication],
+    timeout: float,
+    *,
+    waits_for_server: bool,
+    receipt: int | None = None,
 ) -> list[int | None]:
     """See SqlStore.publish. A call whose reply was lost is repeated, and its receipt keeps it from publishing twice.
 
-    Raise InterruptedCallError if its outcome is still unknown after ``timeout`` seconds. Unless it
-    ``waits_for_server``, raise UnavailableError at once if nothing could be sent.
+    Raise UnconfirmedError if its outcome is still unknown after ``timeout`` seconds, and never sooner: the batcher
+    would try again. Unless it ``waits_for_server``, raise UnavailableError at once if nothing could be sent.
     """
     batch = Batch(publications)
-    batch.arguments |= {"receipt": secrets.randbits(63), "receipt_ttl": timeout + RECEIPT_MARGIN}
-    deadline, remaining, delays = time.monotonic() + timeout, timeout, backoff(0.05, 1.0)
+    batch.arguments |= {"receipt": receipt or secrets.randbits(63), "receipt_ttl": timeout + RECEIPT_MARGIN}
+    is_in_doubt = receipt is not None
+    deadline = time.monotonic() + timeout
+    delays = backoff(0.05, 1.0)
     while True:
-        try:
-            [row] = database.call(PUBLISH, batch.arguments, batch.contents, timeout=remaining)
+        if is_in_doubt:
+            batch.arguments["is_repeated"] = True
+        try:  # a task's timeout is minutes, which one silent connection must not use up
+            [row] = database.call(PUBLISH, batch.arguments, batch.contents, timeout=min(timeout, CALL_TIMEOUT))
             break
-        except UnavailableError as exc:
-            if isinstance(exc, InterruptedCallError):
-                batch.arguments["is_repeated"] = True
-            is_in_doubt, delay = "is_repeated" in batch.arguments, next(delays)
-            remaining = deadline - time.monotonic() - delay
-            if remaining <= 0 or not (is_in_doubt or waits_for_server):
-                raise InterruptedCallError(str(exc)) if is_in_doubt else exc from None
-            time.sleep(delay)
+        except BrokerError as exc:
+            is_in_doubt = is_in_doubt or isinstance(exc, InterruptedCallError)
+            if not is_in_doubt and not isinstance(exc, UnavailableError if waits_for_server else CancelledCallError):
+                raise
+            delay = next(delays)
+            remaining = deadline - time.monotonic()
+            timeout = remaining - delay
+            if timeout > REPLY_MARGIN:  # a shorter attempt could only leave the outcome in doubt
+                time.sleep(delay)
+                continue
+            time.sleep(max(0.0, remaining) + 0.01)
+            if not is_in_doubt:
+                raise
+            error = UnconfirmedError(str(exc))
+            error.receipt = batch.arguments["receipt"]
+            raise error from None
     reached, queues = batch.outcome(row)
     announce(database, queues)
     return reached

@@ -20,7 +20,8 @@ FAILED_PREFIX = "greenworker.failed."
 
 # A page ends at PAGE_SIZE messages or CLAIM_BYTES. The next one begins after its last position and id.
 _PAGE = f"""
-    SELECT position, id, attempt, is_text, head, body FROM (
+    SELECT position, id, greenworker.message_id(id, ready_at)::text AS message_id, attempt, is_text, head, body
+    FROM (
         SELECT *, sum(octet_length(body)) OVER (ORDER BY position, id) - octet_length(body) AS before FROM (
             SELECT {{position}} AS position, * FROM greenworker.messages
             WHERE queue = $1 AND {{state}} AND ({{position}}, id) > ($2, $3) AND id + 0 <= $4
@@ -120,15 +121,18 @@ class PostgresQueues:
     def _settle(self, kind: str, tags: Sequence[str]) -> int:
         if not tags:
             return 0
-        return int(self.database.value("SELECT greenworker.settle($1, NULL, $2, $3)", kind, *tag_arrays(tags).values()))
+        settle = "SELECT greenworker.settle_2($1, NULL, $2, $3)"
+        return int(self.database.value(settle, kind, *tag_arrays(tags).values()))
 
     def browse(self, queue: str, *, parked: bool = False) -> Iterator[ClaimedMessage]:
         """Ready messages come by priority first. Those published meanwhile are left out."""
         page = _PAGE.format(**_selection(parked))
-        newest = self.database.value("SELECT max(id) FROM greenworker.messages")
+        # The table's max(id) would read all queues, if it was empty when it was last vacuumed.
+        last = f"SELECT max(id + 0) FROM greenworker.messages WHERE queue = $1 AND {PARKED if parked else READY}"
+        newest = self.database.value(last, queue)
         after = (-(2**31), 0)
         while rows := self.database.call_raw(page, (queue, *after, newest), CALL_TIMEOUT):
-            yield from (message_of(queue, row[1:]) for row in rows)
+            yield from (message_of(queue, row[2:]) for row in rows)
             after = rows[-1][:2]
 
     def size(self, queue: str, limit: int | None = None) -> int:
@@ -139,7 +143,7 @@ class PostgresQueues:
         return bool(self.database.value("SELECT greenworker.next_in($1) > 0", queue))
 
     def count_parked(self) -> int:
-        return int(self.database.value(f"SELECT count(*) FROM greenworker.messages WHERE {PARKED}"))
+        return int(self.database.value(f"SELECT count(*) FROM greenworker.messages WHERE {PARKED}") or 0)
 
     def purge(self, queue: str, *, parked: bool = False) -> int:
         statement, deleted = _PURGE.format(**_selection(parked)), 0

@@ -10,7 +10,7 @@ from typing import Any
 
 from greenworker.broker.postgresql.connection import InvalidDataError, Row
 from greenworker.broker.postgresql.long_names import index_key, paired_key
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import IDENTITY, Database
 from greenworker.broker.postgresql.transactions import Transaction, joined
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.sql.results import EXPIRY_INTERVAL, PolledResults
@@ -36,6 +36,8 @@ _WRITE = f"""
     ON CONFLICT (task_id) DO UPDATE SET status = excluded.status, content_type = excluded.content_type,
         content_encoding = excluded.content_encoding, expires_at = excluded.expires_at, document = excluded.document
     WHERE r.status <> '{SUCCESS}' OR r.expires_at <= greenworker.unix_time()"""
+_WRITE_AND_TIME = f"WITH written AS ({_WRITE}) SELECT {IDENTITY}, greenworker.unix_time()"
+_COUNT_AND_TIME = f"SELECT *, {IDENTITY}, greenworker.unix_time() FROM greenworker.count_parts($1, $2, $3, $4)"
 _READ = """SELECT task_id, document, content_type, content_encoding FROM greenworker.results
     WHERE task_id = ANY ($1) AND expires_at + 0 > greenworker.unix_time()"""
 _EXPIRE = f"""
@@ -122,7 +124,10 @@ class PostgresResults(PolledResults):
             }
             for record, place in _placed(list(latest.values()))
         ]
-        database.call(_WRITE, rows, b"".join(each.body for each in latest.values()), self.options.expires or math.inf)
+        documents = b"".join(each.body for each in latest.values())
+        [(identity, now)] = database.call(_WRITE_AND_TIME, rows, documents, self.options.expires or math.inf)
+        if isinstance(database, Database):
+            database.server.result_times[identity] = now
 
     def maintain(self) -> float:
         """Delete a batch of expired results and groups. Return 0 if there may be more."""
@@ -177,9 +182,10 @@ class PostgresGroups:
                 for part, (_, place) in zip(parts, _placed(own), strict=True)
             ]
             documents = b"".join(each.body for each in own)
-            [(has_ended, is_sized, claimant)] = self._call(
-                "SELECT * FROM greenworker.count_parts($1, $2, $3, $4)", group, self._lifetime, rows, documents
+            [(has_ended, is_sized, claimant, identity, now)] = self._call(
+                _COUNT_AND_TIME, group, self._lifetime, rows, documents
             )
+            self._database.server.result_times[identity] = now
             claiming = next((part for part in parts if paired_key(part.task_id) == claimant), None)
             for part in () if has_ended else parts:
                 part.claimed, part.sized = part is claiming, is_sized

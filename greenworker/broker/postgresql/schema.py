@@ -1,19 +1,34 @@
-"""The schema's version, and the scripts that create and migrate it.
+"""The schema's revisions: which one a database has, and the scripts that create and upgrade it.
 
-A released script never changes. A change is a new entry of MIGRATIONS, which a database gets on first use.
+Rules:
+
+* A released script never changes. A revision adds functions under new names, so that earlier releases keep working.
+* A revision waits for no lock on a table, needs no new grants, and can be applied twice.
+* A database has the last revision whose functions all exist. Nothing else records that, so nothing can disagree.
+* The table ``version`` has the oldest revision whose clients may use the schema. 0.7.0 refuses any but 1.
 """
 
 from __future__ import annotations
 
+import functools
+import re
 from collections.abc import Callable
 from importlib import resources
 from typing import Any
 
+from greenworker.base.records import record
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.postgresql.address import DEFAULT_SCHEMA, Address
 
-MIGRATIONS = (("1-queues", "1-limits", "1-stores"),)  # the files of each version
-VERSION = len(MIGRATIONS)
+SCRIPTS = (("1-queues", "1-limits", "1-stores"), ("2-failover",))  # the files of each revision
+REVISION = len(SCRIPTS)
+# What a statement uses instead, in a database that lacks revision 2
+_FALLBACKS = {
+    "greenworker.message_id(id, ready_at)": "id",
+    "greenworker.publish_2(": "greenworker.publish(",
+    "greenworker.settle_2(": "greenworker.settle(",
+    "greenworker.settle_and_claim_2(": "greenworker.settle_and_claim(",
+}
 
 Execute = Callable[[str], list[tuple[Any, ...]]]
 
@@ -26,45 +41,89 @@ DO $$ BEGIN
     END IF;
 END $$;
 
--- id tells this database from others.
-CREATE TABLE greenworker.version (version integer NOT NULL, id text NOT NULL DEFAULT gen_random_uuid());
-INSERT INTO greenworker.version VALUES (0);
+-- Only greenworker 0.7.0 uses id.
+CREATE TABLE greenworker.version (version integer PRIMARY KEY, id text NOT NULL DEFAULT gen_random_uuid());
 """
+_END = "INSERT INTO greenworker.version SELECT 1 WHERE NOT EXISTS (SELECT FROM greenworker.version);\n"
+# A restore creates the indexes last, so a table without its key is not complete.
+_OBJECTS = """
+    WITH ours AS (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = '{schema}')
+    SELECT relname::text FROM pg_catalog.pg_class AS tables
+    WHERE relname = ANY ('{names}') AND relnamespace = (TABLE ours)
+        AND (relname = 'version' OR (SELECT bool_or(indisunique) FROM pg_catalog.pg_index WHERE indrelid = tables.oid))
+    UNION ALL SELECT proname::text FROM pg_catalog.pg_proc
+    WHERE proname = ANY ('{names}') AND pronamespace = (TABLE ours)"""
 
 
-def qualified(statement: str, schema: str) -> str:
-    """Return a statement that was written for the default schema, for ``schema``."""
+@record
+class SchemaState:
+    """``revision`` is 0 if there is no schema. One whose tables were emptied no longer ``has_version``."""
+
+    revision: int
+    has_version: bool
+
+    @property
+    def is_current(self) -> bool:
+        return self.revision == REVISION and self.has_version
+
+
+def qualified(statement: str, schema: str, revision: int = REVISION) -> str:
+    """Return a statement that was written for the default schema and the latest revision, for these."""
+    if revision < 2:
+        for new, old in _FALLBACKS.items():
+            statement = statement.replace(new, old)
     return statement if schema == DEFAULT_SCHEMA else statement.replace(f"{DEFAULT_SCHEMA}.", f'"{schema}".')
 
 
-def script_from(version: int, schema: str) -> str:
-    """Return the statements that bring a schema from ``version`` to VERSION. 0 means that there is none."""
-    folder = resources.files(__package__) / "sql"
-    parts = [] if version else [_BEGINNING.format(schema=schema)]
-    parts += [(folder / f"{name}.sql").read_text() for names in MIGRATIONS[version:] for name in names]
-    parts.append(f"UPDATE greenworker.version SET version = {VERSION};\n")
-    return qualified("\n\n".join(parts), schema)
+def script_from(revision: int, schema: str) -> str:
+    """Return the statements that bring a schema from ``revision`` to REVISION. 0 means that there is none."""
+    parts = [] if revision else [_BEGINNING.format(schema=schema)]
+    parts += map(_read, SCRIPTS[revision:])
+    return qualified("\n\n".join([*parts, _END]), schema)
 
 
-def read_version(execute: Execute, address: Address) -> tuple[int, str]:
-    """Return the schema's version and its id, or (0, ""). Raise LoginRefusedError if it is newer than this code."""
-    exists = f"SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = '{address.schema}' AND tablename = 'version'"
-    if not execute(exists):
-        return 0, ""
-    [(version, identity)] = execute(qualified("SELECT version, id FROM greenworker.version", address.schema))
-    if version > VERSION:
+def upgrade_advice(revision: int) -> str:
+    return (
+        "run greenworker migrate as a role that may create functions there, or give an administrator the output of: "
+        f"greenworker migrate --sql --from-revision {revision}"
+    )
+
+
+def read_state(execute: Execute, address: Address) -> SchemaState:
+    """Raise LoginRefusedError if the schema is incomplete, or no longer serves this release."""
+    expected = _names()
+    names = "{" + ",".join(sorted(set().union(*expected))) + "}"
+    found = {name for (name,) in execute(_OBJECTS.format(schema=address.schema, names=names))}
+    if not found:
+        return SchemaState(0, has_version=False)
+    subject = f"{address.name}: the schema {address.schema}"
+    version = None
+    if "version" in found:
+        [(version,)] = execute(qualified("SELECT max(version) FROM greenworker.version", address.schema))
+    if version is not None and version > REVISION:
         raise LoginRefusedError(
-            f"{address.name}: the schema {address.schema} has version {version}, and this greenworker knows only "
-            f"versions up to {VERSION}: upgrade greenworker"
+            f"{subject} has version {version}, and this greenworker knows only versions up to {REVISION}: "
+            "upgrade greenworker"
         )
-    return version, identity
+    if missing := sorted(expected[0] - found):
+        raise LoginRefusedError(
+            f"{subject} is incomplete: it lacks {len(missing)} of greenworker's tables and functions, or their "
+            f"indexes, such as {', '.join(missing[:3])}. Restore all of it, or begin without its tasks: drop it, or "
+            "name another with ?schema= in the URL"
+        )
+    revision = next((number for number, added in enumerate(expected) if not added <= found), REVISION)
+    return SchemaState(revision, has_version=version is not None)
 
 
-def migrate(execute: Execute, run_script: Callable[[str], object], address: Address) -> str:
-    """Bring the schema up to date, and return its id. Call this in a transaction. Others wait for its end."""
-    execute(LOCK)
-    version, identity = read_version(execute, address)
-    if version == VERSION:
-        return identity
-    run_script(script_from(version, address.schema))
-    return read_version(execute, address)[1]
+@functools.cache
+def _names() -> list[set[str]]:
+    """Return the tables and functions that each revision adds."""
+    created = re.compile(r"^CREATE (?:TABLE|FUNCTION|OR REPLACE FUNCTION) greenworker\.(\w+)", re.MULTILINE)
+    names = [set(created.findall(_read(files))) for files in SCRIPTS]
+    names[0].add("version")
+    return names
+
+
+def _read(files: tuple[str, ...]) -> str:
+    folder = resources.files(__package__) / "sql"
+    return "\n\n".join((folder / f"{name}.sql").read_text() for name in files)

@@ -1,14 +1,17 @@
 """The connections that a process has to one database, which its source, publishers and stores all share.
 
 Every connection is a process on the server, and competes with those of the project. So a worker has at most four: two
-in a pool, one that listens, and one that renews leases while a task blocks the event loop.
+in a pool, one that listens, and one that renews leases while a task blocks the event loop. If the server
+accepts no further login, one is enough.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import os
+import re
 import threading
 import time
 import weakref
@@ -26,40 +29,61 @@ from greenworker.broker.postgresql.connection import (
     Row,
     UnavailableError,
 )
+from greenworker.broker.postgresql.login import Login
 from greenworker.broker.postgresql.notifications import Listener, Throttle
 from greenworker.broker.postgresql.values import from_column, to_parameter
+from greenworker.broker.schema_changes import NoSchemaError, SchemaChanges
 from greenworker.errors import BrokerError
+
+logger = logging.getLogger(__name__)
 
 POOL_SIZE = 2
 MIN_VERSION = 14
 CALL_TIMEOUT = 10.0  # seconds, unless the caller has its own
 BLOCKING_TIMEOUT = 2.0  # seconds; libpq's least connect_timeout
 MIGRATION_TIMEOUT = 60.0
+PROBE_TIMEOUT = 1.0
+LOGIN_INTERVAL = 10.0  # seconds between attempts to open a second connection
+REFRESH_INTERVAL = 60.0  # seconds; far less than a temporary password lasts
 
+# Tells this database from others, until its server restarts. A dump or a snapshot would copy anything that is stored.
+IDENTITY = "concat(current_database(), ' ', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::bigint)"
 _GREETING = """SELECT pg_backend_pid(), current_setting('server_version_num')::integer / 10000,
     current_setting('default_transaction_isolation')"""
+_READS_TABLE = re.compile(r"\s*SELECT\b.*\bFROM greenworker\.\w+\b(?!\()", re.DOTALL)
 
-# By process id, URL and schema. A child neither uses nor closes those that it has inherited.
-_servers: dict[tuple[int, str, str], Server] = {}
+# By process id and address. A child neither uses nor closes those that it has inherited.
+_servers: dict[tuple[object, ...], Server] = {}
 
 
 class Server:
-    """Thread-safe. ``identity`` and ``has_pooler`` are known once it has connected."""
+    """Thread-safe. ``revision`` and ``has_pooler`` are known once it has connected."""
 
     def __init__(self, address: Address, connect_timeout: float) -> None:
         self.address = address
-        self.identity = ""
+        self.identity = ""  # the last value of IDENTITY that a joined transaction has read
+        self.revision = schema.REVISION
         self.has_pooler = False
-        self.listener = Listener(self._connect_listener, address.schema)
+        self.result_times: dict[str, float] = {}  # by IDENTITY: its Unix time before our latest result was committed
+        self._login = Login(address)
+        self.listener = Listener(functools.partial(self._login.connect, connect_timeout), address.schema)
         self.throttle = Throttle()
         self._connect_timeout = connect_timeout
+        self._may_upgrade = True
+        self._refresh_at = time.monotonic() + REFRESH_INTERVAL
         self._pool = _new_pool()
+        self._withheld_until: float | None = None  # monotonic; set while we hold one of the pool's permits back
         self._pooled: weakref.WeakSet[Connection] = weakref.WeakSet()
-        self._blocking: list[BlockingConnection] = []  # at most one; taken out while a native thread uses it
         self._users: weakref.WeakSet[Database] = weakref.WeakSet()
-        self._lock = threading.Lock()  # guards the two sets
+        self._lock = threading.Lock()  # guards the four above
+        self._blocking: list[BlockingConnection] = []  # at most one; taken out while a native thread uses it
+
+    @property
+    def can_listen(self) -> bool:
+        return not self.has_pooler and self._login.test_database() is None
 
     def add_user(self, user: Database) -> None:
+        self._login.alias = self._login.alias or user.address.joined_alias
         with self._lock:
             self._users.add(user)
 
@@ -69,27 +93,79 @@ class Server:
             self._users.discard(user)
             if self._users:
                 return
+            self._return_permit()
             pool, self._pool = self._pool, _new_pool()
         pool.close()
         self.close_blocking()
+        if spare := self.listener.take_spare():
+            spare.drop()
 
     @contextlib.contextmanager
     def connection(self, timeout: float) -> Iterator[Connection]:
         """Lend a connection of the pool."""
-        pool, is_usable = self._pool, False
-        connection = pool.acquire(time.monotonic() + timeout)
+        pool = self._pool
+        is_kept = self._login.test_database() is None  # Django cannot drop a database that we keep open
+        connection = self._acquire(pool, timeout, must_be_new=not is_kept)
         try:
-            if connection is None:
-                connection = self._connect(timeout)
             yield connection
-            is_usable = True
         except InterruptedCallError:
             with self._lock:
                 for each in self._pooled:  # after a failover, each would cost another timeout
-                    each.is_outdated = True
+                    each.is_suspect = True
             raise
         finally:
-            pool.release(connection, usable=is_usable)
+            pool.release(connection, usable=is_kept and connection.is_usable and self.revision > 0)
+
+    def _acquire(self, pool: ConnectionPool[Connection], timeout: float, *, must_be_new: bool) -> Connection:
+        deadline = time.monotonic() + timeout
+        if (until := self._withheld_until) is not None and time.monotonic() >= until:
+            with self._lock:
+                self._return_permit()
+        while True:
+            connection = pool.acquire(deadline)
+            try:
+                if connection is not None:
+                    if not must_be_new and (not connection.is_suspect or connection.can_write(PROBE_TIMEOUT)):
+                        connection.is_suspect = False
+                        return connection
+                    connection.drop()
+                return self._connect(timeout)
+            except BaseException as exc:
+                if not isinstance(exc, BrokerError) or not self._withhold_permit(pool):
+                    pool.release(connection, usable=False)
+                    raise
+                if time.monotonic() >= deadline:
+                    raise
+                logger.debug("Cannot open a second connection, so calls share the first: %s", exc)
+
+    def _withhold_permit(self, pool: ConnectionPool[Connection]) -> bool:
+        """After a failed login, make callers wait for the pool's other connection. Return False if there is none."""
+        with self._lock:
+            if not any(each.is_open for each in self._pooled):
+                self.listener.ask_for_connection()
+                return False
+            if self._withheld_until is not None or pool is not self._pool:
+                return False
+            self._withheld_until = time.monotonic() + LOGIN_INTERVAL
+            return True
+
+    def _return_permit(self) -> None:
+        if self._withheld_until is not None:
+            self._withheld_until = None
+            self._pool.release(None, usable=False)
+
+    def refresh(self, timeout: float) -> None:
+        """If that is due, renew the native thread's password, and see whether somebody has upgraded the schema."""
+        if time.monotonic() < self._refresh_at:
+            return
+        self._refresh_at = time.monotonic() + REFRESH_INTERVAL
+        try:
+            self._login.renew()
+        except BrokerError as exc:
+            logger.warning("Cannot get a password for new connections: %s", exc)
+        if self.revision < schema.REVISION:
+            with self.connection(timeout) as connection:
+                self._ensure_schema(connection, timeout)
 
     def call_blocking(self, statement: str, *parameters: Any) -> None:
         """Run a statement from a native thread. If that fails, the next call reconnects."""
@@ -97,7 +173,7 @@ class Server:
         with contextlib.suppress(IndexError):
             connection = self._blocking.pop()
         try:
-            connection = connection or BlockingConnection(self.address, BLOCKING_TIMEOUT)
+            connection = connection or BlockingConnection(self.address.name, self._login.latest, BLOCKING_TIMEOUT)
             values = [to_parameter(each) for each in parameters]
             connection.execute(schema.qualified(statement, self.address.schema), values, BLOCKING_TIMEOUT)
             self._blocking.append(connection)
@@ -111,17 +187,18 @@ class Server:
             self._blocking.pop().drop()
 
     def _connect(self, timeout: float) -> Connection:
-        connection = Connection(self.address, min(timeout, self._connect_timeout))
+        connection = self.listener.take_spare() or self._login.connect(min(timeout, self._connect_timeout))
         try:
+            with self._lock:
+                self._pooled.add(connection)
             self._check_server(connection, max(timeout, self._connect_timeout))
-            self.identity = self._ensure_schema(connection, max(timeout, self._connect_timeout))
+            self._ensure_schema(connection, max(timeout, self._connect_timeout))
         except BaseException as exc:
             connection.drop()
             if isinstance(exc, InterruptedCallError):
                 raise UnavailableError(str(exc)) from exc  # the caller's statement was not sent
             raise
-        with self._lock:
-            self._pooled.add(connection)
+        self.identity = ""
         return connection
 
     def _check_server(self, connection: Connection, timeout: float) -> None:
@@ -139,18 +216,42 @@ class Server:
             )
         connection.execute("SET default_transaction_isolation = 'read committed'", (), timeout)
 
-    def _ensure_schema(self, connection: Connection, timeout: float) -> str:
-        version, identity = schema.read_version(lambda text: connection.execute(text, (), timeout), self.address)
-        if version == schema.VERSION:
-            return identity
-        execute = functools.partial(connection.execute, parameters=(), timeout=MIGRATION_TIMEOUT)
-        execute("BEGIN")
-        identity = schema.migrate(execute, lambda text: connection.run_script(text, MIGRATION_TIMEOUT), self.address)
-        execute("COMMIT")
-        return identity
+    def _ensure_schema(self, connection: Connection, timeout: float) -> None:
+        address = self.address
+        state = schema.read_state(lambda text: connection.execute(text, (), timeout), address)
+        if state.is_current or not SchemaChanges.are_allowed or (state.revision and not self._may_upgrade):
+            if state.revision > self.revision:
+                logger.info("%s: the schema %s now has revision %d", address.name, address.schema, state.revision)
+            self.revision = state.revision
+            return
+        try:
+            _migrate(connection, address)
+            self.revision = schema.REVISION
+            logger.info("%s: the schema %s now has revision %d", address.name, address.schema, self.revision)
+        except BrokerError as exc:
+            if not state.revision or not connection.is_usable:
+                raise
+            connection.run_script("ROLLBACK", timeout)
+            self.revision = state.revision
+            self._may_upgrade = False
+            logger.warning(
+                "%s: the schema %s stays at revision %d of %d (%s). It works, without the latest fixes; %s",
+                address.name,
+                address.schema,
+                state.revision,
+                schema.REVISION,
+                str(exc).removeprefix(f"{address.name}: ").partition(";")[0],
+                schema.upgrade_advice(state.revision),
+            )
 
-    def _connect_listener(self) -> Connection:
-        return Connection(self.address, self._connect_timeout)
+
+def _migrate(connection: Connection, address: Address) -> None:
+    """Bring the schema up to date in one transaction. Others wait for its end, which a stalled process cannot delay."""
+    execute = functools.partial(connection.execute, parameters=(), timeout=MIGRATION_TIMEOUT)
+    connection.run_script("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '30s'", MIGRATION_TIMEOUT)
+    execute(schema.LOCK)
+    script = schema.script_from(schema.read_state(execute, address).revision, address.schema)
+    connection.run_script(f"{script}COMMIT", MIGRATION_TIMEOUT)
 
 
 def _new_pool() -> ConnectionPool[Connection]:
@@ -172,16 +273,33 @@ class Database:
         opened, pid = self._opened, os.getpid()
         if opened is not None and opened[0] == pid:
             return opened[1]
-        key = pid, self.address.url, self.address.schema
-        server = _servers.get(key) or _servers.setdefault(key, Server(self.address, self._connect_timeout))
+        server = self.shared
         server.add_user(self)
         self._opened = pid, server
         return server
 
+    @property
+    def shared(self) -> Server:
+        """Like ``server``, without keeping its connections open."""
+        address = self.address
+        key = os.getpid(), address.url, address.schema, address.django_alias, address.password_provider
+        return _servers.get(key) or _servers.setdefault(key, Server(address, self._connect_timeout))
+
+    def copy(self) -> Database:
+        """Return another handle, for the caller to close."""
+        return Database(self.address, self._connect_timeout, self._error)
+
     def connect(self) -> None:
         """Make sure that there is a connection, and so a schema. Raise BrokerError."""
         with self.server.connection(self._connect_timeout):
-            pass
+            self._require_schema()
+
+    def _require_schema(self) -> None:
+        if not self.server.revision:
+            raise NoSchemaError(
+                f"{self.address.name}: the schema {self.address.schema} does not exist, so no worker has run here; "
+                "start one, or check the URL"
+            )
 
     def call(self, statement: str, *parameters: Any, timeout: float = CALL_TIMEOUT) -> list[Row]:
         """Run a statement in a transaction of its own, and return its rows. See values.py for the types."""
@@ -190,9 +308,16 @@ class Database:
     def call_raw(self, statement: str, parameters: Sequence[Any], timeout: float) -> list[Row]:
         """Like ``call``, for a result that has no stored text."""
         values = [to_parameter(each) for each in parameters]
+        server = self.server
         try:
-            with self.server.connection(timeout) as connection:
-                return connection.execute(schema.qualified(statement, self.address.schema), values, timeout)
+            with server.connection(timeout) as connection:
+                if not server.revision and "greenworker." in statement:
+                    if _READS_TABLE.match(statement):
+                        return []  # to a command that only looks, a missing schema is an empty one
+                    self._require_schema()
+                return connection.execute(
+                    schema.qualified(statement, self.address.schema, server.revision), values, timeout
+                )
         except BrokerError as exc:
             if self._error is None:
                 raise

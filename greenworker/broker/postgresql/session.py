@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
+from greenworker.broker.postgresql.connection import UnavailableError
 from greenworker.broker.postgresql.notifications import Watch
 from greenworker.broker.postgresql.publishing import announce
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import IDENTITY, Database
 from greenworker.broker.postgresql.values import TextArray, number_array
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, parse_tag
 from greenworker.errors import BrokerError
@@ -24,6 +25,23 @@ POLL_INTERVAL = 1.0  # seconds; also the longest delay that a lost notification 
 POOLER_POLL_INTERVAL = 0.25  # the same through a pooler, which delivers no notifications
 CLOSE_TIMEOUT = 2.0
 
+# A failover between two calls, or behind a pooler, would fail no call. So these do nothing on another server.
+_MAINTAIN = f"SELECT * FROM greenworker.maintain($1, $2) WHERE {IDENTITY} = $3"
+_SETTLE_AND_CLAIM = f"SELECT * FROM greenworker.settle_and_claim_2($1) WHERE coalesce({IDENTITY} = $2, true)"
+_SERVER_CHANGED = "the server has restarted or failed over"
+# A consumer that has been cut off for long, and still has its session, was probably not the only one. Others may take
+# longer to find the server again, so all get a new lease. This also works while the messages are locked.
+_EXTEND_LEASES = """
+    UPDATE greenworker.sessions SET lease_until = greenworker.unix_time() + lease, overdue_at = NULL
+    WHERE EXISTS (SELECT FROM greenworker.sessions WHERE id = $1 AND lease_until < greenworker.unix_time() + lease / 3)
+        AND id IN (SELECT id FROM greenworker.sessions FOR NO KEY UPDATE SKIP LOCKED)"""
+_RESUME = """
+    SELECT greenworker.resume_session($1, $2, ARRAY(
+        SELECT id FROM greenworker.messages WHERE owner = $1 AND (
+            concat(greenworker.message_id(id, ready_at), '.', attempt) = ANY ($3) OR concat(id, '.', attempt) = ANY ($3)
+        )
+    ))"""
+
 Redeclare = Callable[[Sequence[str]], None]
 
 
@@ -32,8 +50,8 @@ class SessionExpiredError(ConnectionLostError):
 
     def __init__(self) -> None:
         super().__init__(
-            "this consumer's lease expired: it was stalled or cut off for longer than [broker] lease_timeout. "
-            "Its unfinished tasks may run a second time, here or elsewhere"
+            "this consumer's lease expired: it was stalled or cut off for longer than [broker] lease_timeout, or "
+            "the database has lost its data. Its unfinished tasks may run a second time, here or elsewhere"
         )
 
 
@@ -54,10 +72,10 @@ class PostgresSession:
         self._consumed = TextArray()
         self._alive_at = 0.0  # the same as run_at, for ``keep_alive``
         begin = "INSERT INTO greenworker.sessions VALUES ($1, 0, $2, greenworker.unix_time() + $2)"
-        database.call(begin, self.id, lease_timeout)
+        self._identity = database.value(f"{begin} RETURNING {IDENTITY}", self.id, lease_timeout)
         self._server = server = database.server
-        self._interval = min(POOLER_POLL_INTERVAL if server.has_pooler else POLL_INTERVAL, lease_timeout / 6)
-        server.listener.add(self.watch, can_listen=not server.has_pooler)
+        self._interval = min(POLL_INTERVAL if server.can_listen else POOLER_POLL_INTERVAL, lease_timeout / 6)
+        server.listener.add(self.watch, can_listen=server.can_listen)
 
     def run(self, consumed: Sequence[str]) -> None:
         """If that is due, renew the lease, clean up, and poll the ``consumed`` queues."""
@@ -65,14 +83,16 @@ class PostgresSession:
         if now < self.run_at:
             return
         self._server.close_blocking()
+        self._server.refresh(self.timeout)
         self._consumed = TextArray(consumed)
         self.watch.keep_only(consumed)
-        [(is_alive, next_in, missing, requeued, has_more)] = self._database.call(
-            "SELECT * FROM greenworker.maintain($1, $2)", self.id, self._consumed, timeout=self.timeout
-        )
+        rows = self._database.call(_MAINTAIN, self.id, self._consumed, self._identity, timeout=self.timeout)
+        if not rows:
+            raise UnavailableError(_SERVER_CHANGED)
+        [(is_alive, next_in, missing, requeued, has_more)] = rows
         if not is_alive:
             raise SessionExpiredError
-        self.run_at = 0.0 if has_more else now + self._interval
+        self.run_at = 0.0 if has_more else time.monotonic() + self._interval
         self.watch.update(consumed, next_in, now)
         if requeued:
             logger.warning("Requeued %d message(s) of a dead consumer", requeued)
@@ -102,19 +122,44 @@ class PostgresSession:
             "bytes": min(max_bytes, CLAIM_BYTES),
             **dict.fromkeys(flags, True),
         }
-        statement = "SELECT * FROM greenworker.settle_and_claim($1)"
-        *rows, (_, _, late, *_, next_in) = self._database.call_raw(statement, [call], timeout or self.timeout)
+        identity = None if timeout else self._identity  # a consumer that is closing has no time to resume
+        rows = self._database.call_raw(_SETTLE_AND_CLAIM, [call, identity], timeout or self.timeout)
+        if not rows:
+            raise UnavailableError(_SERVER_CHANGED)
+        _, _, late, *_, next_in = rows.pop()
         if next_in is None:
             raise SessionExpiredError
         self.watch.update(queues, next_in, asked_at)
         claimed = [message_of(queues[row[0]], row[1:-1]) for row in rows]
         return claimed, late
 
-    def resume(self, received: Iterable[int]) -> None:
-        """Continue after a call has failed. It may have claimed messages: all but those ``received`` are released."""
+    def accept_server(self) -> bool:
+        """Go on with the server that answers now. Return, once, whether it lacks a result that we have written."""
+        self._identity = self._database.value(f"SELECT {IDENTITY}", timeout=self.timeout)
+        times = self._server.result_times
+        earlier = set(times) - {self._identity}
+        if not earlier:
+            return False
+        is_behind = "SELECT date_part('epoch', pg_last_xact_replay_timestamp()) < $1"
+        try:
+            has_lost = self._database.value(is_behind, max(times[each] for each in earlier), timeout=self.timeout)
+        except UnavailableError:
+            raise
+        except BrokerError as exc:  # a provider may have turned that function off
+            logger.info("Cannot tell whether the server has lost results: %s", exc)
+            has_lost = False
+        for each in earlier:
+            del times[each]
+        return bool(has_lost)
+
+    def resume(self, held: Iterable[str]) -> None:
+        """Release all of the session's messages but those with the tags ``held``.
+
+        A failed call may have claimed others, and a failover may have lost their acks.
+        """
+        self._database.call(_EXTEND_LEASES, self.id, timeout=self.timeout)
         self._epoch += 1
-        resume = "SELECT greenworker.resume_session($1, $2, $3)"
-        if not self._database.value(resume, self.id, self._epoch, number_array(received), timeout=self.timeout):
+        if not self._database.value(_RESUME, self.id, self._epoch, TextArray(held), timeout=self.timeout):
             raise SessionExpiredError
         self.run_at = 0.0
 
@@ -182,4 +227,4 @@ def message_of(queue: str, row: Sequence[Any]) -> ClaimedMessage:
         content = body.decode(errors="surrogatepass") if is_text else body
     except UnicodeDecodeError:
         content = body
-    return ClaimedMessage(id, attempt, queue, head.decode(errors="replace"), content)
+    return ClaimedMessage(int(id), attempt, queue, head.decode(errors="replace"), content)

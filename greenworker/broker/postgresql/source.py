@@ -1,7 +1,7 @@
 """The source on PostgreSQL. One call settles a batch and claims the next.
 
 Its lease belongs to no connection. After a failed call it resumes its session by itself, so a restart of the server
-redelivers nothing. Only if the session has ended, or the outage has outlasted the lease, does the consumer notice.
+redelivers nothing. However long the server is away, the consumer notices only if the session has ended.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from greenworker.base.clock import backoff
 from greenworker.broker.connection import ConnectionLostError
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
+from greenworker.broker.postgresql.connection import InvalidDataError
 from greenworker.broker.postgresql.publishing import announce, declaration_of
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.session import PostgresSession
@@ -33,6 +34,7 @@ logger = logging.getLogger(__name__)
 # gather for up to LINGER seconds, until they are this share of what it holds.
 LINGER, LINGER_SHARE = 0.01, 0.25
 RECONNECT_DELAYS = 0.05, 1.0  # seconds; well within the time that ``maintain`` gives an overdue session
+LOG_INTERVAL = 30.0  # seconds between reports of an outage
 
 _KINDS = {"ack": Settlement.ACK, "requeue": Settlement.REQUEUE, "release": Settlement.RELEASE}
 
@@ -54,11 +56,13 @@ class PostgresSource(SqlSource):
         super().__init__((database.address.url, database.address.schema), on_delivery, waiter, options)
         self._database = database
         self._options = options
-        self._called_at = 0.0  # monotonic time of the last call, like the next two
+        self._called_at = 0.0  # monotonic time of the last call, like the next three
         self._down_since: float | None = None
         self._retry_at = 0.0
+        self._logged_at = 0.0
         self._delays = backoff(*RECONNECT_DELAYS)
         self._maybe_settled: set[int | str] = set()  # the tags in failed calls
+        self._claimed_again: set[str] = set()  # the tags of deliveries whose first claim was lost in a failover
         try:
             self._session = PostgresSession(database, options.lease_timeout, self._declare, self.wake)
         except BaseException:
@@ -150,6 +154,13 @@ class PostgresSource(SqlSource):
                 claimed = super()._transact()
         return claimed
 
+    def _accepts(self, row: ClaimedMessage, envelope: Envelope) -> bool:
+        """Keep to one delivery for a tag. With two, settling either would take the message from the other."""
+        if self._tags.get(row.id) != row.tag:
+            return True
+        self._claimed_again.add(row.tag)
+        return False
+
     def _has_work(self) -> bool:
         return self._poll_again or bool(self._outbox and not self.unavailable and not self._lingers())
 
@@ -187,6 +198,9 @@ class PostgresSource(SqlSource):
             picks = self._order.plan(min(self.batch_size, *ready.values()), list(ready))
             wanted = Counter(picks)
         tags = {kind: tags_of(settlements, settlement) for kind, settlement in _KINDS.items()}
+        if self._claimed_again:  # a replacement between the two claims has failed, and left the message to us
+            self._claimed_again.intersection_update(self._tags.values())
+            tags["release"] += self._claimed_again.intersection(tags_of(settlements, Settlement.REPLACED))
         if not wanted and not any(tags.values()):
             return []
         is_repeated = not self._maybe_settled.isdisjoint(tags["ack"])
@@ -232,32 +246,48 @@ class PostgresSource(SqlSource):
 
     def _resume(self) -> None:
         assert self._down_since is not None
-        # A message that the failed call has returned may have been claimed again by the same call.
-        returned = {tag for tag, settlement, _ in list(self._outbox) if settlement in RETURNING}
-        self._session.resume(id for id, tag in self._tags.items() if tag not in returned)
+        has_lost_results = self._session.accept_server()
+        if has_lost_results:
+            self._withdraw_acks()
+        # A message that the failed call has returned may have been claimed again by the same call, and a
+        # failover may have undone a replacement.
+        given_up = {tag for tag, kind, _ in list(self._outbox) if kind in (*RETURNING, Settlement.REPLACED)}
+        self._session.resume(tag for tag in self._tags.values() if tag not in given_up)
         self._write_outbox()
         logger.warning(
             "Reconnected to %s after %.1f s", self._database.address.name, time.monotonic() - self._down_since
         )
         self._down_since, self._delays = None, backoff(*RECONNECT_DELAYS)
 
+    def _withdraw_acks(self) -> None:
+        """Let tasks run again whose results may have been lost. With their acks, they would stay pending for ever."""
+        logger.warning("The new primary lacks the latest commits: recent tasks may be lost, or run again")
+        unsent = self._outbox.take(len(self._outbox))
+        self._outbox.put_back(
+            [(tag, Settlement.RELEASE if kind is Settlement.ACK else kind, queue) for tag, kind, queue in unsent]
+        )
+
     @contextlib.contextmanager
     def _surviving_outages(self) -> Iterator[None]:
         """Swallow the error of a call, after which ``_maintain`` resumes the session. Raise ConnectionLostError."""
+        began = time.monotonic()
         try:
             yield
         except ConnectionLostError:
             raise
+        except InvalidDataError as exc:  # the same call would fail again
+            raise ConnectionLostError(str(exc)) from exc
         except BrokerError as exc:
             now = time.monotonic()
             if self._down_since is None:
                 logger.warning(
                     "Lost the connection to %s, reconnecting: %s", self._database.address.name, self._reason(exc)
                 )
-                self._down_since = now
-            elif now - self._down_since > self._options.lease_timeout:
-                raise ConnectionLostError(f"no connection for {now - self._down_since:.0f} s: {exc}") from exc
-            self._retry_at = now + next(self._delays)
+                self._down_since = self._logged_at = now
+            elif now - self._logged_at > LOG_INTERVAL:
+                logger.error("Cannot consume for %.0f s now, still trying: %s", now - self._down_since, exc)
+                self._logged_at = now
+            self._retry_at = began + next(self._delays)
 
     def _reason(self, exc: BrokerError) -> str:
         return str(exc).removeprefix(f"{self._database.address.name}: ")

@@ -2,10 +2,14 @@
 
 Only new tasks join a transaction. A retry or a replacement is announced by an exception, which would roll it back, and
 events and control messages must not wait for a commit.
+
+The transaction may stay open for long, so it must hold nothing that others need: the schema and the queues are created
+on our own connection. The caller's connection is used only in the caller's thread.
 """
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 import weakref
@@ -16,32 +20,38 @@ from typing import Any
 from greenworker.broker.postgresql import schema
 from greenworker.broker.postgresql.address import Address
 from greenworker.broker.postgresql.connection import Row
-from greenworker.broker.postgresql.notifications import NOTIFY
+from greenworker.broker.postgresql.notifications import NOTIFY, Throttle
 from greenworker.broker.postgresql.publishing import PUBLISH, Batch, payload_of
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import IDENTITY, Database
 from greenworker.broker.postgresql.values import from_column, to_parameter
 from greenworker.broker.sql.store import Publication
 from greenworker.broker.transactions import CALLER, Caller
 from greenworker.errors import AppError
+from greenworker.green.aio.hub_calls import in_calling_thread
 from greenworker.protocol.locks import LOCK_HEADER
 
-_checked: weakref.WeakKeyDictionary[Any, set[Address]] = weakref.WeakKeyDictionary()  # by the driver's connection
+_ROUTE = "SELECT greenworker.route($1)"
+
+# By the driver's connection: the schemas that it is known to reach, with their revisions
+_checked: weakref.WeakKeyDictionary[Any, dict[Address, int]] = weakref.WeakKeyDictionary()
 
 
 def joined(database: Database) -> Transaction | None:
     """Return the caller's transaction, if it has one and has opted in."""
-    caller = CALLER.get()
-    alias, django = database.address.joined_alias, sys.modules.get("django.db")
-    if caller is None and alias is not None and django is not None:
-        if alias not in django.connections:
-            raise AppError(f"join_transaction: expected an alias in Django's DATABASES, got {alias!r}")
-        connection = django.connections[alias]
-        # TestCase's transaction is in a test database, and never commits.
-        if connection.in_atomic_block and not any(
-            getattr(b, "_from_testcase", False) for b in connection.atomic_blocks
-        ):
-            caller = Caller(connection)
+    caller, alias = CALLER.get(), database.address.joined_alias
+    if caller is None and alias is not None and "django.db" in sys.modules:
+        caller = in_calling_thread(_atomic_block, alias)
     return None if caller is None else Transaction(database, caller)
+
+
+def _atomic_block(alias: str) -> Caller | None:
+    connections = sys.modules["django.db"].connections
+    if alias not in connections:
+        raise AppError(f"join_transaction: expected an alias in Django's DATABASES, got {alias!r}")
+    connection = connections[alias]
+    # TestCase's transaction is not the project's own, and would refuse its unique tasks.
+    is_in_test_case = any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+    return Caller(connection) if connection.in_atomic_block and not is_in_test_case else None
 
 
 def is_new_task(headers: Mapping[str, Any]) -> bool:
@@ -68,51 +78,70 @@ class Transaction:
     def publish(self, publications: Sequence[Publication]) -> list[int | None]:
         """See SqlStore.publish."""
         batch = Batch(publications)
+        batch.arguments["is_joined"] = True
         [row] = self.call(PUBLISH, batch.arguments, batch.contents)
+        if row[0] is None and row[2] is None:  # neither published nor unroutable
+            with closing(self._database.copy()) as own:  # a web process may never need our connection again
+                for destination in batch.arguments["destinations"]:
+                    destination["targets"] = own.value(_ROUTE, destination)
+            [row] = self.call(PUBLISH, batch.arguments, batch.contents)
         reached, queues = batch.outcome(row)
-        connection = self._caller.connection
-        if hasattr(connection, "in_atomic_block") and (connection.in_atomic_block or connection.get_autocommit()):
-            connection.on_commit(lambda: self._notify(self._database.server.throttle.due(queues)), robust=True)
-        else:
-            self._notify(list(queues))  # there is no hook, so the commit has to carry it
+        in_calling_thread(self._notify_on_commit, queues, self._database.shared.throttle)
         return reached
 
     def call(self, statement: str, *parameters: Any) -> list[Row]:
         """Like ``Database.call``."""
-        self._check_schema()
-        return self._execute(schema.qualified(statement, self._schema), parameters)
+        revisions = in_calling_thread(self._known_revisions)
+        address = self._database.address
+        if address not in revisions:
+            revisions[address] = self._ensure_schema() if self._caller.is_broker else self._check_database()
+        return self._execute(schema.qualified(statement, self._schema, revisions[address]), parameters)
+
+    def _notify_on_commit(self, queues: set[str], throttle: Throttle) -> None:
+        connection = self._caller.connection
+        if hasattr(connection, "in_atomic_block") and (connection.in_atomic_block or connection.get_autocommit()):
+            connection.on_commit(lambda: self._notify(throttle.due(queues)), robust=True)
+        else:
+            self._notify(list(queues))  # there is no hook, so the commit has to carry it
 
     def _notify(self, queues: list[str]) -> None:
         if queues:
             self._execute(NOTIFY, (self._schema, payload_of(queues)))
 
-    def _check_schema(self) -> None:
-        """Make sure that the connection leads to the broker's database. No worker would find the task in another."""
-        caller, address = self._caller, self._database.address
-        with closing(self._caller.connection.cursor()) as cursor:
-            checked = _checked.setdefault(cursor.connection, set())
-        if address in checked:
-            return
-        version, identity = schema.read_version(self._execute, address)
-        if caller.is_broker:
-            if version < schema.VERSION:
-                with sys.modules["django.db.transaction"].atomic(caller.connection.alias):
-                    schema.migrate(self._execute, self._execute, address)
-            # One that the open transaction has created is gone after a rollback.
-            is_committed = "SELECT txid_current_if_assigned() IS NULL OR age(xmin) > 0 FROM greenworker.version"
-            if not self._execute(schema.qualified(is_committed, self._schema))[0][0]:
-                return
-        else:
-            self._database.connect()
-            identity = identity or schema.read_version(self._execute, address)[1]  # it may be new
-            if identity != self._database.server.identity:
-                raise AppError(
-                    f"a task can only join a transaction in the database of {address.name}, and this connection leads "
-                    "to another; use the same database for both, or send the task after the commit"
-                )
-        checked.add(address)
+    def _known_revisions(self) -> dict[Address, int]:
+        connection = self._caller.connection
+        if inspect.iscoroutinefunction(getattr(connection, "commit", None) or getattr(connection, "execute", None)):
+            raise AppError(
+                f"in_transaction: expected a synchronous connection, got {type(connection).__name__}, which is "
+                "asynchronous; send the task after the commit, or use a synchronous connection in a thread"
+            )
+        with closing(connection.cursor()) as cursor:
+            return _checked.setdefault(cursor.connection, {})
+
+    def _ensure_schema(self) -> int:
+        """Return the schema's revision. Workers upgrade it, so that a web process needs no second connection."""
+        if revision := schema.read_state(self._execute, self._database.address).revision:
+            return revision
+        with closing(self._database.copy()) as own:
+            own.connect()
+            return own.server.revision
+
+    def _check_database(self) -> int:
+        """Return the revision, if the connection leads to the broker's database. No worker would look in another."""
+        server = self._database.server
+        [(identity,)] = self._execute(f"SELECT {IDENTITY}")
+        if identity != server.identity and identity != self._database.value(f"SELECT {IDENTITY}"):
+            raise AppError(
+                f"a task can only join a transaction in the database of {self._database.address.name}, and this "
+                "connection leads to another; use the same database for both, or send the task after the commit"
+            )
+        server.identity = identity
+        return server.revision if server.revision == schema.REVISION else self._ensure_schema()
 
     def _execute(self, statement: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        return in_calling_thread(self._execute_here, statement, parameters)
+
+    def _execute_here(self, statement: str, parameters: Sequence[Any]) -> list[Row]:
         values = {f"p{place}": to_parameter(each) for place, each in enumerate(parameters, 1)}
         with closing(self._caller.connection.cursor()) as cursor:
             if values:

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextvars import ContextVar
 from typing import Any
 
 import psycopg
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.postgresql.address import parse_address
+from greenworker.broker.postgresql.publishing import UnconfirmedError, publish
 from greenworker.broker.postgresql.queues import PostgresQueues
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
 from greenworker.broker.postgresql.transactions import check_not_unique, is_new_task, joined
 from greenworker.broker.sql.store import Publication
 from greenworker.broker.sql.transport import SqlTransport
 from greenworker.settings.secrets import mask_url
+
+# The headers, body and receipt of the caller's last message, if that is in doubt. kombu retries with the same objects.
+_UNCONFIRMED: ContextVar[tuple[object, object, int | None]] = ContextVar("unconfirmed", default=(None, None, None))
 
 
 class PostgresTransport(SqlTransport):
@@ -47,4 +52,12 @@ class PostgresTransport(SqlTransport):
         if is_new_task(headers) and (transaction := joined(self.store.database)):
             check_not_unique(headers)
             return transaction.publish([publication])[0]
-        return super().publish(publication, headers)
+        last_headers, last_body, receipt = _UNCONFIRMED.get()
+        _UNCONFIRMED.set((None, None, None))
+        if last_headers is not headers or last_body is not publication.body:
+            receipt = None
+        try:
+            return publish(self.store.database, [publication], CALL_TIMEOUT, waits_for_server=False, receipt=receipt)[0]
+        except UnconfirmedError as exc:
+            _UNCONFIRMED.set((headers, publication.body, exc.receipt))
+            raise

@@ -60,7 +60,10 @@ class SqlPublisher:
                 if queues is not None:
                     delivery.settle(Settlement.REPLACED)
                 elif delivery.settled is None:
-                    logger.warning("Not replacing a message of queue %s: another consumer has it", delivery.queue)
+                    logger.warning(
+                        "Not replacing a message of queue %s: another consumer has it, or a failover has lost it",
+                        delivery.queue,
+                    )
                     delivery.channel.settle(delivery, Settlement.REPLACED)  # only frees its share of the prefetch
         if others:
             publish_then_ack(self.publish, others, timeout)

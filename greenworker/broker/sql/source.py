@@ -227,7 +227,8 @@ class SqlSource(Source):
             self.closed = True
             self._end_session()
         except self.store_errors as exc:
-            logger.warning("Cannot requeue unacked messages; they are redelivered when their lease expires: %s", exc)
+            level = logging.WARNING if self._tags else logging.DEBUG
+            logger.log(level, "Cannot requeue unacked messages; they are redelivered when their lease expires: %s", exc)
         finally:
             self.closed = True
             self._disconnect()
@@ -354,7 +355,9 @@ def tags_of(settlements: Sequence[Settled], kind: Settlement) -> list[str]:
 
 def warn_of_late_acks(count: int) -> None:
     if count:
-        logger.warning("%d message(s) acked after their lease expired; they may have run twice", count)
+        logger.warning(
+            "%d message(s) acked after their lease expired, or after a failover; they may have run twice", count
+        )
 
 
 @contextlib.contextmanager

@@ -22,6 +22,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
+from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.listening import ListeningConnection
 from greenworker.broker.sql.content import pack_head, priority_of, time_to_live_of
@@ -93,12 +94,19 @@ class SqlChannel(_Channel):  # type: ignore[misc]
 
     @property
     def store(self) -> SqlStore:
+        self._check_open()
         return self.connection.store
+
+    def _check_open(self) -> None:
+        """A producer that has reconnected to declare a queue uses its old channel. This error makes it retry."""
+        if not self.connection:
+            raise ConnectionLostError("the channel is closed")
 
     # --- publishing ---------------------------------------------------------------------------------------------
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Put ``message`` on every queue that the exchange routes it to, in one transaction."""
+        self._check_open()
         self._inplace_augment_message(message, exchange, routing_key)
         properties = message["properties"]
         publication = Publication(
@@ -109,7 +117,13 @@ class SqlChannel(_Channel):  # type: ignore[misc]
             priority=priority_of(properties),
             time_to_live=time_to_live_of(properties),
         )
-        if not self.connection.publish(publication, message.get("headers") or {}) and not exchange:
+        headers = message.get("headers") or {}
+        reached = self.connection.publish(publication, headers)
+        if not reached and "task" in headers:  # kombu declares a queue only once, and a failover may have lost that
+            for queue in list(self._declared):
+                self.redeclare(queue)
+            reached = self.connection.publish(publication, headers)
+        if not reached and not exchange:
             logger.warning("Dropping a message: %s has no queue %r", self.store.name, routing_key)
 
     # --- consuming ----------------------------------------------------------------------------------------------
@@ -215,7 +229,7 @@ class SqlChannel(_Channel):  # type: ignore[misc]
         self.store.unbind(queue, name, key)
 
     def redeclare(self, queue: str) -> None:
-        """Redeclare a consumed queue, with the bindings that this process made."""
+        """Redeclare a queue, with the bindings that this process made."""
         if queue not in self._declared:
             return  # another process declared it, with arguments that we do not know
         self.store.declare_queue(self._declared[queue])

@@ -165,7 +165,7 @@ class SharedBackend(Backend):  # type: ignore[misc]
     @cached_property
     def outage(self) -> Outage:
         """The outage state shared by all callers that store results."""
-        return Outage(self.as_uri())
+        return Outage(self.as_uri() or "the result backend")
 
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
         return self.outage.retry(partial(_without_retries(super()._store_result), *args, **kwargs))

@@ -19,6 +19,7 @@ from greenworker.app.remote.survey import Survey, ask_some, impatient_driver, re
 from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import connection_options
 from greenworker.beat.report import schedule_report
+from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
 from greenworker.cli import deployment, findings
@@ -84,6 +85,8 @@ def run(namespace: argparse.Namespace) -> int:
         results, code = list(_check_deployment(app, found, facts, namespace.timeout)), None
     except (BrokerError, StateFolderError) as exc:
         fix = "start the broker, or name the right one with -A, -C or -b"
+        if isinstance(exc, LoginRefusedError):
+            fix = "the broker is running, so correct that, or name the right one with -A, -C or -b"
         results, code = [Finding(PROBLEM, "broker", str(exc), fix)], EXIT_UNAVAILABLE
     results += _check_backend(app, namespace.timeout)
     results.sort(key=lambda finding: LEVELS.index(finding.level))

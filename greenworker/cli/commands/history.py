@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime
 from typing import Any
 
@@ -16,6 +16,7 @@ from greenworker.app.remote.history import search_nodes
 from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.app.remote.survey import ask_nodes, reply_timeout
 from greenworker.app.services import history_store
+from greenworker.broker.schema_changes import NoSchemaError
 from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, print_stderr, warn
 from greenworker.cli.project import client_app
@@ -139,9 +140,10 @@ def _query(namespace: argparse.Namespace) -> Query:
 
 
 def _ask_workers(app: App, query: Query, namespace: argparse.Namespace) -> list[dict[str, Any]]:
-    with app.control.connected() as control:
+    with suppress(NoSchemaError), app.control.connected() as control:
         nodes = ask_nodes(control, namespace.timeout)
         return search_nodes(control, nodes, query, namespace.limit, reply_timeout(namespace.timeout))
+    return []
 
 
 def _print(entries: Sequence[Mapping[str, Any]]) -> None:

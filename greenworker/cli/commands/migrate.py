@@ -10,7 +10,7 @@ from greenworker.broker.postgresql import schema
 from greenworker.broker.postgresql.address import DEFAULT_SCHEMA, parse_address
 from greenworker.broker.postgresql.driver import PostgresDriver
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.errors import EXIT_OK, UsageError
+from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, UsageError
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
@@ -28,6 +28,7 @@ exit codes: 0 success; 64 usage error; 69 server unavailable, or permission deni
 examples:
   greenworker migrate -b postgresql://owner@db/shop
   greenworker migrate --sql | psql shop
+  greenworker migrate --sql --from-revision 1 | psql shop
 """
 
 _GRANTS = """\
@@ -38,6 +39,13 @@ _GRANTS = """\
 
 def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--sql", action="store_true", help="print the statements instead, without connecting")
+    parser.add_argument(
+        "--from-revision",
+        type=int,
+        choices=range(1, schema.REVISION + 1),
+        metavar="N",
+        help="with --sql, print the upgrade of a schema that has revision N; doctor shows it",
+    )
     add_arguments(parser, shown=SHOWN)
 
 
@@ -45,9 +53,14 @@ def run(namespace: argparse.Namespace) -> int:
     settings = client_app("migrate", namespace).settings
     if namespace.sql:
         name = _schema_of(settings)
-        print(f"BEGIN;\n\n{schema.script_from(0, name)}\nCOMMIT;\n\n{_GRANTS.format(schema=name)}")
+        print(f"BEGIN;\n\n{schema.script_from(namespace.from_revision or 0, name)}\nCOMMIT;")
+        if not namespace.from_revision:
+            print(f"\n{_GRANTS.format(schema=name)}")
         return EXIT_OK
-    drivers = {each.address.url: each for each in servers(settings) if isinstance(each, PostgresDriver)}
+    if namespace.from_revision:
+        raise UsageError("--from-revision needs --sql; without both, this command finds the revision itself")
+    found = [each for each in servers(settings) if isinstance(each, PostgresDriver)]
+    drivers = {(each.address.url, each.address.schema): each for each in found}
     if not drivers:
         raise UsageError(
             f"expected a postgresql:// broker or store, got {mask_url(settings.broker.url[0])}, which needs no "
@@ -56,7 +69,9 @@ def run(namespace: argparse.Namespace) -> int:
     for driver in drivers.values():
         with closing(driver.database()) as database:
             database.connect()
-        print(f"The schema {driver.address.schema} of {driver.address.name} has version {schema.VERSION}.")
+            if database.server.revision < schema.REVISION:
+                return EXIT_UNAVAILABLE  # the reason has been logged
+        print(f"The schema {driver.address.schema} of {driver.address.name} has version 1, revision {schema.REVISION}.")
     return EXIT_OK
 
 

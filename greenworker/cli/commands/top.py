@@ -16,6 +16,7 @@ from rich.text import Text
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.history import ask_costs
 from greenworker.app.remote.survey import ask_nodes, reply_timeout
+from greenworker.broker.schema_changes import NoSchemaError
 from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, print_stderr
 from greenworker.cli.project import client_app
@@ -70,6 +71,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Print the table once, or keep it on the screen."""
+    try:
+        return _show(namespace)
+    except NoSchemaError as exc:
+        print_stderr(f"greenworker top: {exc}")
+        return EXIT_NO_WORKERS
+
+
+def _show(namespace: argparse.Namespace) -> int:
     app = client_app("top", namespace)
     console = make_console()
     with app.control.connected() as control:

@@ -13,14 +13,14 @@ def count_messages():
 
 
 class First(TestCase):
-    def test_schema_and_task_are_rolled_back_with_each_test(self):
+    def test_task_is_rolled_back_with_each_test(self):
         for number in 1, 2:
             result = tasks.echo.enqueue("caf\N{LATIN SMALL LETTER E WITH ACUTE} 100% $1")
             self.assertEqual(count_messages(), number)
         result.refresh()
         self.assertEqual((result.status, result.args[0][-7:]), ("READY", "100% $1"))
 
-    test_again = test_schema_and_task_are_rolled_back_with_each_test
+    test_again = test_task_is_rolled_back_with_each_test
 
 
 class Transactions(TransactionTestCase):
@@ -35,3 +35,8 @@ class Transactions(TransactionTestCase):
         kept.refresh()
         with self.assertRaises(tasks.exceptions.TaskResultDoesNotExist):
             lost.refresh()
+
+    def test_worker_stores_use_the_test_database_and_let_it_be_dropped(self):
+        app = tasks.echo.get_backend().app
+        self.assertEqual(app.limits.open_breakers(), {})
+        self.assertEqual(app.AsyncResult("unknown").state, "PENDING")

@@ -1,15 +1,18 @@
 """A Django project whose tasks, Celery's or greenworker's own, join the transactions of its database."""
 
+import asyncio
 import os
 from urllib.parse import urlsplit
 
 import django
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection, transaction
 
 BROKER = os.environ["BROKER"]
 URL = urlsplit(BROKER)
-DATABASE = {"ENGINE": "django.db.backends.postgresql", "USER": URL.username, "HOST": URL.hostname, "PORT": URL.port}
+ENGINE = os.environ.get("ENGINE", "django.db.backends.postgresql")
+DATABASE = {"ENGINE": ENGINE, "USER": URL.username, "HOST": URL.hostname, "PORT": URL.port}
 settings.configure(DATABASES={"default": {**DATABASE, "NAME": os.environ.get("DATABASE", URL.path[1:])}})
 django.setup()
 
@@ -36,6 +39,19 @@ def order(self):
             raise self.retry(countdown=0)
 
 
+def send_in_transactions(name):
+    for is_rolled_back in True, False:
+        with transaction.atomic():
+            note.delay("rolled back" if is_rolled_back else name)
+            transaction.set_rollback(is_rolled_back)
+
+
+@app.task(name="shop.in_threads")
+async def in_threads():
+    await asyncio.to_thread(send_in_transactions, "to_thread")
+    await sync_to_async(send_in_transactions, thread_sensitive=False)("sync_to_async")
+
+
 def checkout():
     with transaction.atomic():
         note.delay("rolled back")
@@ -46,3 +62,4 @@ def checkout():
             note.delay("savepoint")
             transaction.set_rollback(True)
     order.delay()
+    in_threads.delay()

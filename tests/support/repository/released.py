@@ -16,6 +16,7 @@ COMMITS = {
     "0.4.0": "e91f66e7",
     "0.5.0": "bdcba386",
     "0.6.0": "be3a995b",
+    "0.7.0": "4f91fae4",
 }
 RELEASES = tuple(COMMITS)  # oldest first
 

@@ -55,13 +55,15 @@ def query(url: str, statement: str) -> list[tuple[Any, ...]]:
 class Postgres:
     """A server that allows the user ``shop`` at most ``connections`` connections."""
 
-    def __init__(self, connections: int, *, is_durable: bool = False) -> None:
+    def __init__(self, connections: int, *, is_durable: bool = False, primary_port: int | None = None) -> None:
+        """With ``primary_port``, it is an asynchronous streaming replica of the server there."""
         binaries = _binaries()
         assert binaries is not None
         self._binaries = binaries
         self.connections = connections
         self.port = free_port()
         self._is_durable = is_durable
+        self._primary_port = primary_port
         self._numbers = itertools.count()
         # PostgreSQL refuses to run as root, and other users cannot enter pytest's folder.
         self._folder = Path(tempfile.mkdtemp(prefix="greenworker-postgres-"))
@@ -145,6 +147,12 @@ class Postgres:
         if os.geteuid() == 0:
             shutil.chown(self._folder, "postgres", "postgres")
         self._folder.chmod(0o700)
+        if self._primary_port is not None:
+            primary = f"host=127.0.0.1 port={self._primary_port} user=postgres"
+            copy = ["pg_basebackup", "-D", str(data), "-d", primary, "-R", "--checkpoint=fast", "--no-sync"]
+            subprocess.run(self._as_its_user(copy), check=True, timeout=60.0, cwd="/")
+            self.start()
+            return
         initialise = ["initdb", "-D", str(data), "-U", "postgres", "-A", "trust", "--no-sync", "-E", "UTF8"]
         subprocess.run(self._as_its_user(initialise), check=True, stdout=subprocess.DEVNULL, timeout=60.0, cwd="/")
         self.start()

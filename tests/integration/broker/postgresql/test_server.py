@@ -16,12 +16,12 @@ from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.postgresql import health
-from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError
 from greenworker.limits.store import LimitStoreOptions, PermitClaim
 from tests.conftest import skip_or_fail
 from tests.support import speed
-from tests.support.broker.amqp_scenes import envelope, number_of
+from tests.support.broker.amqp_scenes import number_of
+from tests.support.broker.postgresql import MAIL, driver_at, publish, separately
 from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -30,59 +30,7 @@ from tests.support.servers import pgbouncer
 from tests.support.servers.amqp_certificates import make_certificates
 from tests.support.servers.postgres import Postgres, query
 from tests.support.servers.proxy import Proxy
-from tests.support.worker import Worker, environment, run
-
-MAIL = QueueSpec("mail")
-
-
-def driver_at(url):
-    return make_driver([url], ConnectionOptions())
-
-
-def publish(url, numbers, queue=MAIL):
-    with closing(driver_at(url).publisher(PublisherOptions())) as publisher:
-        publisher.publish([Outgoing(envelope(number), queue.name, queue=queue) for number in numbers])
-
-
-def separately(url, count):
-    """Return URLs that share no connections, as if they were in different processes."""
-    return [f"{url}&application_name=process{number}" for number in range(count)]
-
-
-@pytest.fixture
-def own_server(postgresql_session):
-    with Postgres(50) as server:
-        yield server
-
-
-def test_many_create_the_schema_at_once(postgresql_url):
-    with ThreadPoolExecutor(8) as threads:
-        list(threads.map(publish, separately(postgresql_url, 8), [[1]] * 8))
-    assert (waiting_on(postgresql_url, "mail"), query(postgresql_url, "SELECT version FROM version")) == (8, [(1,)])
-
-
-def test_newer_schema_is_refused(postgresql_url):
-    publish(postgresql_url, [1])
-    query(postgresql_url, "UPDATE version SET version = 99")
-    with pytest.raises(LoginRefusedError, match=r"has version 99.*upgrade greenworker"):
-        driver_at(postgresql_url).connect()
-
-
-@pytest.mark.full
-def test_role_without_ddl_works_on_the_printed_schema(postgresql_session, tmp_path):
-    postgresql_session.execute("CREATE ROLE limited LOGIN")
-    url = postgresql_session.new_broker().replace("//shop@", "//limited@")
-    refused = run(tmp_path, "migrate", "-b", url)
-    assert refused.returncode == 69 and "permission denied" in refused.stderr and "migrate --sql" in refused.stderr
-    postgresql_session.execute(
-        run(tmp_path, "migrate", "--sql", "-b", url)
-        .stdout.replace("--   GRANT", "GRANT")
-        .replace("that_role", "limited")
-    )
-    assert "has version 1" in run(tmp_path, "migrate", "-b", url).stdout
-    publish(url, [1])
-    with closing(PumpedSource(url, [MAIL], 10)) as consumer:
-        assert consumer.take(1)[0].ack()
+from tests.support.worker import Worker, environment
 
 
 @pytest.mark.parametrize(
@@ -206,7 +154,7 @@ def test_worker_leaves_a_server_that_has_become_read_only(own_server, open_scene
 
 
 @pytest.mark.full
-def test_busy_worker_has_four_connections_and_an_idle_one_few_statements(own_server, open_scene):
+def test_busy_worker_has_four_connections_and_an_idle_one_few_calls(own_server, open_scene):
     url = f"{own_server.url()}?application_name=worker"
     scene = open_scene(url=own_server.url(), results=own_server.url(), task={"history": "1h"})
     limits = {"limit tests.work": {"max_running": 1_000, "running_scope": "cluster"}}
@@ -225,10 +173,15 @@ def test_busy_worker_has_four_connections_and_an_idle_one_few_statements(own_ser
     own_server.execute("SELECT pg_reload_conf()")
     permits = "SELECT * FROM greenworker.permits"
     wait_until(lambda: len(own_server.execute(permits)) < 10, state=lambda: own_server.execute(permits)[:10])
-    before = own_server.log.count("LOG:  execute")
+
+    def count_calls():
+        log = own_server.log
+        return log.count("LOG:  execute") - log.count("set_config('statement_timeout'")
+
+    before = count_calls()
     began = time.monotonic()
-    wait_until(lambda: own_server.log.count("LOG:  execute") >= before + 50, 60.0)
-    speed.at_most(50 / (time.monotonic() - began), 5, "statements a second when idle")
+    wait_until(lambda: count_calls() >= before + 50, 60.0)
+    speed.at_most(50 / (time.monotonic() - began), 5, "calls a second when idle")
 
 
 @pytest.mark.full

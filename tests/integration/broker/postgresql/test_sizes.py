@@ -36,6 +36,7 @@ STATISTICS = {
     "none": [FILL_MAIL, FILL_SIDES],
     "fresh": [FILL_MAIL, FILL_SIDES, ANALYZE],
     "of one queue": [FILL_MAIL, ANALYZE, FILL_SIDES],
+    "of an emptied table": [FILL_MAIL, ANALYZE, "DELETE FROM messages", ANALYZE, FILL_MAIL, FILL_SIDES],
 }
 
 
