@@ -100,6 +100,10 @@ task is *confirmed* once its `delay()` has returned, and a *lease* is a worker's
 - After Redis has been killed, run `redis-check-aof --fix` before you start it. Otherwise
   [a bug](https://github.com/valkey-io/valkey/pull/4342) seen in Redis 7.0 can lose tasks at the following restart.
 
+### PostgreSQL
+
+The guide says [what a failover loses and repeats](../how-to/postgresql.md#what-a-failover-loses-and-repeats).
+
 ### RabbitMQ
 
 - RabbitMQ 4 drops a quorum queue's message on its 21st redelivery. If a task may outlast 20 lost connections, set the
