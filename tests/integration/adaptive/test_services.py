@@ -269,7 +269,9 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
     service = Service(capacity=3 * cpu_count())
     with service.running(free_port()) as host:
         with shop.worker() as worker:
-            assert 0 < shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False) <= 6 * cpu_count()
+            refused = shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False)
+            assert refused > 0
+            speed.at_most(refused, 6 * cpu_count(), "refused calls")
             assert shop.inspect("services")[host]["limit"] is not None
             assert worker.stop() == 0
         # That limit differs from the learned one if the last tasks ran during a probe or a back-off.
