@@ -2,6 +2,8 @@
 
 Its lease belongs to no connection. After a failed call it resumes its session by itself, so a restart of the server
 redelivers nothing. However long the server is away, the consumer notices only if the session has ended.
+
+A failover may undo claims, acks and results. ``_resume`` reconciles them before any other call settles or claims there.
 """
 
 from __future__ import annotations
