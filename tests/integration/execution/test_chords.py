@@ -68,7 +68,7 @@ def shared(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iter
     chords.way = way
     yield chords
     worker.kill()
-    if isinstance(way, Configuration):
+    if isinstance(way, Configuration) and (scene.folder / "runs").exists():  # a test of an unknown task runs none
         way.assert_taken(scene.folder, worker.pid, moves=False)  # one test checks that
 
 
