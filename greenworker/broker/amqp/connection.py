@@ -40,6 +40,7 @@ from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
 from greenworker.base.platforms import IS_LINUX
+from greenworker.base.units import DAY
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.green.base import LoopWaiter
 
@@ -164,6 +165,7 @@ class AmqpConnection(pyamqp.Connection):
         self.sinks: dict[tuple[int, bytes], DeliverySink] = {}
         self.reply_timeout = reply_timeout
         self.blocked = False
+        self._blocked_at = time.monotonic()
         self._waiter = waiter
         self._init_args = args, kwargs.copy()
         self._partial: dict[int, _PartialDelivery] = {}
@@ -268,12 +270,15 @@ class AmqpConnection(pyamqp.Connection):
 
     def _on_blocked(self) -> None:
         self.blocked = True
+        self._blocked_at = time.monotonic()
         self._set_user_timeout(0)  # no limit, or the kernel would close the connection during a long alarm
         super()._on_blocked()
 
     def _on_unblocked(self) -> None:
         self.blocked = False
-        self._set_user_timeout(USER_TIMEOUT_MS)
+        # The kernel counts from when the broker stopped reading, and would drop the connection at its next probe.
+        alarm_seconds = min(time.monotonic() - self._blocked_at, DAY)
+        self._set_user_timeout(USER_TIMEOUT_MS + int(1_000 * alarm_seconds))
         super()._on_unblocked()
 
     def _set_user_timeout(self, milliseconds: int) -> None:

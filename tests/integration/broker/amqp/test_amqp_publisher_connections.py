@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import threading
+import time
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
+from greenworker.broker.amqp import connection as amqp_connection
 from tests.support import speed
 from tests.support.broker.amqp_process import run
 from tests.support.greenproc import GREEN_POOLS, each_pool, in_full_each_pool
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ
@@ -104,7 +109,7 @@ def test_time_limit_during_shared_round_trip_causes_no_duplicates(pool: str, rab
 
 
 @in_full_each_pool
-def test_messages_blocked_by_alarm_are_published_once(pool: str, rabbitmq: RabbitMQ) -> None:
+def test_messages_blocked_by_alarm_are_published_once(pool: str, rabbitmq: RabbitMQ, tmp_path: Path) -> None:
     """RabbitMQ buffers what it receives during an alarm and publishes it later, so each retry would add a copy.
 
     10 MB exceeds its buffers, so the write blocks too. The alarm outlasts the kernel's timeout for a peer that does not
@@ -112,13 +117,38 @@ def test_messages_blocked_by_alarm_are_published_once(pool: str, rabbitmq: Rabbi
     """
     alarm = "{resource_limit, memory, node()}"
     rabbitmq.evaluate(f"rabbit_alarm:set_alarm({{{alarm}, []}}).")
-    over = threading.Timer(5.0, rabbitmq.evaluate, [f"rabbit_alarm:clear_alarm({alarm})."])
+    waited = tmp_path / "waited"
+
+    def clear_alarm() -> None:
+        try:
+            wait_until(waited.exists, 60.0)
+        finally:
+            rabbitmq.evaluate(f"rabbit_alarm:clear_alarm({alarm}).")
+
+    over = threading.Thread(target=clear_alarm)
     over.start()
     try:
-        run(
-            pool,
-            load_program("amqp_publisher_connections/alarm"),
-            rabbitmq.new_vhost(),
-        )
+        run(pool, load_program("amqp_publisher_connections/alarm"), rabbitmq.new_vhost(), waited)
     finally:
+        waited.touch()
         over.join()
+
+
+def test_broker_has_the_whole_timeout_to_read_after_an_alarm(
+    rabbitmq: RabbitMQ, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(amqp_connection, "USER_TIMEOUT_MS", 2_000)
+    with Proxy(rabbitmq.port) as proxy:
+        connection = amqp_connection.AmqpConnection(f"127.0.0.1:{proxy.port}")
+        connection.connect()
+        proxy.freeze()
+        connection._on_blocked()
+        connection.sock.settimeout(2.5)
+        with suppress(TimeoutError):
+            connection.sock.sendall(bytes(50_000_000))
+        unblocked_at = time.monotonic()
+        connection._on_unblocked()
+        with pytest.raises(ConnectionError, match="not responding"):
+            connection.drain_events(timeout=30)
+        assert time.monotonic() - unblocked_at > 1.9
+        connection.collect()
