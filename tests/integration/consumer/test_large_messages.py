@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import redis
 
-from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -101,7 +100,7 @@ def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: st
         sent = scene.call("carries", "x" * 140_000_000, 0)
         wait_until(lambda: is_dead_lettered() or not worker.alive, 120.0)
         if "C code held the GIL" in worker.output:
-            speed.miss("encoding the message took so long that the worker asked to be replaced")
+            assert heartbeat == "1s", "encoding 140 MB in one C call takes about a second, not thirty"
             scene.start("replacement", worker={"max_body_bytes": "128MiB"})
         wait_until(is_dead_lettered, 60.0)
         assert "max_body_bytes" in str(scene.outcome(sent.id))
