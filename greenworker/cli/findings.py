@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -212,9 +212,10 @@ def _check_acks(facts: Facts) -> Issues:
 
 def _check_blocking(facts: Facts) -> Issues:
     for name, task in task_profiles(facts).items():
-        if task["suits"] != GREEN and task["isolation"] == GREEN:
+        if task["behavior"] == "blocks" and task["isolation"] == GREEN:
             text = f"{name} kept other tasks from running for {task['longest_block']:.1f}s, at {task['blocks_at']}"
-            yield WARNING, text, f"set isolation = {task['suits']} in its options or in [task {name}]"
+            isolation = AUTO if task["suits"] == UNKNOWN else task["suits"]
+            yield WARNING, text, f"set isolation = {isolation} in its options or in [task {name}]"
 
 
 def _check_isolation(facts: Facts) -> Issues:
@@ -251,16 +252,41 @@ def _check_time_limits(facts: Facts) -> Issues:
 
 def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
     """Return how each task that has run behaves, and the isolation that suits it. The node where it is worst counts."""
-    runs: Counter[str] = Counter()
-    worst: dict[str, Mapping[str, Any]] = {}
+    by_name = defaultdict(list)
     for name, task in sorted(_tasks(facts), key=lambda pair: _severity(pair[1])):
         if task["runs"]:
-            runs[name] += task["runs"]
-            worst[name] = task
-    return {
-        name: {**worst[name], "runs": count, **(_process_behavior(worst[name]) or _behavior(worst[name]))}
-        for name, count in runs.most_common()
+            by_name[name].append(task)
+    profiles = {name: _profile(on_nodes) for name, on_nodes in by_name.items()}
+    return dict(sorted(profiles.items(), key=lambda pair: -pair[1]["runs"]))
+
+
+def not_run(facts: Facts) -> list[str]:
+    """Return the task names that would be watched for shared state, but have run on no node."""
+    names = {name for name, task in _tasks(facts) if task.get("watched_runs") is not None}
+    return sorted(names - {name for name, task in _tasks(facts) if task["runs"]})
+
+
+def _profile(on_nodes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    worst = on_nodes[-1]
+    watched = [each["watched_runs"] for each in on_nodes if each.get("watched_runs") is not None]
+    task = {
+        **worst,
+        **(_process_behavior(worst) or _behavior(worst)),
+        "runs": sum(each["runs"] for each in on_nodes),
+        "watched_runs": sum(watched) if watched else None,
+        "shares": dict(sorted(pair for each in on_nodes for pair in each.get("shares", {}).items())),
     }
+    return {**task, "suits": _safe_isolation(task)}
+
+
+def _safe_isolation(task: Mapping[str, Any]) -> str:
+    """Correct the isolation that suits a task's behavior by what is known about its shared state."""
+    if task["suits"] == PROCESS or any(task["shares"].values()):
+        return PROCESS
+    if task["shares"]:  # it may refresh a value for the other tasks, and then has to stay with them
+        return PROCESS if task["isolation"] == PROCESS else UNKNOWN
+    is_unwatched = task["isolation"] == PROCESS and task["watched_runs"] == 0
+    return UNKNOWN if is_unwatched else str(task["suits"])
 
 
 def _severity(task: Mapping[str, Any]) -> tuple[bool, bool, float]:

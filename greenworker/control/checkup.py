@@ -12,8 +12,9 @@ from greenworker.green.patching import blocking_drivers
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.process_use import process_use
-from greenworker.isolation.profiles import isolation_modes
+from greenworker.isolation.profiles import has_own_isolation, isolation_modes
 from greenworker.settings.baseline import baseline_of
+from greenworker.settings.named import GREEN
 
 MAX_TASKS = 500
 
@@ -66,11 +67,13 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
     children = node.worker.info()["pool"]["isolation"]
     runtimes = node.history.mean_runtimes()
     own = [task for task in node.app.tasks.values() if not task.name.startswith("celery.")]
+    may_be_watched = node.settings.celery_pool is not None and set(modes.values()) != {GREEN}
     return {
         task.name: {
             "acks_late": bool(task.acks_late),
             "time_limit": task.time_limit,
             "isolation": modes[task.name],
+            "has_own_isolation": has_own_isolation(node.app, task.name),
             "in_children": task.name in children["tasks"],
             "reason": children["tasks"].get(task.name),
             "uses": process_use(task) if task.name in children["tasks"] else "",
@@ -78,6 +81,10 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "uses_gevent": task.name in children["use_gevent"],
             "cpu_seconds": children["cpu_seconds"].get(task.name),
             "runs": runs.get(task.name, 0),
+            "watched_runs": children["watched_runs"].get(task.name, 0) if may_be_watched else None,
+            "shares": {
+                row["expression"]: row["is_firm"] for row in children["shared_state"] if row["task"] == task.name
+            },
             "runtime": runtimes.get(task.name),
             "longest_block": None if hub["lag"] is None else blocks.get(task.name, {}).get("seconds", 0.0),
             "blocked": node.loop_watch.blocks.totals.get(task.name, 0.0),

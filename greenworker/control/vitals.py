@@ -183,6 +183,7 @@ class Vitals:
             "queues": queues,
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
             "leaks": self._leaks(),
+            "shared_state": children["shared_state"][:MAX_TASKS],
             "swallowed": node.scheduler.statistics.policy.swallowed(now),
             "outages": node.scheduler.statistics.policy.outages(now),
         }

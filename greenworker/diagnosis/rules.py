@@ -12,6 +12,7 @@ from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deploy
 from greenworker.diagnosis.queues import check_queues
 from greenworker.diagnosis.refusals import check_outages, check_refusals
 from greenworker.diagnosis.schedule import check_schedule
+from greenworker.diagnosis.shared_state import check_shared_state
 from greenworker.diagnosis.shutdown import check_shutdown
 from greenworker.diagnosis.stuck import check_stuck
 from greenworker.diagnosis.task_controls import check_task_controls
@@ -27,6 +28,7 @@ RULES = (
     check_schedule,
     check_shutdown,
     check_memory,
+    check_shared_state,
     check_task_controls,
 )
 MAX_PENDING_RESULTS = 100

@@ -1,8 +1,8 @@
-"""Detects when concurrent runs overwrite state that separate processes would keep apart.
+"""Reports the tasks that share state which separate processes would keep apart, and has them moved.
 
-That state is the working directory and the environment. Runs that have to take turns with an asyncio loop or a
-connection count too. State that can be made private to a run is not a conflict: see ``isolation/task_attributes`` and
-``isolation/run_output``.
+The watch (``sharing``) sees the project's own assignments. This adds concurrent runs that overwrite the working
+directory or the environment, even inside a library, or that have to take turns with an asyncio loop or a connection.
+State that can be made private to a run is not a conflict: see ``isolation/task_attributes`` and ``run_output``.
 
 Rule: only writes are intercepted, so a task that writes nothing pays nothing. A run counts as using the value that it
 wrote until it ends.
@@ -13,15 +13,18 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
 from typing import Any
 
+from greenworker.base.clock import Timer
 from greenworker.base.current import CURRENT, CurrentRun
 from greenworker.execution.request import Request, current_request
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
+from greenworker.sharing.hazards import OVERLAPPING, Hazard, Hazards, locate
+from greenworker.sharing.source import ProjectCode, module_of
 
 logger = logging.getLogger(__name__)
 
@@ -29,22 +32,32 @@ MAX_WATCHED = 1_000  # names; tasks may make up a new one for each run
 MOVE_NOTE = "With isolation = auto, its next runs are in child processes; isolation = green keeps them in the worker"
 
 
-@dataclass(slots=True)
-class LastWrite:
-    """The run that last changed a piece of state."""
-
-    run: Run
-    reported: bool = False
-
-
 class SharedState:
     """Watches the writes of running tasks. It takes no lock: with threads, a race at worst repeats a warning."""
 
-    def __init__(self, on_conflict: Callable[[Request, str], object]) -> None:
-        """``on_conflict`` is called for each of two runs that conflict, with what they share."""
+    def __init__(
+        self,
+        project: ProjectCode,
+        timer: Timer,
+        on_conflict: Callable[[Request, str], object],
+        move: Callable[[Hazard], bool],
+    ) -> None:
+        """``on_conflict`` is called for runs that take turns. ``move`` returns whether it has moved the task name."""
+        self.hazards = Hazards()
+        self._project = project
+        self._timer = timer
         self._on_conflict = on_conflict
-        self._writes: dict[str, LastWrite] = {}
+        self._move = move
+        self._writes: dict[str, tuple[Run, Hazard]] = {}  # the last of each, and what to report if another follows
         self._taking_turns: set[str] = set()  # the task names that have been logged
+
+    def report(self, hazard: Hazard) -> None:
+        """Act on a hazard. A tracer calls this, so the timer logs it: the log's handlers may be the project's."""
+        has_moved = hazard.is_firm and self._move(hazard)
+        if self.hazards.add(hazard):
+            verdict = f". {MOVE_NOTE}" if has_moved else ""
+            message = "Task %s%s. To run it in green threads, %s"
+            self._timer.call_later(0, lambda: logger.warning(message, hazard.text, verdict, hazard.cure))
 
     def watch(self) -> None:
         """Intercept writes to the working directory and the environment. Idempotent."""
@@ -89,30 +102,16 @@ class SharedState:
         request = current_request()
         if request is None or request.run is None:
             return
+        caller = sys._getframe(2)
+        frame = next(self._project.frames(caller), caller)
+        place = locate(frame.f_code, module_of(frame), frame.f_lineno)
+        hazard = Hazard(request.name, OVERLAPPING, name, True, True, *place)
         last = self._writes.get(name)
-        if last is None:
-            if len(self._writes) < MAX_WATCHED:
-                self._writes[name] = LastWrite(request.run)
-            return
-        other, last.run = last.run.subject, request.run  # the subject is None once a run has ended
-        if other is None or other is request:
-            return
-        self._on_conflict(request, name)
-        self._on_conflict(other, name)
-        if not last.reported:
-            last.reported = True
-            _report(request, other, name)
-
-
-def _report(request: Request, other: Request, name: str) -> None:
-    logger.warning(
-        "Task %s overwrote %s, which task %s had set and may still be using: all tasks of a process share it. Use "
-        "local variables or arguments instead, or set isolation = process for this task. %s. This is logged only once",
-        request,
-        name,
-        other,
-        MOVE_NOTE,
-    )
+        if last is not None or len(self._writes) < MAX_WATCHED:
+            self._writes[name] = request.run, hazard
+        if last is not None and last[0].subject not in (None, request):  # the subject is None once a run has ended
+            self.report(last[1])
+            self.report(hazard)
 
 
 def attribute_jobs_to_submitters() -> None:

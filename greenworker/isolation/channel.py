@@ -24,11 +24,14 @@ from greenworker.base.stopwatch import Breakdown
 from greenworker.execution.outcome import Outcome
 from greenworker.protocol.display import bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
+from greenworker.sharing.hazards import Hazard
 
 INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which tasks install their own handlers
 LENGTH = struct.Struct("Q")
 CHUNK_BYTES = 65_536
 MAX_ERROR_DEPTH = 4  # of exceptions within exceptions that are taken apart
+
+WatchResult = tuple[bool, list[Hazard]]  # whether a run was conclusive, and what it has shown
 
 _envelope_values = attrgetter(*(each.name for each in fields(Envelope)))
 
@@ -43,6 +46,7 @@ class Job(NamedTuple):
     acks_late: bool
     has_limits: bool
     state: Any
+    is_watched: bool = False  # for shared state
 
     def flatten(self) -> tuple[Any, ...]:
         """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""
@@ -83,16 +87,18 @@ class JobResult(NamedTuple):
     usage: Usage
     retire: bool
     breakdown: Breakdown | None = None
+    watched: WatchResult | None = None
 
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""
-        return self.outcome, self.state, tuple(self.usage), self.retire, self.breakdown and tuple(self.breakdown)
+        breakdown = self.breakdown and tuple(self.breakdown)
+        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown, self.watched
 
     @classmethod
     def unflatten(
-        cls, outcome: Outcome, state: Any, usage: tuple[float, float, float], retire: bool, breakdown: Any
+        cls, outcome: Outcome, state: Any, usage: tuple[float, float, float], retire: bool, breakdown: Any, *rest: Any
     ) -> JobResult:
-        return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown))
+        return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown), *rest)
 
 
 def frame(data: bytes) -> bytes:

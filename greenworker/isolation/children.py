@@ -22,7 +22,7 @@ from functools import partial
 from itertools import count
 from os import kill
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from greenworker.base.clock import Timer, TimerEntry
 from greenworker.base.observations import current_report
@@ -35,6 +35,9 @@ from greenworker.green.stacks import Location
 from greenworker.isolation.channel import INTERRUPT_SIGNAL, Job, JobResult, Receiver, ReportKind, Usage, frame
 from greenworker.isolation.fork_server import ForkServer, kill_group
 from greenworker.isolation.handoff import Handoff, handoff_failure
+
+if TYPE_CHECKING:
+    from greenworker.isolation.state_watch import WorkerWatch
 
 logger = logging.getLogger(__name__)
 
@@ -54,6 +57,7 @@ class ChildServices:
     timer: Timer
     soft_limit_error: type[Exception]
     send_event: Callable[[str, Mapping[str, Any]], object]
+    watch: WorkerWatch | None = None
 
 
 class ChildProcess:
@@ -102,7 +106,9 @@ class ChildProcess:
             before_run(request)
         handoff, state, after = self._services.handoff, None, hooks.after_run
         try:
-            outcome, state, self.usage, retire, request.breakdown = self._run(request)
+            outcome, state, self.usage, retire, request.breakdown, watched = self._run(request)
+            if watched is not None and self._services.watch is not None:
+                self._services.watch.on_child_run(request.name, watched)
             self.retired, after = self.retired or retire, hooks.after_child
         except (EOFError, OSError):
             reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
@@ -132,6 +138,7 @@ class ChildProcess:
             request.acks_late,
             bool(request.time_limit or request.soft_time_limit),
             self._services.handoff.export(request, self.pid),
+            self._services.watch is not None and self._services.watch.should_watch(request.name, self.index),
         )
         self._jobs.sendall(frame(pickle.dumps(job.flatten())))
         self.job_started_at = time.monotonic()

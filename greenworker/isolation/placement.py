@@ -21,11 +21,12 @@ from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.profiles import FAILURES, OVERRULE, Hang, Profile, ProfileFile
+from greenworker.isolation.profiles import FAILURES, OVERRULE, SHARED_STATE, Hang, Profile, ProfileFile
 from greenworker.isolation.sizes import ChildSizes
 from greenworker.isolation.symptoms import symptom_of
 from greenworker.isolation.trial import HANG, SAMPLE_WAIT, ChildTrial, Symptom
 from greenworker.settings.named import AUTO
+from greenworker.sharing.hazards import Hazard
 
 logger = logging.getLogger(__name__)
 
@@ -373,6 +374,17 @@ class Placement(Middleware):
         profile = self.profiles.get(request.name)
         if profile is not None and profile.mode == AUTO:
             profile.pin(cause, evidence)
+
+    def move(self, hazard: Hazard) -> bool:
+        """Like ``pin``, for shared state. Return whether the name has moved."""
+        profile = self.profiles.get(hazard.task)
+        if profile is None or profile.mode != AUTO:
+            return False
+        profile.pin(SHARED_STATE, hazard.evidence, hazard)
+        profile.trial = None  # which would start further runs in the worker
+        if not profile.is_announced:  # the run may be long, or may have ended
+            self._timer.call_later(0, partial(self.review, profile))
+        return profile.moved
 
     def review(self, profile: Profile) -> None:
         """Let more than the first tasks of a new name start, and act on a change of where it runs."""

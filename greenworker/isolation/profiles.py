@@ -19,6 +19,7 @@ from greenworker.green.fork_watch import FORK, TERMINAL
 from greenworker.isolation.process_use import process_use
 from greenworker.isolation.trial import ChildTrial, FailureHistory
 from greenworker.settings.named import AUTO, GREEN, PROCESS
+from greenworker.sharing.hazards import Hazard
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ WAIT_PIN_FACTOR = 10_000  # times a run's block, since learning it again costs a
 RETRIAL_INTERVAL = 7 * DAY  # for a name that fails or leaks in the worker, or has used gevent
 UNPIN_RUNS = 4 * WINDOW  # runs in the worker without a wait inside C, which show that the earlier waits were accidents
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
-SAVED_PIN = ("pinned", "pinned_at", "evidence")
+SAVED_PIN = ("pinned", "pinned_at", "evidence", "hazard")
 WAIT, SHARED_STATE = "wait", "shared state"
 FAILURES = "failures"
 LEAK = "leak"
@@ -58,6 +59,13 @@ def isolation_modes(app: App) -> dict[str, str]:
         modes[task.name] = (section and section.isolation) or task.isolation
     own = {mode for name, mode in modes.items() if not name.startswith("celery.")}
     return modes | {name: PROCESS if own == {PROCESS} else GREEN for name in modes if name.startswith("celery.")}
+
+
+def has_own_isolation(app: App, name: str) -> bool:
+    """Return whether a section or a Celery task's option sets the task's isolation, or it differs from the default."""
+    task, section = app.tasks[name], find_section(app.settings.tasks, name)
+    has_option = hasattr(getattr(task, "celery", None), "isolation") or task.isolation != app.settings.task.isolation
+    return has_option or bool(section and section.isolation)
 
 
 def process_uses(app: App, modes: Mapping[str, str]) -> dict[str, str]:
@@ -106,6 +114,7 @@ class Profile:
     uses: str = ""  # see ``process_use``; not saved, so that it follows the code
     pinned_at: float = 0.0  # the Unix time at which ``pinned`` was last set or cleared
     evidence: str = ""  # for ``pinned``
+    hazard: Hazard | None = None  # likewise; the pin lapses when its function changes
     started: int = 0  # runs since the worker's start, like the next
     ended: int = 0
     green_running: int = 0  # without those that hang
@@ -130,7 +139,7 @@ class Profile:
         """Whether it runs in children only because of its CPU time, and not for its safety or a setting."""
         return (self.moved or self.spread) and self.mode == AUTO and not (self.pinned or self.uses)
 
-    def pin(self, cause: str, evidence: str = "") -> None:
+    def pin(self, cause: str, evidence: str = "", hazard: Hazard | None = None) -> None:
         """Move the name until ``pin_expires_at``. ``cause`` is a key of PINS."""
         if self.uses_gevent:
             return
@@ -139,11 +148,13 @@ class Profile:
             self.pinned = cause
             self.pinned_at = time.time()
             self.evidence = evidence
+            self.hazard = hazard
 
     def unpin(self) -> None:
         """Move the name back, and forget its blocks."""
         self.moved = False
         self.pinned = self.evidence = ""
+        self.hazard = None
         self.pinned_at = time.time()
         self.blocked = self.blocked_waiting = 0.0
 
@@ -251,8 +262,21 @@ class Profile:
 
 
 def _has_lapsed(row: Mapping[str, Any]) -> bool:
-    """Return whether a saved move may be for a write to ``self``. Up to 0.6.0 that moved a name, without evidence."""
-    return row.get("pinned") == SHARED_STATE and not row.get("evidence")
+    """Return whether a saved move for shared state no longer holds.
+
+    Its function may have changed. And up to 0.6.0, a write to ``self`` moved a name, without evidence.
+    """
+    if row.get("pinned") != SHARED_STATE:
+        return False
+    return _current_hazard(row) is None if row.get("hazard") else not row.get("evidence")
+
+
+def _current_hazard(row: Mapping[str, Any]) -> Hazard | None:
+    try:
+        hazard = Hazard(*row["hazard"])._replace(needs_restart=False)
+        return hazard.in_current_code() if row["pinned"] == SHARED_STATE else None
+    except (KeyError, TypeError, AttributeError):  # it has none, or one that is damaged
+        return None
 
 
 class ProfileFile:
@@ -278,7 +302,8 @@ class ProfileFile:
                     setattr(profile, key, saved[name][key])
                 profile.moved, profile.known = bool(profile.moved), True
                 if (cause := str(saved[name].get("pinned"))) in PINS:
-                    profile.pin(cause, str(saved[name].get("evidence", "")))
+                    hazard = _current_hazard(saved[name])
+                    profile.pin(cause, hazard.evidence if hazard else str(saved[name].get("evidence", "")), hazard)
                     profile.pinned_at = saved[name]["pinned_at"] or profile.pinned_at
                 if time.time() < saved[name]["gevent_seen_at"] + RETRIAL_INTERVAL:
                     profile.keep_patched(saved[name]["gevent_seen_at"])

@@ -136,6 +136,12 @@ class WorkerSettings:
         "Split each run's time into CPU time, queries, calls and waits, for greenworker top, the dashboard and the "
         "metrics. It costs a few microseconds for each run, query and wait. See docs/how-to/history.md.",
     )
+    watch_shared_state: bool = setting(
+        True,
+        Boolean(),
+        "Report the lines at which tasks keep the data of one run in shared state. Applies to a Celery project with "
+        "isolation = auto or process. See docs/how-to/finding-shared-state.md.",
+    )
     processes: int | None = optional(
         ProcessCount(1, 256),
         "Number of worker processes, or auto for one per core. A supervisor starts them, replaces any that exit, and "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,8 +21,20 @@ INI_OPTION = "greenworker_app"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the ini option that names the project's App."""
+    """Add the ini option that names the project's App, and the flag of the watch."""
     parser.addini(INI_OPTION, "the App whose tasks are tested, as module:attribute such as shop.tasks:app")
+    parser.getgroup("greenworker").addoption(
+        "--watch-shared-state",
+        action="store_true",
+        help="fail if a Celery task keeps the data of one run in state that green threads would share",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("watch_shared_state"):
+        if importlib.util.find_spec("celery") is None:
+            raise pytest.UsageError("--watch-shared-state watches Celery's tasks, but Celery is not installed")
+        config.pluginmanager.import_plugin("greenworker.watch.pytest_plugin")
 
 
 @pytest.fixture

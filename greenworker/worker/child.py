@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
@@ -57,6 +57,7 @@ from greenworker.isolation.channel import (
     frame,
 )
 from greenworker.isolation.fork_server import ForkServer, flush_streams
+from greenworker.isolation.state_watch import ChildWatch
 from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
@@ -153,6 +154,7 @@ class ChildWorker:
         if settings.worker.time_breakdown:
             registry.time_queries()
         worker.isolation.watch_gevent_use(self._on_gevent_use)
+        self._watch = ChildWatch(worker.isolation.project)
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
         if not self._keeps_context:
@@ -192,7 +194,9 @@ class ChildWorker:
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
         if self._app.settings.worker.time_breakdown:
             request.stopwatch = Stopwatch(time.process_time)
-        outcome = self._executor.execute(request, run, hooks)
+        watch = self._watch if job.is_watched else None
+        with nullcontext() if watch is None else watch.watching(request.name):
+            outcome = self._executor.execute(request, run, hooks)
         breakdown = None if request.stopwatch is None else request.stopwatch.stop()
         for on_release in hooks.on_release:
             on_release(request)
@@ -211,7 +215,7 @@ class ChildWorker:
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
         retire = run.interrupted is not None or self._is_worn_out(job.number + 1)
-        result = JobResult(outcome, state, usage, retire, breakdown)
+        result = JobResult(outcome, state, usage, retire, breakdown, None if watch is None else watch.result)
         self.send(ReportKind.DONE, result.flatten(), plain=type(outcome) is Succeeded)
 
     def _on_gevent_use(self) -> None:

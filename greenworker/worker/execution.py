@@ -31,13 +31,12 @@ from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
-from greenworker.execution.shared_state import SharedState, attribute_jobs_to_submitters
+from greenworker.execution.shared_state import attribute_jobs_to_submitters
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.switch_timer import SwitchTimer
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.isolation.profiles import SHARED_STATE
 from greenworker.isolation.run_output import RunOutput
 from greenworker.isolation.task_attributes import TaskAttributes
 from greenworker.middleware.costs import TaskCosts
@@ -197,7 +196,7 @@ class Execution:
         if self._worker.settings.worker.time_breakdown:
             registry.time_queries()
         if self._worker.isolation.in_worker:
-            _prepare_project(self._worker, self.start_context, SharedState(self._on_shared_state))
+            _prepare_project(self._worker, self.start_context)
             self._middleware.refresh()
 
     def recover(self) -> None:
@@ -255,6 +254,8 @@ class Execution:
         if self.children is not None:
             yield self.children
             yield self.children.placement
+        if worker.isolation.watch is not None:
+            yield worker.isolation.watch
         if self.limits.calls is not None:
             yield UniqueLocks(self.limits.calls, worker.clock)  # unlocks before anything reports the task as done
         if worker.capabilities.green:
@@ -398,10 +399,6 @@ class Execution:
         self.early_acks.ack(request)
         self.children.after_early_ack(request)
 
-    def _on_shared_state(self, request: Request, what: str) -> None:
-        if self.children is not None:
-            self.children.placement.pin(request, SHARED_STATE, what)
-
     def _refresh_prefetch(self) -> None:
         self.tasks.dispatcher.refresh_prefetch()
 
@@ -431,13 +428,13 @@ def ordered_middleware(
     yield releases
 
 
-def _prepare_project(worker: WorkController, context: StartContext, shared_state: SharedState) -> None:
+def _prepare_project(worker: WorkController, context: StartContext) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
     if worker.capabilities.green:  # elsewhere, a thread does not know which run has started it
         TaskAttributes().intercept(tasks)
         RunOutput().intercept()
         attribute_jobs_to_submitters()
-    shared_state.watch()
+    worker.isolation.watch_green_runs()
     if worker.capabilities.terminate:
         track_subprocesses()
     if uses_django():

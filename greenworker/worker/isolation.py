@@ -15,14 +15,15 @@ from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budg
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.vitals import project_line
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.request import Stage
+from greenworker.execution.request import Request, Stage
+from greenworker.execution.shared_state import SharedState
 from greenworker.green.backends import get_backend
 from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.allowance import ChildAllowance
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
+from greenworker.isolation.profiles import SHARED_STATE, ProfileFile, has_own_isolation, isolation_modes, process_uses
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
@@ -30,11 +31,14 @@ from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
+from greenworker.sharing.hazards import Hazard
+from greenworker.sharing.source import ProjectCode
 from greenworker.watchdog.loop_monitor import locations
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
     from greenworker.isolation.placement import ChildLimits, Placement
+    from greenworker.isolation.state_watch import WorkerWatch
     from greenworker.scheduling.gates.child import ChildGate
 
 CHILDREN_PER_CPU = 4
@@ -76,6 +80,9 @@ class Isolation:
         self._ledger = ledger
         self._restart = restart
         self._gate: ChildGate | None = None
+        self.project = ProjectCode(getattr(task, "celery", task).__module__ for task in app.tasks.values())
+        self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next
+        self.watch: WorkerWatch | None = None
 
     def make_gate(
         self,
@@ -88,14 +95,16 @@ class Isolation:
         send_event: Callable[[str, Mapping[str, Any]], object],
     ) -> ChildGate | None:
         """Create the gate, or return None if all tasks are green. Workers with one ``key`` share profiles."""
+        self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move)
         if self.server is None:
             return None
         from greenworker.isolation.children import ChildPool, ChildServices
         from greenworker.scheduling.gates.child import ChildGate
 
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         placement = self._make_placement(pool, timer, key)
+        self.watch = self._make_watch(placement, self._shared_state)
+        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event, self.watch)
         starts_one = self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
         kept = partial(self._kept_children, placement)
         self._gate = ChildGate(
@@ -107,6 +116,37 @@ class Isolation:
             restart=self._restart,
         )
         return self._gate
+
+    def _make_watch(self, placement: Placement, shared_state: SharedState) -> WorkerWatch | None:
+        from greenworker.isolation.state_watch import WorkerWatch
+
+        for profile in placement.profiles.values():
+            if profile.hazard is not None:
+                shared_state.hazards.add(profile.hazard)
+        worker = self.settings.worker
+        if self.settings.celery_pool is None or not worker.watch_shared_state:
+            return None
+        return WorkerWatch(self.project, shared_state.report, placement.profiles, worker.max_tasks_per_child)
+
+    def watch_green_runs(self) -> None:
+        """Start looking for state that the tasks in the worker share."""
+        assert self._shared_state is not None
+        self._shared_state.watch()
+        if self.watch is not None:
+            self.watch.start()
+
+    def _on_conflict(self, request: Request, what: str) -> None:
+        if self._gate is not None:
+            self._gate.placement.pin(request, SHARED_STATE, what)
+
+    def _move(self, hazard: Hazard) -> bool:
+        return self._gate is not None and self._gate.placement.move(hazard)
+
+    def _describe(self, hazard: Hazard) -> dict[str, Any]:
+        """``is_isolated`` means that ``isolation = process`` was chosen for the task, and is not only the default."""
+        is_isolated = self.modes.get(hazard.task) == PROCESS and has_own_isolation(self._app, hazard.task)
+        row = {key: getattr(hazard, key) for key in ("task", "expression", "text", "is_firm", "needs_restart")}
+        return {**row, "fix": hazard.cure, "is_isolated": is_isolated}
 
     def _kept_children(self, placement: Placement) -> int:
         """Return how many children outlast a lull, as in prefork: a new one's first task imports and connects."""
@@ -168,8 +208,7 @@ class Isolation:
     def watch_gevent_use(self, notify: Callable[[], None]) -> None:
         """Call ``notify`` whenever the project's code uses gevent or eventlet in this process, if that matters."""
         if AUTO in self.modes.values():
-            modules = [getattr(task, "celery", task).__module__ for task in self._app.tasks.values()]
-            watch_direct_use(self.settings.worker.pool, modules, notify)
+            watch_direct_use(self.settings.worker.pool, self.project.task_modules, notify)
 
     def child_connections(self) -> int:
         """Return how many of ``database_connections`` the children take. Those that ``-c`` adds bring their own."""
@@ -183,10 +222,15 @@ class Isolation:
 
     def info(self) -> dict[str, Any]:
         """See ChildGate.info. If all tasks are green, there are no children."""
+        hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
+        sharing = {
+            "shared_state": [self._describe(hazard) for hazard in hazards],
+            "watched_runs": {} if self.watch is None else dict(self.watch.runs()),
+        }
         if self._gate is None:
             counts = {"max_children": 0, "busy": 0, "waiting": 0}
-            return {"children": [], **counts, "tasks": {}, "cpu_seconds": {}, "hangs": {}, "use_gevent": []}
-        return self._gate.info()
+            return {"children": [], **counts, "tasks": {}, "cpu_seconds": {}, "hangs": {}, "use_gevent": [], **sharing}
+        return self._gate.info() | sharing
 
     def advice(self, task: str) -> str:
         """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""

@@ -35,6 +35,7 @@ from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.diagnosis.rules import check_deployment
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
 from greenworker.protocol.costs import describe_tasks, sum_by_name
+from greenworker.settings.named import PROCESS
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.urls import broker_of
 
@@ -54,8 +55,8 @@ ON_SCHEDULE = {"schedule": "No periodic task is overdue"}
 
 DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
-list which tasks mostly wait and which block, the isolation that suits each, and where their time goes. This changes
-nothing."""
+list which tasks mostly wait, block or share state, the isolation that suits each, and where their time goes. This
+changes nothing."""
 
 EPILOG = """\
 exit codes:
@@ -92,9 +93,11 @@ def run(namespace: argparse.Namespace) -> int:
     results.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = findings.task_profiles(facts)
     _add_costs(tasks, facts)
+    not_run = findings.not_run(facts)
     if namespace.json:
-        print_json({"findings": [asdict(finding) for finding in results], "tasks": tasks})
+        print_json({"findings": [asdict(finding) for finding in results], "tasks": tasks, "not_run": not_run})
     else:
+        _print_tasks(tasks, not_run)
         _print(results, tasks)
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
 
@@ -183,15 +186,42 @@ def _check_backend(app: App, timeout: float) -> list[Finding]:
     return [*findings.check_server("backend", url, health), *check_room("backend", asdict(health), time.time())]
 
 
-def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -> None:
+def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str]) -> None:
     console = make_console()
+    tasks = escape_control_chars(tasks)
     if tasks:
         table = make_table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
         table.columns[1].justify = table.columns[2].justify = "right"
-        for name, task in list(escape_control_chars(tasks).items())[:MAX_TASKS]:
+        for name, task in list(tasks.items())[:MAX_TASKS]:
             average = "" if task["runtime"] is None else f"{task['runtime']:.3f}s"
-            table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], task["suits"])
+            suits = task["suits"] + _describe_watch(task)
+            table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], suits)
         console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")
+    if not_run:
+        console.print(Text(f"Not run yet, and so not watched: {escape_control_chars(', '.join(not_run))}\n"))
+    sections = [f"[task {name}]\nisolation = {task['suits']}\n" for name, task in tasks.items() if _needs_section(task)]
+    if sections:
+        console.print(Text("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
+
+
+def _describe_watch(task: Mapping[str, Any]) -> str:
+    runs = task["watched_runs"]
+    if task["shares"]:
+        return " (shares state)"
+    if runs is None or task["suits"] == PROCESS:
+        return ""
+    return f" ({runs:,} clean run{'s' * (runs > 1)})" if runs else " (not watched)"
+
+
+def _needs_section(task: Mapping[str, Any]) -> bool:
+    """A task that shares state needs one even in children, for the day when the default becomes ``auto``."""
+    if task["suits"] == UNKNOWN or task.get("has_own_isolation"):
+        return False
+    return bool(task["shares"] or (task["watched_runs"] and task["isolation"] == PROCESS != task["suits"]))
+
+
+def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -> None:
+    console = make_console()
     explained = [name for name, task in tasks.items() if task["limited_by"]]
     if explained:
         console.print("Where the most time goes (see greenworker top):")

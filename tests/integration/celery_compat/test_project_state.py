@@ -45,7 +45,7 @@ class Project:
         marker = self.client.send_task("takes_turns", [0])
         marker.get(TIMEOUT)
         self.worker.wait_for_line(rf"{marker.id}\] succeeded", TIMEOUT)
-        return re.findall(r"overwrote (.*), which", self.worker.output)
+        return re.findall(r"sets (.*) while another running task", self.worker.output)
 
 
 @contextmanager
@@ -156,7 +156,7 @@ def test_overwriting_is_reported_once(project: Project) -> None:
     for result in results:
         result.get(TIMEOUT)
     assert project.overwritten() == ["os.environ['CUSTOMER']", "the working directory (os.chdir)"]
-    assert f"Task overwrites[{results[1].id}] overwrote os.environ" in project.worker.output
+    assert re.search(r"Task overwrites sets os.environ.*, at \S+/project.py:\d+", project.worker.output)
 
 
 def is_running(pid: int) -> bool:
@@ -224,10 +224,9 @@ def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: 
 
         assert overlap("exports", "alone") == ["alone"]
         assert overlap("exports", "again") == ["again"]
-        assert "overwrite" not in worker.output
-        # The warning is logged once per variable, but every task that writes it must move.
+        assert "while another running task" not in worker.output
         for task in ("exports", "exports_too"):
             overlap(task, f"{task}-a", f"{task}-b")
             assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]
             worker.wait_for_line(rf"{task} moves to child processes: concurrent .*INVOICE.* set isolation = green")
-        assert "isolation = green" in worker.wait_for_line("overwrote")
+        assert "isolation = green" in worker.wait_for_line("while another running task")

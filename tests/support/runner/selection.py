@@ -29,6 +29,7 @@ ALSO_TESTED_IN = {
     "scheduling": ["integration/limits"],
     "service": ["integration/worker"],
     "settings": ["integration/worker"],
+    "watch": ["integration/sharing"],
 }
 
 

@@ -1,0 +1,90 @@
+"""Watches the runs of Celery's tasks for shared state where Celery runs them itself: in its worker, and in tests."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from celery import Task, signals
+
+from greenworker.base.current import current_run
+from greenworker.sharing.hazards import Hazard, Hazards
+from greenworker.sharing.rules import WatchedRun
+from greenworker.sharing.source import ProjectCode
+from greenworker.sharing.tracers import FIRST_RUNS, MONITORING, Watch, thread_waits
+
+logger = logging.getLogger(__name__)
+
+_RUN: ContextVar[WatchedRun | None] = ContextVar("greenworker_watched_run", default=None)
+
+
+class CeleryWatch:
+    """Starts with the first task, when the project has been imported."""
+
+    def __init__(self, *, in_tests: bool) -> None:
+        self.hazards = Hazards()
+        self.clean_runs: Counter[str] = Counter()
+        self.isolation: dict[str, Any] = {}  # the option of each registered task name
+        self._in_tests = in_tests
+        self._watch = Watch(ProjectCode(()), _RUN.get)
+        self._watch.is_thorough = in_tests
+        self._open: dict[WatchedRun | None, ExitStack] = {}
+        signals.task_prerun.connect(self._on_prerun, weak=False)
+        signals.task_postrun.connect(self._on_postrun, weak=False)
+        if in_tests:
+            self._watch_direct_calls()
+
+    def _watch_direct_calls(self) -> None:
+        original = Task.__call__
+
+        @functools.wraps(original)
+        def call(task: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if _RUN.get() is not None:  # then it is part of that run
+                return original(task, *args, **kwargs)
+            with self._watching(task):
+                return original(task, *args, **kwargs)
+
+        Task.__call__ = call
+
+    def _on_prerun(self, task: Any, **_: Any) -> None:
+        is_affordable = self._in_tests or MONITORING is not None or self._watch.runs[task.name] < FIRST_RUNS
+        if is_affordable and current_run() is None:  # greenworker's worker has a watch of its own
+            stack = ExitStack()
+            self._open[stack.enter_context(self._watching(task))] = stack
+
+    def _on_postrun(self, task: Any, **_: Any) -> None:
+        run = _RUN.get()
+        if run is not None and run.task == task.name and run in self._open:
+            self._open.pop(run).close()
+
+    @contextmanager
+    def _watching(self, task: Any) -> Iterator[WatchedRun]:
+        if task.name not in self.isolation:
+            self._add_tasks([task, *task.app.tasks.values()])
+        found = Hazards()
+        # Tests mock their I/O, so there any two lines may have a wait between them.
+        waits = object if self._in_tests else thread_waits
+        run = WatchedRun(task.name, self._watch.count_run(task.name), waits, found.add)
+        token = _RUN.set(run)
+        try:
+            with self._watch.watching(run):
+                yield run
+        finally:
+            _RUN.reset(token)
+            self.clean_runs[task.name] += run.is_conclusive
+            for hazard in found.all():
+                self._add(hazard)
+
+    def _add_tasks(self, tasks: list[Any]) -> None:
+        self.isolation |= {each.name: getattr(each, "isolation", None) for each in tasks}
+        rules = self._watch.rules
+        rules.project = ProjectCode(rules.project.task_modules | {each.__module__ for each in tasks})
+
+    def _add(self, hazard: Hazard) -> None:
+        if self.hazards.add(hazard) and not self._in_tests:
+            logger.warning("Task %s. To run it in green threads, %s", hazard.text, hazard.cure)

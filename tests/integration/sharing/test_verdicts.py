@@ -1,0 +1,161 @@
+"""What a worker and the doctor do with the findings of the watch for shared state."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.worker import run_in_process
+
+SEARCH = load_program("sharing/search")
+watches_green_runs = pytest.mark.skipif(sys.version_info < (3, 12), reason="green runs are watched from Python 3.12 on")
+
+
+def search_scene(open_scene: OpenScene) -> Scene:
+    scene = open_scene("redis", results="redis", app="search")
+    (scene.folder / "search.py").write_text(SEARCH)
+    return scene
+
+
+@pytest.fixture(scope="module")
+def scene(open_module_scene: OpenScene) -> Scene:
+    scene = search_scene(open_module_scene)
+    scene.start("worker")
+    return scene
+
+
+def doctor(scene: Scene, *flags: str) -> str:
+    return run_in_process(scene.folder, "doctor", "-b", scene.url, "--timeout", "3", *flags)[1]
+
+
+def wait_at(gate: Path) -> None:
+    reached = Path(f"{gate}-reached")
+    wait_until(reached.exists, 30.0)
+    reached.unlink()
+
+
+def overlap(scene: Scene, task: str, *calls: tuple[str, ...]) -> None:
+    """Start each call once the one before has assigned, and then let them all end."""
+    gate = scene.folder / task
+    results = []
+    for arguments in calls:
+        results.append(scene.call(task, *arguments, str(gate)))
+        wait_at(gate)
+    gate.touch()
+    for result in results:
+        result.get(timeout=30)
+
+
+def test_doctor_recommends_green_only_for_what_was_watched_and_is_clean(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    with scene.worker(arguments=["-c", "2", "--isolation", "process"]):
+        scene.run("search.build", 1, priority=5)
+        scene.run("search.bill", "the only customer so far")
+        for _ in range(15):
+            scene.run("search.fetch")
+        report = doctor(scene)
+    assert re.search(r"search.fetch .* process +green \(15 clean runs\)", report)
+    assert re.search(r"search.build .* process +process \(shares state\)", report)
+    assert re.search(r"search.bill .* process +unknown", report)
+    assert re.search(r"warning +shared state +search.build saves and restores index.name", report)
+    assert "not watched: search.export, search.refresh, search.reindex, search.render" in report
+    sections = re.findall(r"^\[(task .*)\]\nisolation = (\w+)$", report, re.M)
+    assert sections == [("task search.build", "process"), ("task search.fetch", "green")]
+
+    pasted = {name: {"isolation": isolation} for name, isolation in sections}
+    with scene.worker(arguments=["-c", "2", "--isolation", "process"], **pasted) as worker:
+        assert scene.run("search.fetch") == worker.pid != scene.run("search.build")
+        report = doctor(scene)
+    assert re.search(r"ok +shared state +search.build saves", report)
+    assert "[task search." not in report
+    assert ("Green runs are not watched" in worker.output) == (sys.version_info < (3, 12))
+
+
+@pytest.mark.full
+def test_nothing_suits_green_with_the_watch_off(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    with scene.worker(arguments=["--isolation", "process"], worker={"watch_shared_state": "no"}):
+        for _ in range(10):
+            scene.run("search.build")
+        task = json.loads(doctor(scene, "--json"))["tasks"]["search.build"]
+    assert (task["suits"], task["watched_runs"], task["shares"]) == ("unknown", 0, {})
+
+
+def test_verdict_outlasts_a_deploy_until_its_function_changes(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    with scene.worker() as worker:
+        overlap(scene, "search.export", ("eu",), ("us",))
+        assert scene.run("search.export", "eu") != worker.pid
+    assert worker.output.count("All tasks of a process share it") == 1
+
+    (scene.folder / "search.py").write_text(deployed := "\n\n" + SEARCH.replace('"draft"', '"preview"'))
+    with scene.worker("second") as worker:
+        assert scene.run("search.export", "eu") != worker.pid
+        (finding,) = scene.client.control.inspect(limit=1, timeout=20).isolation().popitem()[1]["shared_state"]
+    line = deployed.splitlines().index('    os.environ["REGION"] = name') + 1
+    assert f"search.py:{line}." in finding["text"]
+    assert "restart" not in finding["text"]
+
+    (scene.folder / "search.py").write_text(SEARCH.replace('os.environ["REGION"] = name', "pass"))
+    with scene.worker() as worker:
+        assert scene.run("search.export", "eu") == worker.pid
+
+
+@watches_green_runs
+def test_ordinary_run_moves_a_name_that_could_swap_and_its_backlog_stays_out(scene: Scene) -> None:
+    (worker,) = scene.workers
+    assert scene.run("search.build", 1) != worker.pid, "the retry ran in the worker"
+    ids = [each for priority in (0, 9) for each in scene.send("search.build", count=40, priority=priority)]
+    assert worker.pid not in map(scene.outcome, ids)
+    assert "restart" not in worker.wait_for_line("search.build saves and restores index.name")
+    assert worker.output.count("search.build saves") == 1
+
+
+@watches_green_runs
+def test_crossed_swaps_ask_for_a_restart(scene: Scene, tmp_path: Path) -> None:
+    (worker,) = scene.workers
+    results = {name: scene.call("search.reindex", name, f"{tmp_path}/{name}1", f"{tmp_path}/{name}2") for name in "ab"}
+    for name in results:
+        wait_at(tmp_path / f"{name}1")
+    for name in results:
+        (tmp_path / f"{name}1").touch()
+        wait_at(tmp_path / f"{name}2")
+    for name, result in results.items():
+        (tmp_path / f"{name}2").touch()
+        result.get(timeout=30)
+    worker.wait_for_line("search.reindex saves and restores .* left wrong, so restart the worker")
+
+
+@watches_green_runs
+def test_overwriting_moves_a_name_only_once_runs_overlap(scene: Scene) -> None:
+    (worker,) = scene.workers
+    assert {scene.run("search.bill", name) for name in "abcd"} == {worker.pid}
+    worker.wait_for_line("search.bill overwrites customer in each run")
+    overlap(scene, "search.bill", ("e",), ("f",))
+    worker.wait_for_line("search.bill moves to child processes: .*customer at ")
+    assert scene.run("search.bill", "g") != worker.pid
+
+
+@watches_green_runs
+def test_task_that_refreshes_a_global_stays_with_its_readers(scene: Scene) -> None:
+    (worker,) = scene.workers
+    overlap(scene, "search.refresh", (), ())
+    assert {scene.run("search.refresh", None) for _ in range(3)} == {worker.pid}
+    worker.wait_for_line("search.refresh overwrites rates in each run")
+
+
+@watches_green_runs
+def test_rare_branch_is_seen_after_the_watch_has_warmed_up(scene: Scene) -> None:
+    (worker,) = scene.workers
+    for task_id in scene.send("search.render", False, count=150):
+        scene.outcome(task_id)
+    scene.run("search.render", True)
+    worker.wait_for_line("search.render sets theme around a wait")
+    assert scene.run("search.render", False) != worker.pid
