@@ -151,6 +151,8 @@ class Recorder:
         if report.failed and record.outcome != "failed":
             record.outcome = "too slow" if getattr(report, "may_rerun", False) else "failed"
             error = str(getattr(report.longrepr, "reprcrash", report.longrepr))
+            if record.outcome == "too slow":  # its location would be that of the plugin
+                error = error.partition("TooSlow: ")[2]
             record.error = error.partition("\n")[0][:ERROR_LENGTH]
         elif record.outcome == "not run" and (report.skipped or report.when == "call"):
             record.outcome = report.outcome
@@ -257,6 +259,7 @@ class Overview:
         records = [known.get(item.nodeid, Record(item.nodeid)) for item in session.items]
         counts = Counter(record.outcome for record in records)
         if session.config.option.costs:
+            records = [record for record in records if record.outcome != "not run"]
             lines = cost_table(records, "cpu_seconds", of_files=True)
             lines += ["", *cost_table(records, "seconds", of_files=False)]
         else:

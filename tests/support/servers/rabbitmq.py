@@ -145,6 +145,8 @@ class RabbitMQ:
 
     def new_vhost(self, default_queue_type: str | None = None) -> str:
         """Create a virtual host and return its URL."""
+        if self._process is not None and self._process.poll() is not None:
+            self.start()  # a crash has failed one test, and need not fail all later ones
         name = f"test{next(self._vhosts)}"
         metadata = "" if default_queue_type is None else f'#{{default_queue_type => <<"{default_queue_type}">>}}, '
         self.evaluate(
@@ -157,7 +159,7 @@ class RabbitMQ:
 
     def discard_vhosts(self) -> None:
         """Delete what ``new_vhost`` has made, in the background. 500 idle quorum queues use 10 % of a core."""
-        if not self._used_vhosts:
+        if not self._used_vhosts or self._process is None or self._process.poll() is not None:
             return
         names = ", ".join(f'<<"{name}">>' for name in self._used_vhosts)
         self._used_vhosts.clear()

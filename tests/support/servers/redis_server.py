@@ -72,6 +72,8 @@ class RedisServer:
 
     def new_database(self) -> str:
         """Return the URL of an unused database. Note that all databases of a server share its pub/sub channels."""
+        if self._process is not None and self._process.poll() is not None:
+            self.start()  # a crash has failed one test, and need not fail all later ones
         return self.url(next(self._databases))
 
     def stop(self) -> None:
