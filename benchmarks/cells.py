@@ -635,6 +635,13 @@ CELLS = {
         (OURS,),
         (Goal(rates.EXTRA_COST, own(rates.EXTRA_COST), most=5),),
     ),
+    "watch": Cell(
+        "A Celery task that fills 1,000 objects, with `watch_shared_state` and without",
+        rates.cost_of_watch,
+        (PROJECT,),
+        (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=1),),
+        note="Python 3.11 does not watch green runs, so measure this with PYTHON=python3.12 or newer.",
+    ),
     "metrics": Cell(
         "`/metrics` scraped each second, with 200 task names in use",
         scraping.scraped,

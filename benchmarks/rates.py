@@ -61,6 +61,13 @@ def cost_of_setting(trial: Trial, *, flag: str, on: str) -> Figures:
     return {EXTRA_COST: 100 * (with_it / without - 1), CPU_WITH: with_it, CPU_WITHOUT: without}
 
 
+def cost_of_watch(trial: Trial) -> Figures:
+    """CPU time of a short task that does nothing but assign, with the watch for shared state and without."""
+    flags = [("--isolation", "auto", "--worker-watch-shared-state", switch) for switch in ("yes", "no")]
+    with_it, without = _side_by_side(trial, "redis", flags, COMPARED // 5, "assigns")
+    return {EXTRA_COST: 100 * (with_it / without - 1), CPU_WITH: with_it, CPU_WITHOUT: without}
+
+
 def _side_by_side(trial: Trial, broker: str, flags: Sequence[Sequence[str]], count: int, task: str) -> list[float]:
     """CPU time of a task in each of two workers with these flags.
 

@@ -88,7 +88,7 @@ def read_attribute(holder: Any, name: str) -> Any:
     kind = holder if issubclass(type(holder), type) else type(holder)
     inherited = _class_attribute(kind, name)
     if kind is not holder:
-        if type(inherited) is MemberDescriptorType or _class_names(inherited)[0] == RUN_ATTRIBUTE:
+        if type(inherited) is MemberDescriptorType or _class_name(type(inherited)) == RUN_ATTRIBUTE:
             with suppress(AttributeError):  # it has no value
                 return inherited.__get__(holder)
         if _class_attribute(type(inherited), "__set__") is not MISSING:
@@ -115,7 +115,7 @@ def read_item(holder: Any, key: Any) -> Any:
     """Return an item. The key ``...`` stands for all items of a READABLE mapping."""
     if issubclass(type(holder), dict):
         return dict.get(holder, key, MISSING) if is_plain(key) else MISSING
-    if _class_names(holder)[0] not in READABLE:
+    if _class_name(type(holder)) not in READABLE:
         return MISSING
     if key is ...:
         return str([item for item in holder.items() if all(map(is_plain, item))])
@@ -124,8 +124,8 @@ def read_item(holder: Any, key: Any) -> Any:
 
 def thread_local_values(value: Any) -> list[Any]:
     """Return what a ``threading.local`` holds for the caller. Any other value holds nothing."""
-    for base, name in zip(_bases(type(value)), _class_names(value), strict=True):
-        if name in THREAD_LOCALS:
+    for base in _bases(type(value)):
+        if _class_name(base) in THREAD_LOCALS:
             return list(base.__getattribute__(value, "__dict__").values())
     return []
 
@@ -164,6 +164,10 @@ def _class_attribute(kind: type, name: str) -> Any:
 
 
 def _class_names(value: Any) -> list[str]:
-    """Return "package.Class" for each class of a value."""
-    paths = (_describe(base).removeprefix("<class '").removesuffix("'>").split(".") for base in _bases(type(value)))
-    return [f"{path[0]}.{path[-1]}" for path in paths]
+    return [_class_name(base) for base in _bases(type(value))]
+
+
+def _class_name(kind: type) -> str:
+    """Return "package.Class"."""
+    path = _describe(kind).removeprefix("<class '").removesuffix("'>").split(".")
+    return f"{path[0]}.{path[-1]}"

@@ -41,6 +41,7 @@ class WatchedRun:
     started_at: float = field(default_factory=time.monotonic)
     is_conclusive: bool = True  # otherwise it has not shown that the task is clean
     writes: dict[Place, Write] = field(default_factory=dict)  # the first to each place
+    sites: set[Site] = field(default_factory=set)  # at which it has met shared state
 
 
 @dataclass(slots=True, eq=False)

@@ -107,7 +107,7 @@ class ParsedFunction:
                     yield EMPTY, container, NONE
                 case ast.Subscript(value=container, slice=key) if self.locals & _names(key):
                     yield FILL, container, NONE  # an entry for each key, as in a cache or a registry
-                case _:
+                case ast.Name() | ast.Attribute() | ast.Subscript():
                     yield ASSIGN, target, value
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
             yield from _changes_by_call(node.value)

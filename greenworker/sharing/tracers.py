@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 MONITORING: Any = getattr(sys, "monitoring", None)
 TOOL_IDS = (4, 3)  # the others are meant for debuggers, coverage, profilers and optimizers
 FIRST_RUNS = 20
-VISITS, SHARED_VISITS = 5, 200  # the latter for a line that has changed shared state
+VISITS, SHARED_VISITS = 4, 200  # the latter for a line that changes shared state once in a run
 MAX_EVENTS = 500_000  # calls and lines; tracing that many slows a run down by a few tenths of a second
 MAX_FUNCTIONS = 100_000  # a project may compile code for each run
 OUR_BUGS = (AttributeError, LookupError, NameError, RuntimeError, SyntaxError, SystemError, TypeError, ValueError)
@@ -109,15 +109,16 @@ class Watch:
         function = self._functions[key][1]
         if function is None or line not in function.sites or self._visits[key, line] >= SHARED_VISITS:
             return False
+        weight = SHARED_VISITS // VISITS
         try:
-            run = self._current()
-            shared = (
-                [] if run is None else [self.rules.visit(run, each, frame, function) for each in function.sites[line]]
-            )
+            if (run := self._current()) is not None:
+                for site in function.sites[line]:
+                    if self.rules.visit(run, site, frame, function) and site not in run.sites:
+                        run.sites.add(site)
+                        weight = 1
         except OUR_BUGS as exc:
             self._on_bug(exc, f"{frame.f_code.co_filename}:{line}")
-            shared = []
-        self._visits[key, line] += 1 if any(shared) else SHARED_VISITS // VISITS
+        self._visits[key, line] += weight
         return True
 
     def _parse(self, code: CodeType) -> ParsedFunction | None:
