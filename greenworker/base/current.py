@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Protocol
@@ -27,3 +29,19 @@ def current_run() -> CurrentRun | None:
     while hasattr(type(current), "outer"):
         current = current.outer
     return getattr(current, "run", None)
+
+
+def for_current_task(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that works for the caller's task in any thread. It carries no other context variable."""
+    current = CURRENT.get()
+    if current is None or not callable(function):
+        return function
+    return functools.partial(_call_for, current, function)
+
+
+def _call_for(current: object, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = CURRENT.set(current)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        CURRENT.reset(token)

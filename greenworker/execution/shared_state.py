@@ -10,16 +10,14 @@ wrote until it ends.
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 import sys
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from greenworker.base.clock import Timer
-from greenworker.base.current import CURRENT, CurrentRun
+from greenworker.base.current import CurrentRun
 from greenworker.execution.request import Request, current_request
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
@@ -112,31 +110,3 @@ class SharedState:
         if last is not None and last[0].subject not in (None, request):  # the subject is None once a run has ended
             self.report(last[1])
             self.report(hazard)
-
-
-def attribute_jobs_to_submitters() -> None:
-    """Let each job of a ThreadPoolExecutor work for the task that submits it. Idempotent.
-
-    A thread inherits the task that starts it, but the threads of a global executor go on to serve all others.
-    """
-    original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
-    if hasattr(original, "greenworker_watches"):
-        return
-
-    @functools.wraps(original)
-    def submit(executor: ThreadPoolExecutor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        current = CURRENT.get()
-        if current is None:
-            return original(executor, fn, *args, **kwargs)
-        return original(executor, functools.partial(_call_for, current, fn), *args, **kwargs)
-
-    submit.greenworker_watches = True  # type: ignore[attr-defined]
-    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign,assignment]
-
-
-def _call_for(current: object, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    token = CURRENT.set(current)
-    try:
-        return function(*args, **kwargs)
-    finally:
-        CURRENT.reset(token)

@@ -31,10 +31,10 @@ from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
-from greenworker.execution.shared_state import attribute_jobs_to_submitters
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.switch_timer import SwitchTimer
+from greenworker.green.thread_jobs import attribute_jobs_to_submitters
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.run_output import RunOutput

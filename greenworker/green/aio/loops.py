@@ -34,7 +34,7 @@ from weakref import ReferenceType, ref
 
 import greenlet
 
-from greenworker.base.current import CURRENT
+from greenworker.base.current import CURRENT, for_current_task
 from greenworker.green import unpatching
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.aio.polling import patch_polling
@@ -262,7 +262,7 @@ def patch_asyncio(backend: Backend) -> None:
             """
             if executor is None and self._default_executor is None and thread_ident() == hub_thread:
                 self._check_closed()
-                return threads.run(self, partial(func, *args))
+                return threads.run(self, for_current_task(partial(func, *args)))
             return super().run_in_executor(executor, func, *args)  # type: ignore[no-any-return]
 
         def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:
