@@ -431,7 +431,7 @@ def ordered_middleware(
 def _prepare_project(worker: WorkController, context: StartContext) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
     if worker.capabilities.green:  # elsewhere, a thread does not know which run has started it
-        TaskAttributes().intercept(tasks)
+        TaskAttributes(worker.baseline.concurrency).intercept(tasks)
         RunOutput().intercept()
         attribute_jobs_to_submitters()
     worker.isolation.watch_green_runs()
