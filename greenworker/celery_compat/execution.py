@@ -109,7 +109,7 @@ class CeleryExecutor(TaskExecutor):
             stopped_outcome = stopped(request, run)
             if stopped_outcome is not None:
                 return stopped_outcome
-            return _escaped_outcome(request, exc)
+            return _escaped_outcome(request, run, exc)
         request.trace.reported = True
         if info is None:
             request.trace.result_repr = text
@@ -130,7 +130,7 @@ class CeleryExecutor(TaskExecutor):
         return task.__trace__
 
 
-def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
+def _escaped_outcome(request: CeleryRequest, run: Run, exc: BaseException) -> Outcome:
     """Return the outcome for an exception that escaped Celery's tracer.
 
     That happens for a BaseException, such as asyncio's CancelledError, and when the result cannot be stored. If it
@@ -138,6 +138,7 @@ def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
     """
     would_kill_child = isinstance(exc, SystemExit | KeyboardInterrupt | MemoryError)
     if would_kill_child:
+        run.interrupted = run.interrupted or exc
         status = type(exc).__name__
         if isinstance(exc, SystemExit):
             status = human_status(_exit_code(exc))

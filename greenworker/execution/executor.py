@@ -252,6 +252,8 @@ class TaskExecutor:
             stopped_outcome = stopped(request, run)
             if stopped_outcome is not None:
                 return stopped_outcome
+            if isinstance(exc, SystemExit | KeyboardInterrupt):
+                run.interrupted = run.interrupted or exc
             return self._outcome_of(exc, request)
         stopped_outcome = stopped(request, run)
         if stopped_outcome is not None:

@@ -53,10 +53,12 @@ class Run(Protocol):
     The job itself sets ``interruptible`` just before the code that may be interrupted, and clears it just after.
     ``interrupted`` is the last exception that ``throw`` raised in the job, or None. If set, it is the cause of any
     exception that leaves the job later, even one of another class: some blocking calls raise their own error when
-    interrupted. ``subject`` is the value that was passed to ``submit``.
+    interrupted. The job sets it too, for an exception that would end a process, so that its slot or child is replaced.
+    ``subject`` is the value that was passed to ``submit``.
     """
 
     interruptible: bool
+    interrupted: BaseException | None
     subject: Any
 
     @property
@@ -65,9 +67,6 @@ class Run(Protocol):
     @property
     def ended(self) -> bool:
         """Whether the state is ENDED or CANCELLED."""
-
-    @property
-    def interrupted(self) -> BaseException | None: ...
 
     def throw(self, exc: BaseException, before: Callable[[], None] | None = None) -> bool:
         """Schedule ``exc`` to be raised in the running job, wherever it is waiting. Does not block.

@@ -358,3 +358,9 @@ def test_bare_retry_exception_respects_max_retries(bench: ExecutorBench) -> None
     outcome = bench.execute(raising(Retry("again")), message={"retries": 1}, max_retries=1)
     assert isinstance(outcome, Failed)
     assert isinstance(outcome.error, MaxRetriesExceededError)
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, ValueError])
+def test_only_an_exit_has_the_slot_replaced(bench: ExecutorBench, kind: type[BaseException]) -> None:
+    bench.execute(raising(kind()))
+    assert (bench.run.interrupted is None) == (kind is ValueError)
