@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
+from weakref import WeakSet
 
 from greenworker.base.current import CurrentRun, current_run
 from greenworker.base.stopwatch import timed_connection_wait
@@ -25,6 +27,14 @@ def at_run_end(run: CurrentRun, callback: Callable[[], object]) -> None:
     """See ``GreenSlot.at_job_end``. Do nothing if the run has ended."""
     if (slot := getattr(run, "handle", None)) is not None:
         slot.at_job_end(callback)
+
+
+def note_connection(connection: object) -> None:
+    """Record that the current run has connected to a database server: see ``pool/keeping``."""
+    run: Any = green_run()
+    if run is not None:
+        run.connections = run.connections or WeakSet()
+        run.connections.add(connection)
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from MySQLdb import OperationalError
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
+from greenworker.green.task_runs import note_connection
 from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 
 
@@ -37,6 +38,7 @@ def install(threads: DriverThreads) -> None:
     @wraps(original)
     def connect(self: Any, /, *args: Any, **kwargs: Any) -> None:
         threads.connect(partial(original, self, *args, **kwargs))
+        note_connection(self)
         self.greenworker_session = MySQLSession(
             threads, partial(_cancel, partial(Connection, *args, **kwargs)), OperationalError
         )

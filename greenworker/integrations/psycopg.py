@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import wraps
 from typing import Any
 
+from greenworker.green.task_runs import note_connection
 from greenworker.integrations.drivers.transactions import TransactionOwner, is_open
 
 
@@ -47,6 +48,7 @@ def install(threads: Any) -> None:
     @wraps(original)
     def initialize(self: Any, /, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
+        note_connection(self)
         if hasattr(self, "lock"):  # it is not documented
             owner = TransactionOwner(threads.can_wait, psycopg.OperationalError)
             self.lock = PsycopgLock(self.lock, self.pgconn, owner)

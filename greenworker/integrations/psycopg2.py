@@ -16,6 +16,7 @@ from typing import Any
 import psycopg2
 from psycopg2 import extensions
 
+from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
 from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, async_offset
 from greenworker.integrations.drivers.subclasses import with_base
@@ -113,6 +114,7 @@ class Connection(extensions.connection):  # type: ignore[misc]
             self.threads.connect(connect)
         else:
             connect()
+        note_connection(self)
         self.greenworker_session = PostgresSession(self.threads)
 
     def __enter__(self) -> Any:

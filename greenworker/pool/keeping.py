@@ -4,12 +4,18 @@ Rules:
 
 * The slots of the baseline serve any task. A further slot serves only one task name. Otherwise a rare task would in
   time leave its connection in each of the thousand slots that a frequent one needs.
+* A further slot starts afresh if its run has opened a database connection and left it open. The server was sized for
+  the baseline. The connection is dropped rather than closed, because it may belong to a pool or a global.
+* Any slot starts afresh after ``max_tasks_per_child`` tasks, as a prefork child does.
 * Idle slots exit after a while, apart from as many as Celery would have processes.
 """
 
 from __future__ import annotations
 
+from typing import Any, NamedTuple
+
 from greenworker.green.base import SlotHandle, SlotRunner
+from greenworker.green.shared import discard_thread_locals
 from greenworker.pool.base import Capabilities
 from greenworker.pool.slots import JobRun, SlotPool
 from greenworker.settings.baseline import Baseline
@@ -17,12 +23,23 @@ from greenworker.settings.baseline import Baseline
 IDLE_INTERVAL = 40.0  # seconds between two calls of ``stop_idle``; a slot is idle for one to two of them
 
 
+class KeepingLimits(NamedTuple):
+    """What slots may keep, and for how long."""
+
+    baseline: Baseline
+    keeps_connections: bool = False  # even in further slots
+    max_tasks: int | None = None
+
+
 class KeepingPool(SlotPool):
     """A job with a subject is a task, and the subject has its ``name``."""
 
-    def __init__(self, runner: SlotRunner, size: int, capabilities: Capabilities, baseline: Baseline) -> None:
+    def __init__(self, runner: SlotRunner, size: int, capabilities: Capabilities, limits: KeepingLimits) -> None:
         super().__init__(runner, size, capabilities)
-        self._baseline = baseline
+        self._baseline = limits.baseline
+        self._limits = limits
+        self._task_counts: dict[SlotHandle, int] = {}
+        self._has_dropped_connections = False  # since the last ``stop_idle``
         self._names: dict[SlotHandle, str | None] = {}  # of the further slots
         self._idle: set[SlotHandle] = set()  # those that have had no task since the last ``stop_idle``
 
@@ -42,7 +59,7 @@ class KeepingPool(SlotPool):
         slot.wake()
 
     def stop_idle(self) -> bool:
-        """Stop the slots that have had no task since the last call. Return whether there were any."""
+        """Stop the slots that have had no task since the last call. Return whether there is garbage to collect."""
         further = self._idle & self._names.keys()
         spare = len(self._slots) - len(self._names) - self._baseline.tasks_at_once
         others = [slot for slot in self._parked if slot in self._idle and slot not in further]
@@ -50,7 +67,20 @@ class KeepingPool(SlotPool):
         self._parked.sort(key=lambda slot: slot not in stopping)
         self._stop_parked(len(stopping))
         self._idle = set(self._parked)
-        return bool(stopping)
+        has_garbage = bool(stopping) or self._has_dropped_connections
+        self._has_dropped_connections = False
+        return has_garbage
+
+    def _finish(self, slot: SlotHandle, run: JobRun) -> bool:
+        may_keep_connections = self._limits.keeps_connections or slot not in self._names
+        if run.connections and not may_keep_connections and any(map(_is_open, run.connections)):
+            self._has_dropped_connections = True
+            discard_thread_locals()
+        if self._limits.max_tasks and slot in self._slots:
+            self._task_counts[slot] = self._task_counts.get(slot, 0) + 1
+            if self._task_counts[slot] >= self._limits.max_tasks:
+                discard_thread_locals()
+        return super()._finish(slot, run)
 
     def _find_parked(self, name: str) -> int | None:
         """Return the position of the most recently used slot that may serve this task name."""
@@ -69,3 +99,8 @@ class KeepingPool(SlotPool):
         super()._remove(slot)
         self._names.pop(slot, None)
         self._idle.discard(slot)
+        self._task_counts.pop(slot, None)
+
+
+def _is_open(connection: Any) -> bool:
+    return not getattr(connection, "closed", False) and bool(getattr(connection, "open", True))  # psycopg, mysqlclient

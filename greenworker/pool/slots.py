@@ -15,7 +15,7 @@ import contextlib
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import Context
 from functools import partial
 from types import FrameType
@@ -43,7 +43,7 @@ class JobRun:
     abandoned. It must not block or raise, and may be called twice.
     """
 
-    __slots__ = ("_owner", "handle", "interrupted", "interruptible", "job", "on_end", "state", "subject")
+    __slots__ = ("_owner", "connections", "handle", "interrupted", "interruptible", "job", "on_end", "state", "subject")
 
     def __init__(self, owner: Pool, job: Job, subject: Any, on_end: Callable[[Any], None] | None = None) -> None:
         self._owner = owner
@@ -54,6 +54,7 @@ class JobRun:
         self.handle: SlotHandle | None = None
         self.interruptible = False
         self.interrupted: BaseException | None = None
+        self.connections: Iterable[Any] | None = None  # see ``green.task_runs.note_connection``
 
     @property
     def ended(self) -> bool:

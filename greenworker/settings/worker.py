@@ -189,8 +189,8 @@ class WorkerSettings:
     )
     max_tasks_per_child: int | None = optional(
         Integer(0, 1_000_000_000),
-        "Replace a child process after it has run this many tasks. With isolation = auto, tasks that make the worker "
-        "keep growing move to child processes.",
+        "Replace a child process, or a green slot that keeps its context, after it has run this many tasks. With "
+        "isolation = auto, tasks that make the worker keep growing move to child processes.",
         flags=("--max-tasks-per-child",),
     )
     max_memory_per_child: int | None = optional(

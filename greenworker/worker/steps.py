@@ -25,12 +25,11 @@ from greenworker.execution.request import Request
 from greenworker.green.base import Backend
 from greenworker.middleware.project import find_middleware
 from greenworker.pool.base import CAPABILITIES, Pool, Run
-from greenworker.pool.keeping import IDLE_INTERVAL, KeepingPool
+from greenworker.pool.keeping import IDLE_INTERVAL, KeepingLimits, KeepingPool
 from greenworker.pool.size import PoolSize
 from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.pool.solo import SoloPool
 from greenworker.settings import Settings
-from greenworker.settings.baseline import Baseline
 from greenworker.watchdog.blocking import BlockPolicy
 from greenworker.watchdog.hangs import HangWatch
 from greenworker.watchdog.loop_monitor import LoopWatch
@@ -74,14 +73,14 @@ def make_pool(
     size: int,
     *,
     reuse: bool = True,
-    keeps_context: Baseline | None = None,
+    keeps_context: KeepingLimits | None = None,
     wake: Callable[[], None],
     keep_alive: Callable[[], None] = lambda: None,
 ) -> Pool:
     """Create the pool ``name`` (gevent, eventlet, threads, solo) with ``size`` slots, in the calling thread's hub.
 
     With ``reuse``, a greenlet runs one job after another. Without it each job gets a new greenlet, for code that relies
-    on ``threading.local``. If slots keep their context, ``keeps_context`` is the baseline: see KeepingPool. The last
+    on ``threading.local``. If slots keep their context, ``keeps_context`` has the limits: see KeepingPool. The last
     two arguments are for the solo pool only: ``wake`` makes the loop call ``run_waiting`` soon, and ``keep_alive``
     sends the broker a heartbeat.
     """
@@ -106,12 +105,15 @@ class PoolStep(Step[WorkController]):
         worker = parent.settings.worker
         parent.backend.install_context_inheritance()
         parent.backend.track_timeouts()
+        origin = parent.settings.origin("worker", "keep_context")
+        is_explicit = origin.is_set_by_operator or parent.baseline.pool is None  # only Celery projects default to it
+        limits = KeepingLimits(parent.baseline, is_explicit, worker.max_tasks_per_child)
         self.pool = make_pool(
             worker.pool,
             parent.backend,
             worker.slots.minimum,
             reuse=worker.reuse_greenlets,
-            keeps_context=parent.baseline if worker.keep_context else None,
+            keeps_context=limits if worker.keep_context else None,
             wake=parent.wake,
             keep_alive=parent.keep_alive,
         )

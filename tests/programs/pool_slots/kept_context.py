@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 from greenworker.green.backends import get_backend
 from greenworker.green.shared import keep_thread_locals
+from greenworker.pool.keeping import KeepingLimits
 from greenworker.settings.baseline import Baseline
 from greenworker.worker.steps import make_pool
 from tests.support.patched import POOL
@@ -17,7 +18,7 @@ class Client:
 
 
 baseline = Baseline(concurrency=3, is_given=True, is_prefork_sized=False, pool="prefork", tasks_at_once=2, messages=8)
-pool = make_pool(POOL, get_backend(POOL), 20, keeps_context=baseline, wake=lambda: None)
+pool = make_pool(POOL, get_backend(POOL), 20, keeps_context=KeepingLimits(baseline), wake=lambda: None)
 pool.start()
 local = threading.local()
 clients = weakref.WeakSet()
