@@ -5,15 +5,20 @@ Rules:
 * A handler that a run creates and adds to a logger gets only that run's records while the run lasts.
 * If it is still there when the run ends, it was set up lazily for all runs. It then gets the records that it has
   missed: the other runs found it in place, and so added none.
+* If the code that adds it never removes a handler, that is known from the start, and those records pass at once.
+  Passing them to any handler would put other tasks' lines in the log file of one job.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import linecache
 import logging
+import re
 import sys
 import threading
+import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar
@@ -26,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 MAX_MISSED_RECORDS = 10_000  # for each handler; the handlers of one logger hold the same objects
 CREATOR = "greenworker_creator"  # the key of a task's id in a handler's ``__dict__``
+REMOVAL = re.compile(r"removeHandler|\.handlers(\.(clear|pop|remove)|(\[:\])? = )")
+FRAMEWORKS = sys.stdlib_module_names | {"celery", "greenworker"}
 
 # How many redirections the current call has passed. A target may itself write to the ``sys.stdout`` that it has found.
 DEPTH: ContextVar[int] = ContextVar("greenworker_redirect_depth", default=0)
@@ -35,8 +42,10 @@ STREAM_LOCK = threading.RLock()  # for the threads pool; nothing yields while it
 class RunFilter(logging.Filter):
     """Passes the records of one run to ``handler``, and keeps the others."""
 
-    def __init__(self, handler: logging.Handler, request: Request) -> None:
+    def __init__(self, handler: logging.Handler, request: Request, output: RunOutput) -> None:
         super().__init__()
+        self._output = output
+        self._may_be_removed = _callers_remove_handlers()
         self.loggers: list[logging.Logger] = []  # to which the run has added the handler
         self._handler = handler
         self._request = request
@@ -48,7 +57,10 @@ class RunFilter(logging.Filter):
         return any(self._handler in each.handlers for each in self.loggers)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if current_request() is self._request:
+        request = current_request()
+        if request is self._request:
+            return True
+        if not self._may_be_removed and not self._output.has_added(request, self.loggers):
             return True
         self._label.filter(record)  # its task is no longer known when it is formatted
         self._missed.append(record)
@@ -76,11 +88,24 @@ class RunFilter(logging.Filter):
                     handler.handleError(record)
 
 
+def _callers_remove_handlers() -> bool:
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    own = [frame for frame in frames if frame.f_globals.get("__name__", "").partition(".")[0] not in FRAMEWORKS]
+    return any(_removes_handlers(frame.f_code.co_filename) for frame in own)
+
+
+@functools.lru_cache(maxsize=1_000)
+def _removes_handlers(path: str) -> bool:
+    """Return whether any code in the file removes a log handler, or its source is missing."""
+    lines = linecache.getlines(path)
+    return not lines or any(map(REMOVAL.search, lines))
+
+
 class RunOutput:
     """Knows the handlers that running tasks have added."""
 
     def __init__(self) -> None:
-        self._filters: dict[Request, dict[int, RunFilter]] = {}  # by the id of the handler
+        self._filters: dict[Request | None, dict[int, RunFilter]] = {}  # by the id of the handler
 
     def intercept(self) -> None:
         """Patch logging and contextlib. Idempotent."""
@@ -88,6 +113,10 @@ class RunOutput:
             self._intercept_handlers()
             _intercept_redirect(contextlib.redirect_stdout, "stdout")
             _intercept_redirect(contextlib.redirect_stderr, "stderr")
+
+    def has_added(self, request: Request | None, loggers: list[logging.Logger]) -> bool:
+        """Return whether the run has added a handler of its own to one of these loggers."""
+        return any(target in loggers for each in self._filters.get(request, {}).values() for target in each.loggers)
 
     def _on_run_end(self, request: Request) -> None:
         for each in self._filters.pop(request).values():
@@ -124,7 +153,7 @@ class RunOutput:
         for key in earlier.keys() - filters.keys():
             earlier[key].lift()
         if id(handler) not in filters:
-            filters[id(handler)] = RunFilter(handler, request)
+            filters[id(handler)] = RunFilter(handler, request, self)
             handler.addFilter(filters[id(handler)])
         self._filters[request] = filters
         return filters[id(handler)]
