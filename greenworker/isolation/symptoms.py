@@ -18,6 +18,8 @@ SIGNS_OF_SHARING = (
     "ConcurrentObjectUseError",  # gevent's sockets
     "Second simultaneous",  # eventlet's
     "reentrant call inside",  # a buffered file or socket
+    "concurrent poll() invocation",  # pika, like the next
+    "_CallbackResult was already set",
     "another operation is in progress",  # asyncpg
     "while an asynchronous query is underway",  # psycopg2
     "concurrent operations are not permitted",  # SQLAlchemy
