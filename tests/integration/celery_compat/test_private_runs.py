@@ -1,7 +1,9 @@
 """What prefork has once per process is private to a green run: its writes on ``self``, its log handlers and streams."""
 
 import itertools
+from contextlib import contextmanager
 
+import psycopg
 import pytest
 
 from tests.integration.celery_compat.test_project_state import TIMEOUT, Project, open_client
@@ -13,7 +15,7 @@ from tests.support.worker import Worker
 
 pytestmark = pytest.mark.environment("flags")
 
-SOURCE = load_program("private_runs/project")
+MODULES = ["project", "connections", "exits", "lazy_log", "sessions", "threads"]
 WORKERS = ["-c 3", "--min-concurrency 3", "--isolation process -c 3", "-P eventlet -c 3", "prefork"]
 batches = itertools.count()
 
@@ -24,24 +26,46 @@ def flags(request):
 
 
 @pytest.fixture(scope="module")
-def project(flags, redis_module_url, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("project")
-    (folder / "project.py").write_text(SOURCE)
-    environ = {"BROKER": redis_module_url}
-    if flags == "prefork":
-        worker = CeleryWorker(folder, "project", environ, ["-c", "3"], pool="prefork")
-    else:
-        worker = Worker(folder, app="project", environ=environ, arguments=["-l", "INFO", *flags.split()])
-    with open_client(redis_module_url) as client, worker:
-        yield Project(client, folder, worker)
-        assert "concurrent runs overwrite" not in worker.output
+def database(postgresql_session):
+    with psycopg.connect(postgresql_session.url(), autocommit=True) as connection:
+        connection.execute("CREATE TABLE private_rows (name text)")
+        yield connection
+        connection.execute("DROP TABLE private_rows")
 
 
-def overlap(project, task, count=3):
-    """Run tasks that wait for each other, and return their results by name."""
+@pytest.fixture(scope="module")
+def open_project(database, postgresql_session, tmp_path_factory):
+    @contextmanager
+    def opened(url, flags, **settings):
+        folder = tmp_path_factory.mktemp("project")
+        for module in MODULES:
+            (folder / f"{module}.py").write_text(load_program(f"private_runs/{module}"))
+        environ = {"BROKER": url, "DATABASE": postgresql_session.url(), "MODULES": " ".join(MODULES)}
+        if flags == "prefork":
+            worker = CeleryWorker(folder, "project", environ, ["-c", "3"], pool="prefork")
+        else:
+            arguments = ["-l", "INFO", *flags.split()]
+            worker = Worker(folder, app="project", ini={"worker": settings}, environ=environ, arguments=arguments)
+        with open_client(url) as client, worker:
+            yield Project(client, folder, worker)
+            assert "concurrent runs overwrite" not in worker.output
+
+    return opened
+
+
+@pytest.fixture(scope="module")
+def project(open_project, flags, redis_module_url):
+    with open_project(redis_module_url, flags) as project:
+        yield project
+
+
+def overlap(project, task, *args, count=3):
+    """Run tasks that wait for each other, and return their results by name. ``task`` may have a field for a number."""
     batch = next(batches)
     names = [f"job-{batch}-{number}" for number in range(count)]
-    results = {name: project.client.send_task(task, [name, names]) for name in names}
+    results = {
+        name: project.client.send_task(task.format(number), [name, names, *args]) for number, name in enumerate(names)
+    }
     return {name: result.get(TIMEOUT) for name, result in results.items()}
 
 
@@ -70,7 +94,7 @@ def test_a_client_cached_on_self_is_built_once_per_process(project):
     assert len(clients) == len({client.partition("-")[0] for client in clients})
 
 
-def test_a_session_that_runs_clear_is_not_shared(project):
+def test_a_session_that_a_signal_receiver_has_cleared_is_not_shared(project):
     (name,) = overlap(project, "has_session", count=1)
     project.wait_for(f"{name}-closed")
     sessions = overlap(project, "has_session")
@@ -105,3 +129,83 @@ def test_redirected_streams_get_only_their_runs_output(project):
     for name, captured in overlap(project, "captures").items():
         assert captured == [f"{name}\nboth\n", f"{name} error\n", "both\n"]
     assert project.run("stream_types") == before
+
+
+@pytest.mark.parametrize("task", ["inserts", "inserts_on_retry"])
+def test_a_rollback_loses_no_row_of_another_run(project, database, task):
+    for _ in range(2):
+        names = list(overlap(project, task))
+        rows = database.execute("SELECT name FROM private_rows WHERE name = ANY(%s) ORDER BY name", [names])
+        assert [name for (name,) in rows] == names[1:]
+
+
+def test_sessions_that_are_left_do_not_exhaust_the_pool(project):
+    overlap(project, "leaves_transaction")
+    wait_until(lambda: project.run("checked_out") <= 1, TIMEOUT, "at most one connection, as in a prefork child")
+
+
+def test_a_client_that_may_be_reset_is_handed_on_to_one_run_at_a_time(project, flags):
+    rounds = [set(overlap(project, "reconnects").values()) for _ in range(4)]
+    assert all(len(clients) == 3 for clients in rounds)
+    assert len(set().union(*rounds)) <= (3 if "-c 3" in flags else 11)
+
+
+@pytest.mark.parametrize("error", ["SystemExit", "KeyboardInterrupt", pytest.param("LookupError", id="hook")])
+def test_an_exit_leaves_no_tenant_behind(project, error):
+    project.client.send_task("exits", [error, error]).get(TIMEOUT, propagate=False)
+    for name in "first", "second":
+        assert error not in project.run("reads_tenant", name, [])
+    for tenants in overlap(project, "reads_tenant").values():
+        assert error not in tenants
+
+
+@pytest.mark.full
+def test_a_slot_starts_afresh_after_max_tasks_per_child(open_project, redis_url):
+    with open_project(redis_url, "-c 1 --isolation green --max-tasks-per-child 2") as project:
+        clients = [project.run("keeps_client", "alone", [])[0] for _ in range(4)]
+    assert clients[0] == clients[1] != clients[2] == clients[3]
+
+
+def test_every_way_of_handing_work_to_a_thread_carries_the_run(project):
+    assert not {way for ways in overlap(project, "hands_over").values() for way in ways}
+
+
+def test_a_long_run_that_has_set_up_a_handler_holds_back_no_lines(project):
+    long_run = project.client.send_task("journals", ["long", ["released"]])
+    project.wait_for("long-journaled")
+    project.run("journals", "short", [])
+    lines = (project.folder / "journal.log").read_text().split()
+    (project.folder / "released").touch()
+    long_run.get(TIMEOUT)
+    assert lines == ["long", "short"]
+
+
+def test_a_handler_for_one_job_gets_no_records_of_a_task_that_has_none(project):
+    names = ["logs_to_file", "logs_without_file"]
+    for result in [project.client.send_task(name, [name, names]) for name in names]:
+        result.get(TIMEOUT)
+    assert "has no file" not in (project.folder / "logs_to_file.log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("driver", "keep_context"), quick_only([("psycopg2", ""), ("psycopg", ""), ("psycopg2", "yes")], ("psycopg2", ""))
+)
+def test_only_the_baseline_keeps_connections_by_default(open_project, redis_url, database, driver, keep_context):
+    settings = {"keep_context": keep_context} if keep_context else {}
+    with open_project(redis_url, "--min-concurrency 2", **settings) as project:
+        label, *_ = overlap(project, "keeps_connection_{}", driver, count=6)
+        rounds = [set(overlap(project, "closes_connection_{}", driver, count=6).values()) for _ in range(4)]
+        assert len(set().union(*rounds)) < 2 + 4 * 4, "further slots keep other clients"
+
+        def count():
+            return database.execute("SELECT FROM pg_stat_activity WHERE application_name = %s", [label]).rowcount
+
+        if keep_context:
+            assert count() > 2
+        else:
+            wait_until(lambda: count() == 2, TIMEOUT, "two open connections", lambda: str(count()))
+
+
+def test_handlers_that_runs_never_remove_get_no_records_of_each_other_meanwhile(project):
+    for name, text in overlap(project, "leaves_handler").items():
+        assert text == f"{name}\n"

@@ -14,9 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from celery import Celery, Task
+from celery.signals import task_postrun
 from celery.utils.log import get_task_logger
 
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
+app.conf.include = os.environ["MODULES"].split()
 logger = get_task_logger(__name__)
 executor = ThreadPoolExecutor(1)
 numbers = itertools.count()
@@ -95,8 +97,11 @@ class WithSession(Task):
             self._session = new_client()
         return self._session
 
-    def after_return(self, status, retval, task_id, args, kwargs, einfo):
-        self._session = None
+
+@task_postrun.connect
+def close_session(task, args, **_):
+    if isinstance(task, WithSession):
+        task._session = None
         Path(f"{args[0]}-closed").touch()
 
 
@@ -129,6 +134,13 @@ def logs_to_file(name, batch):
     finally:
         logger.removeHandler(handler)
         handler.close()
+
+
+@app.task(name="logs_without_file")
+def logs_without_file(name, batch):
+    meet(name, batch, "added")
+    logger.warning("%s has no file", name)
+    meet(name, batch, "logged")
 
 
 @app.task(name="logs_lazily")
