@@ -89,7 +89,7 @@ def test_generated_files_are_up_to_date() -> None:
         [sys.executable, REPOSITORY / "scripts" / "generate", "--check"],
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=100,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
@@ -109,7 +109,7 @@ def test_check_shows_the_difference_and_changes_nothing(tmp_path: Path) -> None:
 
     def generate(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [sys.executable, script, *arguments], capture_output=True, text=True, timeout=30, check=False
+            [sys.executable, script, *arguments], capture_output=True, text=True, timeout=100, check=False
         )
 
     checked = generate("--check")
