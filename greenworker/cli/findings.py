@@ -285,7 +285,7 @@ def _safe_isolation(task: Mapping[str, Any]) -> str:
         return PROCESS
     if task["shares"]:  # it may refresh a value for the other tasks, and then has to stay with them
         return PROCESS if task["isolation"] == PROCESS else UNKNOWN
-    is_unwatched = task["isolation"] == PROCESS and task["watched_runs"] == 0
+    is_unwatched = task["isolation"] != GREEN and task["watched_runs"] == 0 and not task.get("uses_gevent")
     return UNKNOWN if is_unwatched else str(task["suits"])
 
 

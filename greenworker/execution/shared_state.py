@@ -10,6 +10,7 @@ wrote until it ends.
 
 from __future__ import annotations
 
+import linecache
 import logging
 import os
 import sys
@@ -22,11 +23,12 @@ from greenworker.execution.request import Request, current_request
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
 from greenworker.sharing.hazards import OVERLAPPING, Hazard, Hazards, locate
-from greenworker.sharing.source import ProjectCode, module_of
+from greenworker.sharing.source import ACCEPTED, ProjectCode, module_of
 
 logger = logging.getLogger(__name__)
 
 MAX_WATCHED = 1_000  # names; tasks may make up a new one for each run
+WORKING_DIRECTORY = "the working directory (os.chdir)"
 MOVE_NOTE = "With isolation = auto, its next runs are in child processes; isolation = green keeps them in the worker"
 
 
@@ -84,7 +86,7 @@ class SharedState:
             before = os.stat(os.curdir) if os.access(os.curdir, os.X_OK) else None  # noqa: PTH116
             original_chdir(path)
             if before is None or not os.path.samestat(before, os.stat(os.curdir)):  # noqa: PTH116
-                self._changed("the working directory (os.chdir)")
+                self._changed(WORKING_DIRECTORY)
 
         def putenv(name: Any, value: Any, /) -> None:
             """os.environ calls this before it stores the value."""
@@ -102,6 +104,8 @@ class SharedState:
             return
         caller = sys._getframe(2)
         frame = next(self._project.frames(caller), caller)
+        if ACCEPTED.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
+            return
         place = locate(frame.f_code, module_of(frame), frame.f_lineno)
         hazard = Hazard(request.name, OVERLAPPING, name, True, True, *place)
         last = self._writes.get(name)

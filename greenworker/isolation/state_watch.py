@@ -38,7 +38,7 @@ class WorkerWatch(Middleware):
         self._watches_all_children = MONITORING is not None and (max_tasks_per_child or LONG_LIFE) >= LONG_LIFE
         self._is_monitoring = False
         self._running: dict[Request, WatchedRun] = {}
-        self._in_children: Counter[str] = Counter()  # runs that were to be watched
+        self._in_children: Counter[str] = Counter()
         self._inconclusive: Counter[str] = Counter()  # green runs
         self._conclusive_in_children: Counter[str] = Counter()
 
@@ -66,8 +66,9 @@ class WorkerWatch(Middleware):
             return True
         if not self._profiles[task].moved:  # tracing would spoil the comparison with the worker
             return False
-        self._in_children[task] += 1
-        return self._in_children[task] <= FIRST_RUNS + 2 * child_index  # some findings take two runs in one child
+        number = self._in_children[task] = self._in_children[task] + 1
+        is_early = number <= FIRST_RUNS + 2 * child_index  # some findings take two runs in one child
+        return is_early or number.bit_count() == 1
 
     def on_child_run(self, task: str, result: WatchResult) -> None:
         is_conclusive, hazards = result

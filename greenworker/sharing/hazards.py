@@ -51,10 +51,10 @@ class Hazard(NamedTuple):
 
     @property
     def cure(self) -> str:
-        cure = f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process"
-        if not self.is_firm:
-            cure += ". If the value is meant for all tasks, end the line with the comment # greenworker: shared"
-        return cure
+        return (
+            f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process. But if other tasks are meant to "
+            "read the value, keep it with them: end the line with the comment # greenworker: shared"
+        )
 
     def in_current_code(self) -> Hazard | None:
         """Return it with its present file and line, or None if its function has changed."""

@@ -7,7 +7,11 @@ Rule: run no code of the project. Any object may be a lazy proxy, so only its ty
 from __future__ import annotations
 
 import ast
+import ctypes
+import sys
+import weakref
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
@@ -60,12 +64,33 @@ def resolve(node: ast.expr, frame: FrameType, function: ParsedFunction, *, follo
 def _resolve_name(name: str, frame: FrameType, function: ParsedFunction, follow_alias: bool) -> Reached:
     if name not in function.locals:
         return _step(Reached(is_shared=True), frame.f_globals.get(name, MISSING))
-    value = frame.f_locals.get(name, MISSING)
+    value = _read_local(frame, name)
     if follow_alias and name in function.aliases:
         origin = resolve(function.aliases[name], frame, function, follow_alias=False)
         if origin.value is value:
             return origin
     return _step(Reached(), value)
+
+
+def _read_local(frame: FrameType, name: str) -> Any:
+    """Before Python 3.13, ``f_locals`` leaves a copy in the frame, which would keep a dropped file from closing."""
+    if sys.version_info >= (3, 13):
+        return frame.f_locals.get(name, MISSING)
+    write_back, argument = ctypes.pythonapi.PyFrame_LocalsToFast, ctypes.py_object(frame)
+    copy = frame.f_locals
+    write_back(argument, 0)  # now, or a trace function's return would do it with the emptied copy
+    value = copy.get(name, MISSING)
+    copy.clear()
+    return value
+
+
+def reference_to(value: Any) -> Callable[[], Any]:
+    """Return a weak reference if possible. A dead one returns a new object, because None is a value too."""
+    try:
+        weak = weakref.ref(value)
+    except TypeError:
+        return lambda: value
+    return lambda: object() if (found := weak()) is None else found
 
 
 def _step(holder: Reached, value: Any) -> Reached:
@@ -115,6 +140,8 @@ def read_item(holder: Any, key: Any) -> Any:
     """Return an item. The key ``...`` stands for all items of a READABLE mapping."""
     if issubclass(type(holder), dict):
         return dict.get(holder, key, MISSING) if is_plain(key) else MISSING
+    if type(holder) is list and type(key) is int and key < len(holder):
+        return holder[key] if key >= 0 else MISSING
     if _class_name(type(holder)) not in READABLE:
         return MISSING
     if key is ...:

@@ -4,7 +4,8 @@ Rules:
 
 * An assignment counts only if it is seen to change the value. A tracer stops before the line, so that shows later: at
   the next write to the same place, or when the run ends.
-* No object is kept alive beyond the run that has used it.
+* No object with a finalizer is kept alive, and no other beyond the run that has used it.
+* Evidence is not firm if the change may be meant for other tasks, because those would not see it in a child process.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from functools import partial
 from types import CodeType, FrameType
 from typing import Any
 
+from greenworker.base.units import DAY
 from greenworker.sharing import objects
 from greenworker.sharing.hazards import FILLED, OVERLAPPING, OVERWRITTEN, RESTORED, TEMPORARY, Hazard, locate
 from greenworker.sharing.objects import MISSING, Reached, is_same, resolve
@@ -53,11 +55,17 @@ class Write:
     code: CodeType
     module: str
     read: Callable[[], Any]
-    old: Any
+    get_old: Callable[[], Any]
     waits: object
+    is_global: bool  # otherwise two runs have met the object, which may come from a pool
     time: float = field(default_factory=time.monotonic)
     rival: Write | None = None
     has_changed: bool = False
+    undone_by: Write | None = None  # the run's last write to the place, if that resets or restores it
+
+    @property
+    def old(self) -> Any:
+        return self.get_old()
 
     def report(self, kind: str, *, is_firm: bool, needs_restart: bool = False) -> None:
         place = locate(self.code, self.module, self.site.line)
@@ -72,19 +80,25 @@ class Rules:
         self._parse = parse
         self._latest: dict[Place, Write] = {}  # of the tasks that are running
         self._met: dict[Site, tuple[float, list[weakref.ref[Any]]]] = {}  # the start of a run, and the objects it met
-        self._assigned: dict[tuple[str, Site], tuple[int, float]] = {}  # by task name: the last run's number, and when
+        # By task name: the last run's number, when it assigned, and the hash of a plain value
+        self._assigned: dict[tuple[str, Site], tuple[int, float, int]] = {}
 
     def visit(self, run: WatchedRun, site: Site, frame: FrameType, function: ParsedFunction) -> bool:
         """Look at a change that ``frame`` is about to make. Return whether it concerns shared state."""
         holder, key, read = _find_place(site, frame, function)
-        if holder.value is MISSING or not (holder.is_shared or self._is_long_lived(holder, site, run, frame)):
+        if holder.value is MISSING:
+            return False
+        globals_of_caller = list((frame.f_back or frame).f_globals.values())
+        is_global = holder.is_shared or not set(map(id, holder.way)).isdisjoint(map(id, globals_of_caller))
+        if not (is_global or self._is_long_lived(holder, site, run, frame)):
             return False
         if objects.is_task(holder.value) or any(map(objects.is_private, holder.way)) or self._is_locked(frame):
             return False
-        write = Write(run, site, frame.f_code, module_of(frame), read, read(), run.waits())
+        get_old = objects.reference_to(read())
+        write = Write(run, site, frame.f_code, module_of(frame), read, get_old, run.waits(), is_global)
         if site.action == SAVE:
             if write.old is not MISSING or isinstance(site.target, ast.Subscript):  # otherwise it may be a proxy's
-                write.report(RESTORED, is_firm=True)
+                write.report(RESTORED, is_firm=is_global)
             return True
         place = id(holder.value), key
         first = run.writes.setdefault(place, write)
@@ -92,22 +106,27 @@ class Rules:
             _compare_fills(first, write)
         elif first is write:
             self._on_first_write(place, write)
-        elif first.site is not site and self._has_changed(first):
+        elif self._has_changed(first):
             _on_later_write(first, write, resolve(site.value, frame, function).value)
         return True
 
     def end(self, run: WatchedRun) -> None:
-        while run.writes:
-            place, write = run.writes.popitem()
+        writes = {place: write for place, write in run.writes.copy().items() if write.site.action == ASSIGN}
+        run.writes.clear()
+        leaves_a_value = any(each.undone_by is None for each in writes.values())
+        for place, write in writes.items():
             if self._latest.get(place) is write:
                 self._latest.pop(place, None)
-            if write.site.action == ASSIGN:
+            if write.undone_by is None:
                 self._judge_overwrite(write)
-            write.rival = write.old = None
+            elif write.undone_by.site.resets and write.undone_by.waits != write.waits:
+                may_be_status = write.site.is_guarded or (leaves_a_value and not write.site.varies)
+                write.report(TEMPORARY, is_firm=write.is_global and not may_be_status)
+            write.rival = None
 
     def _on_first_write(self, place: Place, write: Write) -> None:
         latest = self._latest.get(place)
-        if latest is not None and self._has_changed(latest):
+        if latest is not None and latest.undone_by is None and self._has_changed(latest):
             write.rival = latest
         self._latest[place] = write
 
@@ -123,10 +142,12 @@ class Rules:
         run, site = write.run, write.site
         if site.is_guarded or isinstance(site.value, ast.Constant):
             return
-        number, assigned_at = self._assigned.get((run.task, site), (-1, 0.0))
-        self._assigned[run.task, site] = run.number, write.time
         value = write.read()
-        if not self._has_changed(write) or is_same(value, write.old) or type(value) is float:  # a time or a duration
+        digest = hash(value) if objects.is_plain(value) else 0
+        number, assigned_at, last_digest = self._assigned.get((run.task, site), (-1, 0.0, digest))
+        self._assigned[run.task, site] = run.number, write.time, digest
+        is_time = type(value) is float and (isinstance(site.value, ast.BinOp) or abs(value - time.time()) < DAY)
+        if is_time or not (self._has_changed(write) or digest != last_digest):  # a run that was not watched changed it
             return
         follows_a_write = run.number == number + 1 and run.started_at > assigned_at
         if follows_a_write and write.old is not None and write.old is not MISSING:
@@ -135,11 +156,8 @@ class Rules:
             run.is_conclusive = False
 
     def _is_long_lived(self, holder: Reached, site: Site, run: WatchedRun, frame: FrameType) -> bool:
-        """Return whether a local variable leads to a global of the caller, or to what another run has met here."""
+        """Return whether a local variable leads to what another run has met here."""
         way = set(map(id, holder.way))
-        caller = frame.f_back or frame
-        if not way.isdisjoint(map(id, list(caller.f_globals.values()))):
-            return True
         started_at, met = self._met.get(site, (0.0, []))
         if any(id(each()) in way for each in met):
             return started_at != run.started_at and way.isdisjoint(self._kept_for_thread(frame))
@@ -185,10 +203,10 @@ def _find_place(site: Site, frame: FrameType, function: ParsedFunction) -> tuple
 
 def _on_later_write(first: Write, write: Write, value: Any) -> None:
     is_old_value = value is first.old and value is not MISSING and not write.site.resets
-    if write.site.restores or (is_old_value and write.code is not first.code):  # the latter in ``__exit__``
-        first.report(RESTORED, is_firm=True, needs_restart=first.rival is not None)
-    elif write.site.resets and write.waits != first.waits:
-        first.report(FILLED if first.site.is_guarded else TEMPORARY, is_firm=not first.site.is_guarded)
+    restores = write.site.restores or (is_old_value and write.code is not first.code)  # the latter in ``__exit__``
+    if restores:
+        first.report(RESTORED, is_firm=first.is_global, needs_restart=first.rival is not None)
+    first.undone_by = write if restores or (write.site.resets and write.site is not first.site) else None
 
 
 def _compare_fills(first: Write, write: Write) -> None:

@@ -11,16 +11,13 @@ from dataclasses import dataclass
 from opcode import opmap
 from types import CodeType
 
-from greenworker.sharing.source import FunctionSource
+from greenworker.sharing.source import ACCEPTED, FunctionSource
 
 ASSIGN, SAVE, FILL, EMPTY = "assign", "save", "fill", "empty"
 FILLERS = frozenset({"append", "appendleft", "extend", "insert", "add", "update"})
 CHANGERS = FILLERS | {"clear", "pop", "setattr"}
 STORES = {opmap[f"{verb}_{what}"] for verb in ("STORE", "DELETE") for what in ("GLOBAL", "ATTR", "SUBSCR")}
-# Before Python 3.13, reading a frame's variables would reset the dictionary that these work with.
-USES_OF_LOCALS = frozenset({"locals", "exec"})
 TIMESTAMP = re.compile(r"\b(time|monotonic|perf_counter|now|utcnow|today)(_ns)?\(")
-ACCEPTED = re.compile(r"#\s*greenworker:\s*shared\b")
 ALL_KEYS = ast.Constant(...)
 NONE = ast.Constant(None)
 FILE_NAME = "<watched function>"
@@ -51,7 +48,7 @@ class Site:
 
 def may_change_state(code: CodeType) -> bool:
     """Return whether a function is worth parsing."""
-    if code.co_name.startswith("<") or not USES_OF_LOCALS.isdisjoint(code.co_names):
+    if code.co_name.startswith("<"):
         return False
     return not (STORES.isdisjoint(code.co_code[::2]) and CHANGERS.isdisjoint(code.co_names))
 
@@ -118,19 +115,27 @@ class ParsedFunction:
             is_new_instance = code.co_name in ("__init__", "__post_init__") and holder.id == "self"
             if is_new_instance or isinstance(self.aliases.get(holder.id), ast.List | ast.Dict | ast.Set):
                 return False
-        if site.action != ASSIGN:
+        if site.action != ASSIGN or isinstance(site.value, ast.Dict):
             return True
-        is_counter = not isinstance(site.value, ast.Name) and site.expression in self._mentions(site.value)
+        # Of ``a or b``, only the first counts: ``client or Client()`` is lazy, but ``given or current`` is not.
+        start = site.value.values[0] if isinstance(site.value, ast.BoolOp) else site.value
+        is_counter = site.expression in self._mentions(start) and getattr(start, "id", "") not in self.locals
         value = self.aliases.get(getattr(site.value, "id", ""), site.value)
         return not (is_counter or TIMESTAMP.search(ast.unparse(value)))
 
     def _describe(self, sites: list[Site], statements: list[ast.stmt]) -> None:
         changed = {site.expression for site in sites if site.action != SAVE}
         conditions = [node for node in statements if isinstance(node, ast.If)] if changed else []
-        guards = [node for node in conditions if not _is_switch(node.test) and changed & self._mentions(node.test)]
+        guards = [node for node in conditions if self._checks_state(node.test, changed)]
         for site in sites:
             site.is_guarded = any(_governs(guard, site.line) for guard in guards)
             site.varies = bool(self.locals & _names(site.value))
+
+    def _checks_state(self, test: ast.expr, changed: set[str]) -> bool:
+        match test:
+            case ast.Compare(ops=[ast.Eq() | ast.NotEq()], comparators=[ast.Name() | ast.Attribute()]):
+                return False  # ``if current != wanted`` only avoids a needless assignment
+        return bool(changed & self._mentions(test) or TIMESTAMP.search(ast.unparse(test)))
 
     def _mentions(self, node: ast.expr) -> set[str]:
         """Return the variables, attributes and items that an expression reads, also through a local variable."""
@@ -171,8 +176,9 @@ def _changes_by_call(call: ast.Call) -> Iterator[tuple[str, ast.expr, ast.expr]]
     match call.func, call.args:
         case ast.Name(id="setattr"), [holder, ast.Constant(value=str(name)), value]:
             yield ASSIGN, ast.Attribute(holder, name), value
-        case ast.Attribute(value=holder, attr="update"), [ast.Dict(keys=[ast.Constant() as key], values=[value])]:
-            yield ASSIGN, ast.Subscript(holder, key), value
+        case ast.Attribute(value=holder, attr="update"), [ast.Dict(keys=[ast.Constant(), *_] as keys, values=values)]:
+            items = zip(keys, values, strict=True)
+            yield from ((ASSIGN, ast.Subscript(holder, key), value) for key, value in items if key is not None)
         case ast.Attribute(value=holder, attr="update"), arguments:
             yield FILL, holder, NONE
             yield from ((ASSIGN, ast.Subscript(holder, ALL_KEYS), each) for each in arguments)
@@ -201,11 +207,6 @@ def _names(node: ast.expr) -> set[str]:
     return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
 
 
-def _is_switch(test: ast.expr) -> bool:
-    """``if current != wanted`` only avoids a needless assignment."""
-    return any(isinstance(each, ast.NotEq) for each in ast.walk(test))
-
-
 def _governs(guard: ast.If, line: int) -> bool:
     returns_early = any(isinstance(each, ast.Return) for each in _statements(guard))
     return guard.lineno <= line and (returns_early or line <= (guard.end_lineno or line))
@@ -214,8 +215,16 @@ def _governs(guard: ast.If, line: int) -> bool:
 def _is_restored(save: Site, sites: list[Site], statements: list[ast.stmt]) -> bool:
     """Return whether the function changes what it has saved, and puts it back. Mark the sites that do the latter."""
     writes = [each for each in sites if each.action == ASSIGN and each.expression == save.expression]
-    handlers = [handler for node in statements for handler in getattr(node, "handlers", ())]
     for site in writes[1:]:
-        is_rollback = any(each.lineno <= site.line <= each.end_lineno for each in handlers)
+        conditions = _conditions(site, statements, save) - _conditions(writes[0], statements, save)
+        is_rollback = bool(conditions)  # otherwise the new value stays, as after a refresh
         site.restores |= ast.unparse(site.value) == ast.unparse(save.value) and not is_rollback
     return any(site.restores for site in writes) and save.line <= writes[0].line
+
+
+def _conditions(site: Site, statements: list[ast.stmt], save: Site) -> set[str]:
+    """Return the ``if`` and ``except`` clauses around a site, apart from those that look at the saved value."""
+    clauses = [(handler, "except") for node in statements for handler in getattr(node, "handlers", ())]
+    tests = [node for node in statements if isinstance(node, ast.If) and not _names(node.test) & _names(save.value)]
+    clauses += [(node, ast.unparse(node.test)) for node in tests]
+    return {text for node, text in clauses if node.lineno <= site.line <= node.end_lineno}

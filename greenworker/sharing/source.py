@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 NEVER_THE_PROJECT = frozenset({"greenworker", "celery", "kombu"})
 STANDARD_LIBRARY = str(Path(tokenize.__file__).parent)
+ACCEPTED = re.compile(r"#\s*greenworker:\s*shared\b")
 TEST_MODULE = re.compile(r"(^|\.)(conftest|tests?|test_\w+|\w+_tests?)($|\.)")
 
 

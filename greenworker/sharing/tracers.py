@@ -31,8 +31,9 @@ MONITORING: Any = getattr(sys, "monitoring", None)
 TOOL_IDS = (4, 3)  # the others are meant for debuggers, coverage, profilers and optimizers
 FIRST_RUNS = 20
 VISITS, SHARED_VISITS = 4, 200  # the latter for a line that changes shared state once in a run
-MAX_EVENTS = 500_000  # calls and lines; tracing that many slows a run down by a few tenths of a second
+MAX_EVENTS = 200_000  # calls and lines; tracing that many slows a run down by a few tenths of a second
 MAX_FUNCTIONS = 100_000  # a project may compile code for each run
+USES_OF_LOCALS = frozenset({"locals", "vars", "exec"})  # reading a variable would empty the dictionary that these use
 OUR_BUGS = (AttributeError, LookupError, NameError, RuntimeError, SyntaxError, SystemError, TypeError, ValueError)
 
 
@@ -123,7 +124,7 @@ class Watch:
 
     def _parse(self, code: CodeType) -> ParsedFunction | None:
         if id(code) not in self._functions:
-            if len(self._functions) >= MAX_FUNCTIONS:
+            if len(self._functions) >= MAX_FUNCTIONS or not USES_OF_LOCALS.isdisjoint(code.co_names):
                 return None
             source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
             self._functions[id(code)] = code, ParsedFunction(code, source) if source else None
@@ -183,8 +184,8 @@ class ThreadTracer:
 
     def _on_event(self, other: Any, has_sites: bool, frame: FrameType, event: str, argument: Any) -> None:
         self._spend()
-        if has_sites and event == "line" and self._watch.visit(frame, frame.f_lineno):
-            frame.f_locals  # noqa: B018 - Python writes this copy back, and another thread may have changed a nonlocal
+        if has_sites and event == "line":
+            self._watch.visit(frame, frame.f_lineno)
         if other is not None:
             other(frame, event, argument)
 

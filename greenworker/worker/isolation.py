@@ -16,7 +16,7 @@ from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.vitals import project_line
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
-from greenworker.execution.shared_state import SharedState
+from greenworker.execution.shared_state import WORKING_DIRECTORY, SharedState
 from greenworker.green.backends import get_backend
 from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
@@ -120,10 +120,14 @@ class Isolation:
     def _make_watch(self, placement: Placement, shared_state: SharedState) -> WorkerWatch | None:
         from greenworker.isolation.state_watch import WorkerWatch
 
-        for profile in placement.profiles.values():
-            if profile.hazard is not None:
-                shared_state.hazards.add(profile.hazard)
         worker = self.settings.worker
+        for profile in placement.profiles.values():
+            if profile.hazard is None:
+                continue
+            if worker.watch_shared_state or profile.hazard.expression.startswith(("os.environ", WORKING_DIRECTORY)):
+                shared_state.hazards.add(profile.hazard)
+            else:
+                profile.unpin()
         if self.settings.celery_pool is None or not worker.watch_shared_state:
             return None
         return WorkerWatch(self.project, shared_state.report, placement.profiles, worker.max_tasks_per_child)

@@ -199,7 +199,7 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")
     if not_run:
         console.print(Text(f"Not run yet, and so not watched: {escape_control_chars(', '.join(not_run))}\n"))
-    sections = [f"[task {name}]\nisolation = {task['suits']}\n" for name, task in tasks.items() if _needs_section(task)]
+    sections = [_section(name, task) for name, task in tasks.items() if _needs_section(task)]
     if sections:
         console.print(Text("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
 
@@ -211,6 +211,13 @@ def _describe_watch(task: Mapping[str, Any]) -> str:
     if runs is None or task["suits"] == PROCESS:
         return ""
     return f" ({runs:,} clean run{'s' * (runs > 1)})" if runs else " (not watched)"
+
+
+def _section(name: str, task: Mapping[str, Any]) -> str:
+    text = f"[task {name}]\nisolation = {task['suits']}\n"
+    if task["shares"]:
+        text += f"# If it refreshes {listing(task['shares'])} for other tasks, they need the same isolation.\n"
+    return text
 
 
 def _needs_section(task: Mapping[str, Any]) -> bool:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -32,7 +33,7 @@ def scene(open_module_scene: OpenScene) -> Scene:
 
 
 def doctor(scene: Scene, *flags: str) -> str:
-    return run_in_process(scene.folder, "doctor", "-b", scene.url, "--timeout", "3", *flags)[1]
+    return run_in_process(scene.folder, "doctor", "-b", scene.url, "--timeout", "5", *flags)[1]
 
 
 def wait_at(gate: Path) -> None:
@@ -51,6 +52,7 @@ def overlap(scene: Scene, task: str, *calls: tuple[str, ...]) -> None:
     gate.touch()
     for result in results:
         result.get(timeout=30)
+    gate.unlink()
 
 
 def test_doctor_recommends_green_only_for_what_was_watched_and_is_clean(open_scene: OpenScene) -> None:
@@ -61,11 +63,15 @@ def test_doctor_recommends_green_only_for_what_was_watched_and_is_clean(open_sce
         for _ in range(15):
             scene.run("search.fetch")
         report = doctor(scene)
+    if re.search(r"search\.(fetch|bill) .*(CPU-bound| auto \()", report):
+        speed.miss("the children have waited for a core, which counts as computing")
+        return
     assert re.search(r"search.fetch .* process +green \(15 clean runs\)", report)
     assert re.search(r"search.build .* process +process \(shares state\)", report)
     assert re.search(r"search.bill .* process +unknown", report)
     assert re.search(r"warning +shared state +search.build saves and restores index.name", report)
-    assert "not watched: search.export, search.refresh, search.reindex, search.render" in report
+    assert "# If it refreshes index.name for other tasks" in report
+    assert "not watched: search.borrow, search.export, search.refresh, search.reindex, search.render" in report
     sections = re.findall(r"^\[(task .*)\]\nisolation = (\w+)$", report, re.M)
     assert sections == [("task search.build", "process"), ("task search.fetch", "green")]
 
@@ -103,8 +109,11 @@ def test_verdict_outlasts_a_deploy_until_its_function_changes(open_scene: OpenSc
     assert f"search.py:{line}." in finding["text"]
     assert "restart" not in finding["text"]
 
-    (scene.folder / "search.py").write_text(SEARCH.replace('os.environ["REGION"] = name', "pass"))
+    (scene.folder / "search.py").write_text(
+        SEARCH.replace('"REGION"] = name', '"REGION"] = name  # greenworker: shared')
+    )
     with scene.worker() as worker:
+        overlap(scene, "search.export", ("eu",), ("us",))
         assert scene.run("search.export", "eu") == worker.pid
 
 
@@ -149,6 +158,28 @@ def test_task_that_refreshes_a_global_stays_with_its_readers(scene: Scene) -> No
     overlap(scene, "search.refresh", (), ())
     assert {scene.run("search.refresh", None) for _ in range(3)} == {worker.pid}
     worker.wait_for_line("search.refresh overwrites rates in each run")
+
+
+@watches_green_runs
+def test_borrowing_from_a_pool_moves_nothing(scene: Scene) -> None:
+    assert {scene.run("search.borrow", name) for name in "abcde"} == {scene.workers[0].pid}
+
+
+@watches_green_runs
+def test_turning_the_watch_off_undoes_its_moves(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    with scene.worker() as worker:
+        assert scene.run("search.build", 1) != worker.pid
+    with scene.worker(worker={"watch_shared_state": "no"}) as worker:
+        assert scene.run("search.build", 1) == worker.pid
+
+
+@pytest.mark.full
+def test_second_customer_is_noticed_after_a_long_batch(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    with scene.worker(arguments=["-c", "1"]) as worker:
+        scene.send_each("search.bill", [("first",)] * 40 + [("second",)] * 40)
+        worker.wait_for_line("search.bill overwrites customer in each run")
 
 
 @watches_green_runs

@@ -8,6 +8,7 @@ import os
 import threading
 import time
 import types
+import weakref
 
 import requests
 from celery import Celery, Task
@@ -148,7 +149,8 @@ def header(value):
 @app.task
 def several_headers(value):
     """overwrites session.headers[...] in each run"""
-    session.headers.update({"Customer": value, "Accept": "*/*"})
+    headers = {"Customer": value, "Accept": "*/*"}
+    session.headers.update(headers)
 
 
 @app.task(base=WithClient, bind=True)
@@ -241,7 +243,7 @@ def push_and_pop(value):
 
 @app.task
 def opened_and_closed(value):
-    """fills and empties connection"""
+    """sets connection around a wait"""
     global connection
     if connection is None:
         connection = object()
@@ -265,6 +267,39 @@ def objects_that_must_not_be_asked(value):
         touchy = make_touchy()
     touchy.value = make_touchy()
     touchy.lazy = lazy
+
+
+@app.task
+def early_return(value):
+    """overwrites payments.account in each run"""
+    if getattr(payments, "account", None) == value:
+        return
+    payments.account = value or payments.account
+
+
+@app.task
+def two_keys(value):
+    """overwrites state['user'] in each run"""
+    state.update({"kind": "customer", "user": value})
+
+
+@app.task
+def merged_with_a_timestamp(value):
+    """overwrites state['context'] in each run"""
+    state["context"] = {**state.get("context", {}), "user": value, "at": time.time()}
+
+
+@app.task
+def objects_are_freed_on_time(value):
+    own = Importer()
+    alive = weakref.ref(own)
+    own.source = value
+    del own
+    assert alive() is None
+    if time.time() > expires:
+        alive = weakref.ref(state.setdefault("file", Importer()))
+        state["file"] = Importer()
+        assert alive() is None
 
 
 @app.task

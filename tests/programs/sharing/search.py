@@ -7,11 +7,14 @@ from pathlib import Path
 from celery import Celery
 
 app = Celery()
-customer = rates = theme = None
+customer = rates = status = theme = None
 
 
 class Index:
     name = "live"
+
+
+clients = [Index()]
 
 
 def hold(gate):
@@ -19,7 +22,7 @@ def hold(gate):
         Path(f"{gate}-reached").touch()
         while not Path(gate).exists():
             time.sleep(0.01)
-    time.sleep(0.02)
+    time.sleep(0.1)
 
 
 def index_objects(index, name, gate):
@@ -55,10 +58,24 @@ def bill(name, gate=None):
 
 @app.task
 def refresh(gate):
-    global rates
-    fetched = {"EUR": 1}
+    global rates, status
+    status = "refreshing"
+    earlier, fetched = rates, {"EUR": 1}
     rates = fetched
     hold(gate)
+    if not rates:
+        rates = earlier
+    status = "idle"
+    return os.getpid()
+
+
+@app.task
+def borrow(name):
+    client = clients.pop()
+    client.user = name
+    hold(None)
+    client.user = None
+    clients.append(client)
     return os.getpid()
 
 
