@@ -80,8 +80,8 @@ class Rules:
         self._parse = parse
         self._latest: dict[Place, Write] = {}  # of the tasks that are running
         self._met: dict[Site, tuple[float, list[weakref.ref[Any]]]] = {}  # the start of a run, and the objects it met
-        # By task name: the last run's number, when it assigned, and the hash of a plain value
-        self._assigned: dict[tuple[str, Site], tuple[int, float, int]] = {}
+        # By task name: the last run's number, when and where it assigned, and the hash of a plain value
+        self._assigned: dict[tuple[str, Site], tuple[int, float, Place, int]] = {}
 
     def visit(self, run: WatchedRun, site: Site, frame: FrameType, function: ParsedFunction) -> bool:
         """Look at a change that ``frame`` is about to make. Return whether it concerns shared state."""
@@ -118,7 +118,7 @@ class Rules:
             if self._latest.get(place) is write:
                 self._latest.pop(place, None)
             if write.undone_by is None:
-                self._judge_overwrite(write)
+                self._judge_overwrite(place, write)
             elif write.undone_by.site.resets and write.undone_by.waits != write.waits:
                 may_be_status = write.site.is_guarded or (leaves_a_value and not write.site.varies)
                 write.report(TEMPORARY, is_firm=write.is_global and not may_be_status)
@@ -138,16 +138,17 @@ class Rules:
                 write.rival.report(OVERLAPPING, is_firm=True)
         return write.has_changed
 
-    def _judge_overwrite(self, write: Write) -> None:
+    def _judge_overwrite(self, place: Place, write: Write) -> None:
         run, site = write.run, write.site
         if site.is_guarded or isinstance(site.value, ast.Constant):
             return
         value = write.read()
         digest = hash(value) if objects.is_plain(value) else 0
-        number, assigned_at, last_digest = self._assigned.get((run.task, site), (-1, 0.0, digest))
-        self._assigned[run.task, site] = run.number, write.time, digest
+        number, assigned_at, last_place, last_digest = self._assigned.get((run.task, site), (-1, 0.0, place, digest))
+        self._assigned[run.task, site] = run.number, write.time, place, digest
+        has_changed_unseen = place == last_place and digest != last_digest  # in a run that was not watched
         is_time = type(value) is float and (isinstance(site.value, ast.BinOp) or abs(value - time.time()) < DAY)
-        if is_time or not (self._has_changed(write) or digest != last_digest):  # a run that was not watched changed it
+        if is_time or not (self._has_changed(write) or has_changed_unseen):
             return
         follows_a_write = run.number == number + 1 and run.started_at > assigned_at
         if follows_a_write and write.old is not None and write.old is not MISSING:

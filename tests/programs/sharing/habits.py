@@ -325,6 +325,8 @@ def expiring_token(value):
 def same_setting_in_each_run(value):
     key = os.environ.get("NO_SUCH_KEY", "test").upper()
     payments.public_key = key
+    for plugin in Document, Importer:
+        plugin.label = plugin.__name__
 
 
 @app.task
