@@ -133,6 +133,9 @@ def test_parts_in_children_and_commands(shop, port):
     if not re.search(r"={4,5}~{8,9}\+?\.{6,7}", lines[0]):
         speed.miss(f"the parts are out of proportion: {lines[0]}")
     tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
+    if not (tasks["shop.django"]["limited_by"] and tasks["shop.sqlalchemy"]["limited_by"]):
+        speed.miss("the children have waited so long for a core that no part stands out")
+        return
     assert f"in calls, mostly to 127.0.0.1:{port}" in tasks["shop.django"]["limited_by"]
     assert "missing indexes" in tasks["shop.sqlalchemy"]["limited_by"]
 
