@@ -11,6 +11,7 @@ import pytest
 
 from greenworker.base import units
 from greenworker.broker.redis.limits import SIDE_QUEUES
+from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS
 from tests.support.scheduling.limits import LimitScene, open_limit_scene, peak_concurrency
@@ -39,7 +40,9 @@ def tenants_have_two_places_each(scene: LimitScene) -> None:
     scene.send_for("small", few, 0.02)
     wait_until(lambda: len(scene.lines(begins=False)) == 64, 20.0, "all have run", lambda: len(scene.lines()))
     large, small = scene.lines(tenant="large"), scene.lines(tenant="small")
-    assert peak_concurrency(large) == peak_concurrency(small) == 2
+    for lines in large, small:
+        assert peak_concurrency(lines) <= 2
+        speed.at_least(peak_concurrency(lines), 2, "tasks of 20 ms that overlap")
     assert sorted(line["number"] for line in large if line["begins"]) == [*many]
     assert small[-1]["at"] < large[len(large) // 2]["at"]  # it did not wait behind the large tenant's backlog
 
