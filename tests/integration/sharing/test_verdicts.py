@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -33,7 +34,8 @@ def scene(open_module_scene: OpenScene) -> Scene:
 
 
 def doctor(scene: Scene, *flags: str) -> str:
-    return run_in_process(scene.folder, "doctor", "-b", scene.url, "--timeout", "5", *flags)[1]
+    with mock.patch.dict("os.environ", COLUMNS="200"):  # the processes of xdist inherit 80
+        return run_in_process(scene.folder, "doctor", "-b", scene.url, "--timeout", "5", *flags)[1]
 
 
 def wait_at(gate: Path) -> None:
