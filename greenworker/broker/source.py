@@ -131,6 +131,15 @@ class Source(Protocol):
         With ``retry``, a queue that RabbitMQ refuses raises no error and is retried until it can be consumed.
         """
 
+    def resume_queues(self, queues: Sequence[QueueSpec]) -> None:
+        """Like ``add_queue`` with ``retry``, for several queues that share the prefetch."""
+        for queue in queues:
+            self.add_queue(queue, retry=True)
+
+    def check_queues(self, queues: Sequence[QueueSpec]) -> None:
+        """Raise the BrokerError that ``start`` would raise for ``queues``, without consuming them."""
+        return
+
     def cancel_queue(self, name: str) -> None:
         """Stop consuming a queue. Messages already delivered from it must still be run and settled."""
 

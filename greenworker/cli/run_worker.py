@@ -162,7 +162,7 @@ def _run_node(
     settings = _own_settings(settings, namespace)
     identity = WorkerIdentity.from_environ(os.environ)
     numbered = identity is not None and not identity.alone
-    handover = Handover(os.environ if numbered else {})
+    handover = Handover({} if identity is None else os.environ)
     handover.when_done(lambda: invocation.environ.pop(HANDOVER_VARIABLE, None))  # for a restart in this process
     node_name = NodeName.choose(settings, os.environ, numbered=numbered, inherited=handover.name)
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it

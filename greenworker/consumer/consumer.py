@@ -397,6 +397,11 @@ class Consumer:
                 self.prefetch.apply_bytes(self.source, services.crash_count())
             self.queues.apply(self.source)
 
+    def apply_queues(self) -> None:
+        """Update the consumed queues at once."""
+        if self.source is not None and not self.closing.is_set():
+            self.queues.apply(self.source)
+
     def _add_queue(self, queue: QueueSpec, added: Future[None]) -> None:
         try:
             if self.source is None or self.closing.is_set():

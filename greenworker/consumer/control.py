@@ -146,6 +146,7 @@ class ConsumerNode:
         self.loop_watch = parts.loop_watch
         self.consumer = consumer
         self.worker = parts.worker
+        self.handover = parts.handover
         self.cluster = consumer.cluster
         self.started_at = time.monotonic()
         self.memory_samples: deque[int] = deque(maxlen=MAX_MEMORY_SAMPLES)
@@ -157,7 +158,7 @@ class ConsumerNode:
 
     @property
     def replaced(self) -> bool:
-        return self.consumer.parts.handover.replaced
+        return self.hostname != self.consumer.parts.hostname
 
     def beat(self) -> None:
         for step in self.consumer.blueprint.steps:

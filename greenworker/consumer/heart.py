@@ -56,7 +56,7 @@ class Heart(ConsumerStep["Consumer"]):
         parts = consumer.parts
         if heartbeat_sent.receivers:
             heartbeat_sent.send(self)
-        if parts.handover.replaced:  # its successor speaks for the node
+        if not parts.handover.speaks_for(parts.hostname):
             return
         interval, intervals = parts.settings.cluster.heartbeat_interval, 1
         if interval and parts.settings.origin("cluster", "heartbeat_interval").is_default:

@@ -125,7 +125,7 @@ class Mingle(ConsumerStep[Consumer]):
         with self._connect(consumer) as connection:
             if not self._thread.stopping:
                 # False asks for checksums. Earlier releases would refuse a new argument, but ignore this value.
-                arguments = {"from_node": consumer.parts.hostname, "revoked": False}
+                arguments = {"from_node": consumer.node.hostname, "revoked": False}
                 self._listen(consumer, connection, Broadcast("hello", arguments))
 
     @contextlib.contextmanager
@@ -144,7 +144,7 @@ class Mingle(ConsumerStep[Consumer]):
     def _exchange(self, consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
         """Merge a node's reply, fetch its list if that is needed, and share the revokes that it lacks."""
         parts, checksum = consumer.parts, answer.get("checksum")
-        accept, hello = parts.settings.broker.accept, {"from_node": parts.hostname}
+        accept, hello = parts.settings.broker.accept, {"from_node": consumer.node.hostname}
         _merge_reply(consumer, name, answer)
         if checksum is not None:
             if len(self._fetched) >= MAX_FETCHES or checksum in (*self._fetched, self._checksum):
@@ -176,7 +176,7 @@ class Mingle(ConsumerStep[Consumer]):
 
     def _listen(self, consumer: Consumer, connection: Any, request: Broadcast) -> None:
         """Merge replies until all nodes have replied or the timeout expires."""
-        own, others = consumer.parts.hostname, self._others
+        own, others = consumer.node.hostname, self._others
         logger.debug("Syncing revoked tasks from %s", "other nodes" if others is None else f"{others} other node(s)")
         answered: set[str] = set()
         known: set[str] = set()  # nodes named in the replies; Celery nodes do not report any

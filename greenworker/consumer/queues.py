@@ -131,9 +131,7 @@ class ConsumedQueues:
         for name in consumed:
             if name not in kept:
                 source.cancel_queue(name)
-        for name in wanted:
-            if name not in kept:
-                source.add_queue(self._known[name], retry=True)
+        source.resume_queues([self._known[name] for name in wanted if name not in kept])
         self._consumed = wanted
 
     def add(self, source: Source, queue: QueueSpec) -> None:

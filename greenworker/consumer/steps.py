@@ -154,6 +154,8 @@ class Tasks(ConsumerStep[Consumer]):
         parts.services.middleware.refresh()
         assert consumer.source is not None
         consumer.pacing.begin()
+        if parts.handover.is_standby:
+            consumer.source.check_queues(consumer.queues.specs)
         consumer.source.start(consumer.queues.begin(), consumer.prefetch.begin())
 
     def close(self, consumer: Consumer) -> None:

@@ -315,6 +315,7 @@ def stats(node: Node) -> Any:
         "prefetch_count": steps.get("consumer", {}).get("tasks", {}).get("prefetch_count", 0),
         "rusage": _resource_usage(),
         "steps": steps,
+        **({"generation": node.handover.generation} if node.handover.generation else {}),
     }
 
 

@@ -18,7 +18,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kombu import matcher
@@ -68,6 +68,8 @@ class Mailbox:
             command = decode_command(envelope, self._node.settings.broker.accept)
             self._node.logical_clock.adjust(command.clock)
             name = self._addressed_as(command)
+            if name is None and self._is_for_predecessor(command):
+                name, command = self._node.hostname, replace(command, reply_to=None)
         except MalformedMessage as exc:
             self._drop(exc.reason)
             return
@@ -97,6 +99,15 @@ class Mailbox:
             is_addressed = is_for(alias, command)
         return alias if is_addressed else None
 
+    def _is_for_predecessor(self, command: Command) -> bool:
+        """Return whether this process is on standby for a node that ``command`` changes. Only that one replies."""
+        handover, handler = self._node.handover, self._commands.get(command.method)
+        if not (handover.is_standby and handover.name) or handler is None or handler.group != "control":
+            return False
+        is_named = not self._node.settings.origin("worker", "name").is_default
+        names = [handover.name, self._node.app.node_alias if is_named else ""]
+        return any(is_for(name, command) for name in names if name)
+
     def stop(self) -> None:
         """Wait briefly for running commands, so that the sender of a shutdown command still gets its reply."""
         unfinished = self._runner.wait(STOP_TIMEOUT)
@@ -123,7 +134,10 @@ class Mailbox:
                 logging.DEBUG if command.method in ROUTINE_COMMANDS else logging.INFO, "Remote control: %s", command
             )
         persisted = to_persisted(command.method, command.arguments)
-        if persisted is not None and command.destination is None and command.pattern is None:
+        is_for_all = command.destination is None and command.pattern is None
+        if command.method == "shutdown" and is_for_all:
+            self._node.worker.is_shutdown_broadcast = True
+        if persisted is not None and is_for_all:
             self._node.consumer.control_state.remember(persisted)  # Celery clients do not persist it on the broker
         try:
             return handler.run(self._node, command.arguments)

@@ -26,12 +26,15 @@ from greenworker.protocol.control_state import PersistedCommand
 from greenworker.scheduling.dispatch import Dispatcher
 from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.scheduling.scheduler import Scheduler
+from greenworker.service.handover import Handover
 from greenworker.settings import Settings
 from greenworker.watchdog.loop_monitor import LoopWatch
 
 
 class Worker(Protocol):
     """The worker as a whole. Stopping and restarting do not block; running tasks finish as after SIGTERM."""
+
+    is_shutdown_broadcast: bool  # its supervisor then also stops the processes that have missed the command
 
     def info(self) -> Mapping[str, Any]:
         """Return the ``info`` of each boot step, by step name."""
@@ -105,6 +108,7 @@ class Node(Protocol):
     task_controls: TaskControls
     loop_watch: LoopWatch
     worker: Worker
+    handover: Handover
     cluster: Cluster
     vitals: Any  # control/vitals.Vitals, which reads this node
     started_at: float  # monotonic
@@ -115,7 +119,7 @@ class Node(Protocol):
 
     @property
     def replaced(self) -> bool:
-        """Whether another process has taken over the node, and this one only finishes its tasks."""
+        """Whether another process is the node, while this one finishes its tasks or is on standby."""
 
     @property
     def consumer(self) -> ConsumerView: ...

@@ -7,8 +7,8 @@ Both sides write JSON lines to a socket pair. The worker writes:
 * ``{"answer": [NUMBER, VALUE]}`` in reply to a query;
 * ``{"blocked": {...}}`` while a task blocks the event loop.
 
-The supervisor writes queries, ``[NUMBER, NAME, ARGUMENTS]``; WORKER_EXITED and REPLACED are only notifications. If the
-supervisor's end of the socket closes, it has died, and the worker shuts down too.
+The supervisor writes queries, ``[NUMBER, NAME, ARGUMENTS]``; WORKER_EXITED, ACTIVATE and REPLACED are only
+notifications. If the supervisor's end of the socket closes, it has died, and the worker shuts down too.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ REPORT_INTERVAL = 1.0  # seconds
 MIN_RELOAD_TIME = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
 START_INTERVAL = 0.1  # the report interval until the worker is ready, so that readiness is noticed quickly
 WORKER_EXITED = "worker_exited"  # another worker process exited and may have left tasks behind
-REPLACED = "replaced"  # a successor has this worker's name (see service/handover); only sent to workers that report one
+REPLACED = "replaced"  # a successor has this worker's name (see service/handover)
+ACTIVATE = "activate"  # this worker's generation is committed; only sent to workers that report standby
 MAX_QUERIES = 20  # queries answered concurrently
 
 
@@ -76,6 +77,8 @@ class Report:
     name: str = ""
     wants_recycle: bool = False
     reload_requests: int = 0
+    standby: bool = False  # see service/handover
+    broadcast_shutdown: bool = False  # the remote shutdown was addressed to all nodes
 
     @property
     def interval(self) -> float:
@@ -164,6 +167,7 @@ class SupervisorChannel:
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self.on_worker_exit: Callable[[], None] = lambda: None
         self.on_replaced: Callable[[], None] = lambda: None
+        self.on_activate: Callable[[list[int]], None] = lambda predecessors: None
         self._get_report = get_report
         self._inspector = inspector
         self._write_lock = threading.Lock()
@@ -218,6 +222,8 @@ class SupervisorChannel:
         if name in (WORKER_EXITED, REPLACED):
             (self.on_replaced if name == REPLACED else self.on_worker_exit)()
             self._write({"answer": [number, None]})
+        elif name == ACTIVATE:
+            self.on_activate(arguments["predecessors"])
         elif self._query_permits.acquire(blocking=False):
             threading.Thread(target=self._answer, args=(number, name, arguments), name=name, daemon=True).start()
         else:

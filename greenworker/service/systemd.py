@@ -54,11 +54,11 @@ class SystemdNotifier:
 
         backend.original("_thread", "start_new_thread")(run_with_restart_native, (backend, "systemd", serve))
 
-    def notify(self, report: Report, *, alive: bool = True) -> None:
-        """Send the status, and with ``alive`` ping systemd's watchdog. Call this every second."""
+    def notify(self, report: Report, *, alive: bool = True, note: str = "") -> None:
+        """Send the status with ``note``, and with ``alive`` ping systemd's watchdog. Call this every second."""
         if not self.address:
             return
-        fields = [f"STATUS={self._status(report)}"]
+        fields = [f"STATUS={self._status(report)}{note}"]
         if alive:
             fields.append("WATCHDOG=1")
         self._previous = report

@@ -1,4 +1,4 @@
-"""The supervisor's handle on one worker process. ``service/ipc.py`` defines the protocol between them."""
+"""The supervisor's handle on one process. ``service/ipc.py`` defines the protocol between them."""
 
 from __future__ import annotations
 
@@ -6,19 +6,20 @@ import contextlib
 import itertools
 import json
 import logging
-import math
 import os
 import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, InvalidStateError
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
-from greenworker.service.ipc import REPORT_INTERVAL, Report, WorkerIdentity
+from greenworker.service.handover import process_stat
+from greenworker.service.ipc import DECLINED, TEMPLATE_MESSAGE_BYTES, Report
+from greenworker.supervisor.table import Entry
 
 logger = logging.getLogger(__name__)
 
@@ -40,73 +41,68 @@ class Process(Protocol):
     def send_signal(self, signum: int, /) -> None: ...
 
 
-# Starts a worker process, given extra environment variables and the file descriptors to inherit.
-Spawn = Callable[[Mapping[str, str], Sequence[int]], Process]
+class TemplateError(OSError):
+    """A template has exited or does not reply."""
 
 
-class Child:
-    """A worker process.
+@dataclass(eq=False)
+class Child(Entry):
+    """An entry of the table, with the connections to its process.
 
-    ``report`` is its latest report, and ``metrics`` its latest metrics (only with the HTTP server). ``blocked``
-    describes the task that blocks its event loop, if known. ``stopping`` is set once it has been told to stop or has
-    been retired. ``suspected`` is set once it seems hung and has been asked to dump its stacks. Times are monotonic.
+    ``metrics`` are its latest metrics (only with the HTTP server). ``blocked`` describes the task that blocks its event
+    loop, if known. ``suspected`` is set once it seems hung and has been asked to dump its stacks. A template answers on
+    ``control`` that it ``can_fork`` or ``has_declined``.
 
     Only the supervisor's loop writes these attributes. Any thread may read them and call ``ask``.
     """
 
-    def __init__(
-        self,
-        index: int,
-        count: int,
-        spawn: Spawn,
-        environ: Mapping[str, str],
-        on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None,
-        *,
-        worker_name: str = "",
-    ) -> None:
-        """Start the process. Raise OSError if that fails."""
-        self.worker_name = worker_name  # of its section [worker NAME], if any
-        self.index = index
-        self.number = 0  # distinguishes it from the other live processes with this index
-        self.report = Report()
+    is_orphan: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        self.worker_name = self.position.worker
         self.metrics: Mapping[str, Any] = {}
+        self.on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None
         self.blocked: Mapping[str, Any] | None = None
-        self.stopping = self.suspected = False
-        self.has_consumed = False  # it has been ready at least once
-        self.retired_at = math.inf
-        self._on_metrics = on_metrics
+        self.suspected = self.can_fork = self.has_declined = False
+        self.control: socket.socket | None = None
+        self.busy_at = self._sampled_at = self.started_at
+        self._process: Process | None = None
+        self._socket: socket.socket | None = None  # until the process has closed its end
         self._pending: dict[int, Future[Any]] = {}  # by request id
         self._request_ids = itertools.count()
         self._write_lock = threading.Lock()  # guards closing the socket, and ``_unsent``
-        self._unsent = b""
-        self.socket, child_socket = socket.socketpair()
-        self.socket.setblocking(False)
-        with child_socket:
-            identity = WorkerIdentity(index, count, child_socket.fileno())
-            try:
-                self._process = spawn({**environ, **identity.environ()}, (identity.descriptor,))
-            except OSError:
-                self.socket.close()
-                raise
-        self.pid = self._process.pid
-        self.started_at = self.busy_at = self.reported_at = time.monotonic()
+        self._unsent = self._buffer = b""
         self._cpu_time = 0.0  # CPU time at the last sample
-        self._sampled_at = self.started_at
-        self._buffer = b""
 
-    def __str__(self) -> str:
-        return f"worker process {self.pid} ({self.worker_name})" if self.worker_name else f"worker process {self.pid}"
+    def attach(self, process: Process, channel: socket.socket, control: socket.socket | None) -> None:
+        """Take over the process and these sockets."""
+        self._process = process
+        self.pid = process.pid
+        self._socket = socket.socket(fileno=channel.detach())
+        self._socket.setblocking(False)
+        self.control = control and socket.socket(fileno=control.detach())
+
+    @property
+    def sockets(self) -> list[socket.socket]:
+        """The sockets that ``read`` reads."""
+        return list(filter(None, [self._socket, None if self.can_fork else self.control]))
 
     @property
     def exit_code(self) -> int | None:
         """The exit code, or None while the process runs. A negative code is the signal that killed it."""
+        assert self._process is not None
         return self._process.poll()
 
     def read(self) -> None:
-        """Read the worker's pending messages, and flush pending requests."""
+        """Read the pending messages, and flush pending requests."""
+        if self.control is not None and not self.can_fork:
+            self._read_control(self.control)
+        if self._socket is None:
+            return
         with contextlib.suppress(OSError):  # no more data, or the worker has just exited
-            while data := self.socket.recv(65_536):
+            while data := self._socket.recv(65_536):
                 self._buffer += data
+            self._close_socket()
         *lines, self._buffer = self._buffer.split(b"\n")
         for line in filter(None, lines):
             try:
@@ -115,6 +111,14 @@ class Child:
                 logger.debug("Cannot parse a message from %s: %r", self, exc)
         with contextlib.suppress(OSError):  # the worker has just exited
             self._flush()
+
+    def _read_control(self, control: socket.socket) -> None:
+        with contextlib.suppress(BlockingIOError):  # it is still importing
+            message = control.recv(TEMPLATE_MESSAGE_BYTES, socket.MSG_DONTWAIT)
+            self.has_declined |= message == DECLINED
+            self.can_fork = message not in (DECLINED, b"")
+            if not self.can_fork:
+                self._close_control()
 
     def _handle(self, message: dict[str, Any]) -> None:
         if "answer" in message:
@@ -126,11 +130,11 @@ class Child:
             self.blocked = message["blocked"]
         elif "measures" in message:
             self.metrics = message["measures"]
-            self._on_metrics(self.metrics)
+            self.on_metrics(self.metrics)
         else:
             known = {name: value for name, value in message.items() if name in _REPORT_FIELDS}
             self.report, self.blocked = Report(**known), None
-            self.has_consumed |= self.report.ready
+            self.has_declined = True  # only a worker reports
             self.busy_at = self.reported_at = time.monotonic()
 
     def ask(self, command: str, /, **arguments: Any) -> Future[Any]:
@@ -140,7 +144,7 @@ class Child:
         """
         request_id, future = next(self._request_ids), Future[Any]()
         with self._write_lock:
-            if len(self._unsent) > MAX_UNSENT_BYTES:
+            if self._socket is None or len(self._unsent) > MAX_UNSENT_BYTES:
                 raise OSError(f"{self} is not reading requests")
             self._pending[request_id] = future
             future.add_done_callback(lambda _: self._pending.pop(request_id, None))
@@ -152,34 +156,26 @@ class Child:
             raise
         return future
 
+    def notify(self, event: str, /, **arguments: Any) -> None:
+        """Like ``ask``, without a reply."""
+        with contextlib.suppress(OSError):  # it is a template, has exited, or is hung and will be killed
+            self.ask(event, **arguments).cancel()
+
     def _flush(self) -> None:
         with self._write_lock, contextlib.suppress(BlockingIOError):  # the next ``read`` sends the rest
-            while self._unsent:
-                self._unsent = self._unsent[self.socket.send(self._unsent) :]
+            while self._unsent and self._socket is not None:
+                self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
     def send_signal(self, signum: signal.Signals) -> None:
         """Send the process a signal. Do nothing if it has exited."""
-        self._process.send_signal(signum)
+        if self._process is not None:
+            self._process.send_signal(signum)
 
-    def retire(self) -> None:
-        """Tell the worker to stop consuming and to finish its running tasks, however long they take."""
-        self.stopping, self.retired_at = True, time.monotonic()
-        self.send_signal(signal.SIGTSTP)
-
-    @property
-    def draining(self) -> bool:
-        """Whether it is retired and may still be running tasks."""
-        return self.retired_at < math.inf
-
-    @property
-    def drained(self) -> bool:
-        """Whether it is retired and has since reported, at least a second later, that no task is running."""
-        return self.reported_at > self.retired_at + REPORT_INTERVAL and not self.report.running
-
-    def stop(self) -> None:
-        """Start a warm shutdown: running tasks get [worker] shutdown_timeout to finish."""
-        self.stopping, self.retired_at = True, math.inf
-        self.send_signal(signal.SIGTERM)
+    def stop(self, signum: signal.Signals) -> None:
+        """Have a worker shut down, or a template exit once its forks have."""
+        self._close_control()
+        if not self.can_fork:
+            self.send_signal(signum)
 
     def silent_for(self, now: float) -> float:
         """Return the seconds since the worker last reported or used the CPU. Call regularly: this samples CPU time."""
@@ -198,25 +194,29 @@ class Child:
             return 0
 
     def close(self) -> None:
-        """Read the last messages and fail pending requests. Call after the process has exited."""
-        self.read()
-        with self._write_lock:
-            self.socket.close()
+        """Fail pending requests. Call after the process has exited, and its last messages are read."""
+        self._close_socket()
+        self._close_control()
         for future in list(self._pending.values()):
             with contextlib.suppress(InvalidStateError):  # the caller has stopped waiting
                 future.set_exception(OSError(f"{self} has exited"))
 
+    def _close_socket(self) -> None:
+        with self._write_lock:
+            if self._socket is not None:
+                self._socket.close()
+            self._socket = None
+
+    def _close_control(self) -> None:
+        if self.control is not None:
+            self.control.close()
+        self.control = None
+
     def cpu_time(self) -> float:
         """Return the CPU time used in seconds, or 0 if the process has exited."""
-        fields = self._stat()
+        fields = process_stat(self.pid)
         return (int(fields[11]) + int(fields[12])) / _TICKS if fields else 0.0
-
-    def _stat(self) -> list[str]:
-        try:
-            return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:
-            return []
 
     def _is_suspended(self) -> bool:
         """Return whether the process is suspended by SIGSTOP, which does not count as a hang."""
-        return self._stat()[:1] == ["T"]
+        return process_stat(self.pid)[:1] == ["T"]

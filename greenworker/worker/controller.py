@@ -119,6 +119,7 @@ class WorkController:
     loop_watch = FromStep[LoopWatch]("pool")
     consumer = FromStep[Consumer]("consumer")
     execution = FromStep[TaskExecution]("consumer")
+    is_shutdown_broadcast = False  # set by the mailbox
 
     def __init__(
         self,
@@ -171,6 +172,7 @@ class WorkController:
         self._was_ready = False  # written by the consumer loop
         self._fresh_memory = 0  # resident bytes when the worker started consuming
         self._remote_shutdown = False
+        self._reports_standby = self.handover.is_standby  # until it consumes
         self._stalled = False  # shutting down because C code held the GIL for too long
         self.restart_wanted = False  # whether to start another worker once this one has stopped
         self.spawn_preflight = spawn_preflight
@@ -242,10 +244,9 @@ class WorkController:
 
     def work(self) -> int:
         """Like ``run``, but in any thread and without signal handling: run until ``shutdown`` is requested."""
-        if self._awaits_predecessor:
-            logger.info("This worker has one slot, so it takes no task until its previous process has exited")
-            self.consumer.queues.quiet = True
-            self.handover.when_done(self._resume)
+        self.consumer.queues.quiet |= self._must_wait
+        if not self.handover.is_standby:
+            self._consume_when_allowed()
         self.blueprint.start(self)
         try:
             self.consumer.run()
@@ -254,12 +255,16 @@ class WorkController:
         return self._exit_code()
 
     @property
-    def _awaits_predecessor(self) -> bool:
-        return self.handover.pending and has_one_slot(self.settings)
+    def _must_wait(self) -> bool:
+        return self.handover.is_standby or (self.handover.pending and has_one_slot(self.settings))
 
-    def _resume(self) -> None:
-        if not (self._is_paused or self._awaits_predecessor):
-            self.consumer.resume_consuming()
+    def _consume_when_allowed(self) -> None:
+        if self._must_wait:
+            logger.info("This worker has one slot, so it takes no task until its previous process has exited")
+            self.handover.when_done(self._consume_when_allowed)
+        elif not self._is_paused:
+            self.consumer.queues.quiet = False
+            self.consumer.wake()
 
     def process_index(self, position: int) -> int:
         """Return a number for this process (0) or one of its children that no other of the same worker has."""
@@ -278,7 +283,7 @@ class WorkController:
 
     def request_reload(self) -> None:
         """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""
-        if self._is_fork:
+        if self._is_fork or (self.handover.generation and not self.settings.worker.reload):
             self._reload_requests += 1
         else:
             self._restarter.request()
@@ -287,7 +292,9 @@ class WorkController:
         """Start a warm shutdown, along with the supervisor and its other workers, if any. Does not wait."""
         self._remote_shutdown = True
         self.restart_wanted = False
-        self._shut_down(ShutdownMode.WARM)
+        if not self.shutdown.begun:
+            self._shut_down(ShutdownMode.WARM)
+        self.report_now()
 
     @property
     def active_requests(self) -> Sequence[Request]:
@@ -311,6 +318,8 @@ class WorkController:
             name=self.hostname,
             wants_recycle=self._wants_recycle,
             reload_requests=self._reload_requests,
+            standby=self._reports_standby,
+            broadcast_shutdown=self.is_shutdown_broadcast,
         )
 
     def info(self) -> Mapping[str, Any]:
@@ -344,13 +353,15 @@ class WorkController:
             self.consumer.quiet()
         elif signum is signal.SIGCONT:
             self._is_paused = False
-            self._resume()
+            if not self._must_wait:
+                self.consumer.resume_consuming()
         elif signum is signal.SIGUSR1:
             self.loop_watch.log_stacks()
         elif signum is signal.SIGHUP and self._hangup is HangupAction.RESTARTS:
             self.request_reload()
         mode = self._listener_signals.mode_for(signum)
-        if mode is not None:
+        is_echo = mode is ShutdownMode.WARM and self._remote_shutdown  # the supervisor passes that on to all
+        if mode is not None and not is_echo:
             self.restart_wanted = False
             self._shut_down(mode, signum)
 
@@ -392,6 +403,25 @@ class WorkController:
         """Handle the exit of another worker process of this supervisor."""
         self.handover.check()
         self.call_soon(self.execution.recover)
+
+    def on_activate(self, predecessors: list[int]) -> None:
+        """End the standby, because the whole generation is ready."""
+        self.handover.activate(predecessors)
+        self._consume_when_allowed()
+        self.call_soon(self._report_active)
+
+    def _report_active(self) -> None:
+        """Consume before the predecessor is retired, or RabbitMQ would delete its auto-delete queues."""
+        try:
+            self.consumer.apply_queues()
+        finally:
+            self._reports_standby = False
+            self.report_now()
+
+    def on_supervisor_lost(self) -> None:
+        """Shut down, and leave this node's name to the next supervisor's process."""
+        self.handover.is_orphan = True
+        self.end()
 
     def on_replaced(self) -> None:
         """Leave this node's name and its place in the cluster to the successor."""

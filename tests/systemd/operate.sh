@@ -132,7 +132,13 @@ systemctl start $named
 echo "named workers: $(describe_named)"
 until_ says $named "proj.describe.* succeeded" 5 && echo "their beat: sends"
 sed -i 's/ old / new /' /opt/shop/proj.py
-systemctl reload $named && until_ says $named "has replaced" 3 && until_ is $named ActiveState active
+echo 'from celery.signals import celeryd_init as s; s.connect(lambda sender, **_: "export" in sender and exit(70), weak=False)' \
+    >>/opt/shop/proj.py
+systemctl reload $named && until_ says $named "has failed to start" && until_ is $named ActiveState active
+echo "after a release that fails in one: $(describe_named)"
+echo "their status: $(state $named StatusText | grep -o 'generation.*')"
+sed -i '$d' /opt/shop/proj.py
+systemctl reload $named && until_ says $named "Quiet: accepting" 3 && until_ is $named ActiveState active
 echo "after their reload: $(describe_named)"
 echo "their service: $(state $named ActiveState) $(state $named NRestarts) restarts"
 systemctl stop $named

@@ -203,6 +203,8 @@ def test_stop_waits_for_running_tasks_and_reports_it(told: dict[str, str]) -> No
 def test_the_example_of_named_workers_runs_and_reloads(told: dict[str, str]) -> None:
     assert told["named workers"] == "default old nice=0, ledger old nice=0, export old nice=10"
     assert told["their beat"] == "sends"
+    assert told["after a release that fails in one"] == told["named workers"]
+    assert told["their status"] == "generation 1 (2 failed to start)"
     assert told["after their reload"] == "default new nice=0, ledger new nice=0, export new nice=10"
     assert told["their service"] == "active 0 restarts"
     assert told["their stop"] == "success 0"

@@ -143,8 +143,7 @@ class Consumption:
         """Start consuming another queue. If the broker refuses, raise BrokerError, or with ``retry`` retry later."""
         self.due_at = 0.0
         if retry:
-            self._queues[queue.name] = queue
-            self._try_queues([queue.name])
+            self.resume([queue])
             return
         try:
             classic = self._prepare(queue)
@@ -153,6 +152,19 @@ class Consumption:
         self._queues[queue.name] = queue
         self._choose_limit(classic)
         self._apply()
+
+    def resume(self, queues: Sequence[QueueSpec]) -> None:
+        """Start consuming these queues together, so that the first does not take the whole prefetch."""
+        self.due_at = 0.0
+        self._queues |= {queue.name: queue for queue in queues}
+        self._try_queues([queue.name for queue in queues])
+
+    def check(self, queues: Sequence[QueueSpec]) -> None:
+        """Raise MissingQueueError where ``start`` would."""
+        for queue in queues:
+            if not queue.declare:
+                self._declare(queue)
+                self._unavailable.discard(queue.name)
 
     def cancel(self, name: str) -> None:
         """Stop consuming a queue. Messages already dispatched from it must still be run and settled."""
@@ -229,6 +241,7 @@ class Consumption:
                 self._unavailable.discard(name)
                 logger.info("Queue %s is available again, consuming it", name)
             self._choose_limit(classic)
+        if any(name not in self._unavailable for name in names):
             self._apply()
 
     def _prepare(self, queue: QueueSpec) -> bool:

@@ -106,6 +106,14 @@ class AmqpSource(Source):
         with self._detect_loss():
             self._consumption.add(queue, retry=retry)
 
+    def resume_queues(self, queues: Sequence[QueueSpec]) -> None:
+        with self._detect_loss():
+            self._consumption.resume(queues)
+
+    def check_queues(self, queues: Sequence[QueueSpec]) -> None:
+        with self._detect_loss():
+            self._consumption.check(queues)
+
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
         with self._detect_loss():
             return self._consumption.fetch(queue.name, count, origin)

@@ -103,6 +103,12 @@ class KombuSource(Source):
         with self._detect_loss():
             self._consume(queue)
 
+    def check_queues(self, queues: Sequence[QueueSpec]) -> None:
+        with self._detect_loss():
+            for queue in queues:
+                with self._as_refusal(queue):
+                    kombu_queue(queue).bind(self._channel).declare()
+
     def cancel_queue(self, name: str) -> None:
         with self._detect_loss():
             consumer = self._consumers.pop(name, None)
@@ -213,7 +219,7 @@ class KombuSource(Source):
     def _consume(self, queue: QueueSpec) -> None:
         if queue.name in self._consumers:
             return
-        try:
+        with self._as_refusal(queue):
             consumer = Consumer(  # type: ignore[no-untyped-call]
                 self._channel,
                 queues=[kombu_queue(queue)],
@@ -221,13 +227,18 @@ class KombuSource(Source):
                 accept=None,
             )
             consumer.consume()  # type: ignore[no-untyped-call]
+        self._consumers[queue.name] = consumer
+
+    @contextlib.contextmanager
+    def _as_refusal(self, queue: QueueSpec) -> Iterator[None]:
+        try:
+            yield
         except self._errors():
             raise
         except BrokerError:
             raise
         except Exception as exc:  # transports have their own types, for example for a missing predefined queue
             raise BrokerError(f"queue {queue.name}: {type(exc).__name__}: {exc}") from exc
-        self._consumers[queue.name] = consumer
 
     def _on_message(self, queue: str, message: Any, fetched_from: str = "") -> None:
         self._unsettled[message.delivery_tag] = message

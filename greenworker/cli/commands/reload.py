@@ -20,8 +20,8 @@ from greenworker.settings.command_line import add_arguments, config_files, setti
 
 SUMMARY = "Reload a local worker's code and settings."
 DESCRIPTION = """\
-Reload the code and settings of a worker on this machine by sending it HUP. With [worker] processes, the processes are
-replaced one by one without delaying any task. A single process restarts after its running tasks finish. If the new code
+Reload the code and settings of a worker on this machine by sending it HUP. With [worker] processes, new processes take
+over once all of them are ready. A single process restarts after its running tasks finish. If the new code
 or settings fail to load, the worker keeps running unchanged. Its log shows the result.
 
 Without arguments, this reloads the only running worker. For a systemd service, use systemctl reload."""

@@ -27,7 +27,7 @@ QUIET = "not accepting tasks"  # shown instead of the queues if the node is shut
 
 DESCRIPTION = """\
 List the greenworker and Celery nodes that respond on a broker, with their used and total slots, total tasks since
-startup, queues, uptime and peak memory."""
+startup, queues, uptime and peak memory. Under a supervisor, a node also has a generation, which each reload raises."""
 
 EPILOG = f"""{remote.EXIT_CODES}
 examples:
@@ -69,8 +69,10 @@ def _query(control: Control, destination: list[str] | None, timeout: float) -> d
 
 
 def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
-    table = make_table("Node", "Running", "Total", "Queues", "Uptime", "Memory")
-    for column in (1, 2, 4, 5):
+    has_generations = any(isinstance(node[STATS], Mapping) and "generation" in node[STATS] for node in nodes.values())
+    extra = ["Generation"] if has_generations else []
+    table = make_table("Node", "Running", "Total", "Queues", "Uptime", "Memory", *extra)
+    for column in (1, 2, *range(4, len(table.columns))):
         table.columns[column].justify = "right"
         table.columns[column].no_wrap = True
     for name, node in sorted(nodes.items()):
@@ -94,6 +96,7 @@ def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
             QUIET if state.get("quiet") else ", ".join(names),
             format_elapsed(float(stats.get("uptime") or 0)),
             f"{memory_kib // 1024} MiB" if isinstance(memory_kib, int) else "?",
+            *([str(stats.get("generation", ""))] if has_generations else []),
         )
     return table
 

@@ -227,8 +227,8 @@ class Overview:
 
     def named_workers(self) -> dict[str, list[Child]]:
         """Return the processes of each named worker, unless remote control has shut it down."""
-        groups = self._supervisor.groups
-        return {group.name: list(group.children) for group in groups if group.name and not group.is_closed}
+        workers = self.workers
+        return {name: [each for each in workers if each.worker_name == name] for name in self._supervisor.worker_names}
 
     def readiness_problem(self, name: str = "") -> str:
         """Return why a worker has no process that is consuming, or "". With ``name``, consider only that one."""
@@ -418,7 +418,8 @@ class Overview:
         now, report, metrics = time.monotonic(), child.report, child.metrics
         exits, last_exit = self._supervisor.history(child)
         return {
-            "number": child.index,
+            "number": child.position.number,
+            "generation": child.generation.number,
             "name": name_of(child),
             "worker": child.worker_name,
             "pid": child.pid,
@@ -492,7 +493,7 @@ def _state_of(child: Child) -> str:
     report = child.report
     if report.ending or child.stopping:
         return "ending"
-    return "reloading" if report.reloading else "ready" if report.ready else "starting"
+    return "reloading" if report.reloading else "ready" if report.ready and not report.standby else "starting"
 
 
 def _worker_problem(name: str, children: Sequence[Child]) -> str:

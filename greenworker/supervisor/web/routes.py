@@ -237,7 +237,9 @@ class HttpRoutes:
     async def _running(self, request: HttpRequest, trusted: bool) -> Any:
         limit = _number(request.query.get("limit", "100"), MAX_RUNNING)
         task, process = request.query.get("task"), request.query.get("process")
-        workers = [each for each in self._overview.workers if process in (None, str(each.index), name_of(each))]
+        workers = [
+            each for each in self._overview.workers if process in (None, str(each.position.number), name_of(each))
+        ]
         answers = await self._ask_each(workers, "running", limit=limit, task=task, detailed=trusted)
         answered = [child for child, _ in answers]
         silent = [child for child in workers if child not in answered]

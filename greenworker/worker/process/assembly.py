@@ -139,8 +139,9 @@ def start_reporting(
         from greenworker.worker.process.inspector import WorkerInspector
 
         inspector = WorkerInspector(controller, controller.measures)
-    channel = identity.start_reporting(controller.report, controller.end, inspector)
+    channel = identity.start_reporting(controller.report, controller.on_supervisor_lost, inspector)
     channel.on_worker_exit = controller.on_worker_exit
+    channel.on_activate = controller.on_activate
     channel.on_replaced = controller.on_replaced
     controller.handover.check()  # in case the notification came before this
     cast(PoolStep, controller.blueprint.step(PoolStep.name)).on_sample = channel.on_sample

@@ -109,7 +109,10 @@ class WorkerInspector:
         if source is None or source.unavailable:
             return "it has no connection to the broker"
         if consumer.queues.quiet:
-            return "it was paused by SIGTSTP"
+            handover = self._worker.handover
+            return (
+                "it has not taken over yet" if handover.pending or handover.is_standby else "it was paused by SIGTSTP"
+            )
         results = consumer.parts.results
         if results.full or results.failing_for > RESULTS_OUTAGE_LIMIT:  # unacked messages or busy slots soon stop it
             return "too many results are waiting to be stored" if results.full else "it cannot store results"

@@ -130,7 +130,7 @@ def test_reload_keeps_the_order_of_a_worker_with_one_slot(open_scene, broker, sh
         wait_until(lambda: service.events("begin"), TIMEOUT)
         service.write(shared + SECTIONS, SOURCE.replace('"old"', '"new"'))
         worker.send(signal.SIGHUP)
-        worker.wait_for_line("has replaced", TIMEOUT, count=3)
+        worker.wait_for_line("Quiet: accepting no new work", TIMEOUT, count=3)
         assert service.describe("celery")["version"] == "new"
         (service.scene.folder / "release").touch()
         results[-1].get(TIMEOUT)
@@ -150,11 +150,9 @@ def test_a_crash_or_a_remote_shutdown_concerns_one_worker(service):
         worker.wait_for_line("Worker export was shut down by remote control", TIMEOUT)
         assert service.pid_of("default") == before["default"]
         assert service.events("import") == ["import"]
+        assert service.events("init").count("init:ledger") == 2, "its new process needs what the receivers set up"
         worker.send(signal.SIGHUP)
         assert service.describe("export")["node"] == "export"
-        wait_until(lambda: service.events("ready").count("ready:default") == 2, TIMEOUT, "it has taken over")
-        wait_until(lambda: service.events("ready").count("ready:ledger") == 3, TIMEOUT, "it has taken over")
-        wait_until(lambda: len(service.scene.celery.control.ping(limit=3)) == 3, TIMEOUT)
         service.scene.celery.control.shutdown()
         assert worker.wait(TIMEOUT) == 0
 

@@ -311,7 +311,7 @@ class _Sent(bytearray):
 def http_requests(data: bytes) -> None:
     """Check that each request gets a response or closes the connection, and that none causes a 500."""
     supervisor: Any = SimpleNamespace(
-        workers=(), groups=(), last_report=Report(), last_iteration_at=time.monotonic(), exits=0
+        workers=(), worker_names=(), last_report=Report(), last_iteration_at=time.monotonic(), exits=0
     )
     site = HttpRoutes(
         Overview(supervisor, Totals()), Access(SocketAddress("127.0.0.1", 80), lambda: _TOKEN), lambda: None

@@ -30,6 +30,9 @@ class Source:
             raise BrokerError(f"queue {queue.name}: no")
         self.asked.append(f"+{queue.name}")
 
+    def resume_queues(self, queues: list[QueueSpec]) -> None:
+        self.asked += [f"+{queue.name}" for queue in queues]
+
 
 class QueuesBench:
     def __init__(self, *, strict_order: bool = False) -> None:

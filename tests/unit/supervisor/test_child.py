@@ -9,8 +9,11 @@ from typing import Any
 
 import pytest
 
+from greenworker.settings import Settings
 from greenworker.supervisor import child as children
 from greenworker.supervisor.child import Child
+from greenworker.supervisor.launcher import launch
+from greenworker.supervisor.table import Generation, Position, Role, Table
 from tests.support.polling import wait_until
 
 WORKER = """
@@ -39,7 +42,9 @@ def start() -> Iterator[Callable[[str], Child]]:
     def start_one(code: str) -> Child:
         nonlocal program
         program = WORKER + code
-        child = Child(0, 1, begin, {})
+        generation = Generation(1, Settings(), can_preload=False)
+        child = Child(Role.WORKER, generation, Position("", 0), started_at=0.0)
+        launch(child, Table(generation, generation), begin, {}, is_alone=False)
         started.append((child, child._process))
         wait_until(lambda: child.read() or child.report.ready)
         return child

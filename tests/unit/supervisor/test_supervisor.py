@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from dataclasses import replace
 
 import pytest
@@ -93,25 +92,6 @@ def test_failed_reload_keeps_old_workers(workers, heard, caplog) -> None:
     turn_until(supervisor, heard, lambda: not supervisor.report().reloading)
 
 
-def test_repeated_crashes_delay_restart(workers, heard, caplog) -> None:
-    ready: list[str] = []
-    supervisor = supervisor_of(workers, ready, processes=1)
-    turn_until(supervisor, heard, lambda: ready)
-    workers.started[0].kill()
-    workers.code = "os.kill(os.getpid(), signal.SIGKILL)"
-    turn_until(supervisor, heard, lambda: "Restarting in 1s (2 consecutive crashes)" in caplog.text)
-    assert "(by SIGKILL). Restarting now" in caplog.text
-
-
-def test_restart_delay_is_capped_after_long_crash_loop(workers, heard, caplog) -> None:
-    ready: list[str] = []
-    supervisor = supervisor_of(workers, ready, processes=1)
-    turn_until(supervisor, heard, lambda: ready)
-    supervisor.groups[0]._records[0].failures = 2_879
-    workers.started[0].kill()
-    turn_until(supervisor, heard, lambda: "Restarting in 30s (2880 consecutive crashes)" in caplog.text)
-
-
 def test_replacement_worker_inherits_quiet_mode(workers, heard) -> None:
     ready: list[str] = []
     workers.code = "signal.signal(signal.SIGTSTP, lambda *_: os._exit(5))"
@@ -119,21 +99,6 @@ def test_replacement_worker_inherits_quiet_mode(workers, heard) -> None:
     turn_until(supervisor, heard, lambda: ready)
     supervisor.handle_signal(signal.SIGTSTP)
     turn_until(supervisor, heard, lambda: [each.poll() for each in workers.started[:2]] == [5, 5])
-
-
-def test_failed_replacement_is_not_retried_immediately(workers, heard, caplog) -> None:
-    ready: list[str] = []
-    supervisor = supervisor_of(workers, ready, processes=1, max_tasks=1)
-    turn_until(supervisor, heard, lambda: ready)
-    workers.report = '{"ready": true, "started": 1}'
-    workers.started[0].kill()
-    turn_until(supervisor, heard, lambda: supervisor.report().started == 1)
-    workers.code = "sys.exit(70)"
-    turn_until(supervisor, heard, lambda: "keeping the old workers" in caplog.text)
-    count, until = len(workers.started), time.monotonic() + 1.0
-    while time.monotonic() < until:
-        supervisor.run_once(heard)
-    assert len(workers.started) == count
 
 
 def test_hung_worker_gets_one_stack_dump_and_is_replaced(workers, heard, caplog, monkeypatch) -> None:
@@ -147,16 +112,6 @@ def test_hung_worker_gets_one_stack_dump_and_is_replaced(workers, heard, caplog,
     turn_until(supervisor, heard, lambda: len(workers.started) == 2)
     assert caplog.text.count("dump its stacks") == 1
     assert workers.started[0].poll() == -signal.SIGKILL
-
-
-def test_reload_with_fewer_workers_stops_the_surplus(workers, heard) -> None:
-    ready: list[str] = []
-    supervisor = supervisor_of(workers, ready, processes=4)
-    turn_until(supervisor, heard, lambda: ready)
-    supervisor.read_settings = lambda: settings(processes=2)
-    supervisor.handle_signal(signal.SIGHUP)
-    turn_until(supervisor, heard, lambda: all(each.poll() == EXIT_OK for each in workers.started[:4]))
-    assert [each.poll() for each in workers.started[4:]] == [None, None]
 
 
 def test_single_watched_worker_receives_sighup_and_sets_exit_code(workers, heard) -> None:
@@ -186,36 +141,18 @@ def test_a_worker_that_exits_with_0_is_replaced(workers, heard, processes) -> No
     assert not supervisor.report().ending
 
 
-@pytest.mark.parametrize("cause", ["max_tasks", "reload"])
-def test_a_recycle_is_postponed_while_an_older_worker_drains(workers, heard, caplog, cause) -> None:
+def test_a_recycle_is_postponed_while_an_older_worker_drains(workers, heard, caplog) -> None:
     caplog.set_level("INFO")
     ready: list[str] = []
     workers.report = '{"ready": true, "started": 1, "running": 1}'
-    supervisor = supervisor_of(workers, ready, processes=1, max_tasks=1 if cause == "max_tasks" else None)
+    supervisor = supervisor_of(workers, ready, processes=1, max_tasks=1)
     turn_until(supervisor, heard, lambda: ready)
-    if cause == "reload":
-        supervisor.handle_signal(signal.SIGHUP)
-        turn_until(supervisor, heard, lambda: "has replaced" in caplog.text)
-        supervisor.handle_signal(signal.SIGHUP)
     turn_until(supervisor, heard, lambda: "is postponed" in caplog.text or len(workers.started) > 2)
     supervisor.run_once(heard)
     assert [each.poll() for each in workers.started] == [None, None]
     assert caplog.text.count("is postponed") == 1
     workers.started[0].terminate()
     turn_until(supervisor, heard, lambda: len(workers.started) == 3)
-
-
-def test_a_reload_with_fewer_workers_lets_all_of_them_drain(workers, heard) -> None:
-    ready: list[str] = []
-    workers.report = '{"ready": true, "running": 1}'
-    supervisor = supervisor_of(workers, ready, processes=3)
-    turn_until(supervisor, heard, lambda: ready)
-    old = supervisor.workers
-    supervisor.read_settings = lambda: settings(processes=1)
-    supervisor.handle_signal(signal.SIGHUP)
-    turn_until(supervisor, heard, lambda: all(each.stopping for each in old))
-    supervisor.run_once(heard)
-    assert all(each.draining for each in old)
 
 
 def test_a_worker_that_has_grown_beyond_max_memory_is_recycled(workers, heard) -> None:

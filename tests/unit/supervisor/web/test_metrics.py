@@ -53,7 +53,7 @@ def totals() -> Totals:
 def overview(totals: Totals, *workers: Any) -> Overview:
     supervisor: Any = SimpleNamespace(
         workers=workers,
-        groups=[],
+        worker_names=[],
         last_report=Report(),
         last_iteration_at=time.monotonic(),
         exits=0,

@@ -1,0 +1,132 @@
+"""A deploy happens whole or not at all. tests/unit/supervisor/test_simulation.py tries the other orders of events."""
+
+import os
+import re
+import signal
+
+import psutil
+import pytest
+
+from tests.integration.supervisor.test_named_workers import SECTIONS, SOURCE, Service
+from tests.integration.supervisor.test_preload import TIMEOUT, is_running
+from tests.support.polling import wait_until
+from tests.support.scene import node
+from tests.support.worker import run
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
+
+QUEUES = ("celery", "ledger", "export")
+SLOW_IMPORT = "wait_for(Path('imported').exists)"
+SLOW_EXPORT = """
+@signals.celeryd_init.connect
+def hold_export(sender, **_):
+    if sender.startswith("export"):
+        wait_for(lambda: Path("succeed").exists() or Path("fail").exists())
+        if Path("fail").exists():
+            sys.exit(70)
+"""
+
+
+@pytest.fixture
+def service(open_scene):
+    return Service(open_scene("redis", results="redis"))
+
+
+def deploy(service, worker, version, code="", sections=SECTIONS):
+    service.write(sections, SOURCE.replace('"old"', repr(version)) + code)
+    worker.send(signal.SIGHUP)
+
+
+def versions(service):
+    results = [service.send("describe", queue) for queue in QUEUES * 3]
+    return {each.get(TIMEOUT)["version"] for each in results}
+
+
+def generations(service, *names):
+    nodes = ",".join(map(node, names))
+    table = run(service.scene.folder, "status", "-b", service.scene.url, "-d", nodes, "--timeout", "30").stdout
+    return dict(re.findall(r"^(\S+)@.* (\d+)$", table, re.MULTILINE))
+
+
+def test_a_second_reload_during_the_import_deploys_its_own_code(service):
+    with service.running() as worker:
+        deploy(service, worker, "second", SLOW_IMPORT)
+        wait_until(lambda: len(service.events("import")) == 2, TIMEOUT)
+        deploy(service, worker, "third")
+        worker.wait_for_line("Quiet: accepting no new work", TIMEOUT, count=3)
+        assert versions(service) == {"third"}
+        assert worker.output.count("runs generation 3") == 3
+        assert worker.stop() == 0
+    assert "ERROR" not in worker.output
+
+
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_a_release_that_fails_in_one_worker_runs_no_task(open_scene, broker):
+    service = Service(open_scene(broker, results="redis"))
+    with service.running() as worker:
+        before = set(psutil.Process(worker.pid).children())
+        deploy(service, worker, "new", SLOW_EXPORT)
+        worker.wait_for_line(r"^(default|ledger)@\S+ ready", TIMEOUT, count=4)
+        assert versions(service) == {"old"}
+        assert generations(service, "ledger", "ledger.new-1") == {"ledger": "1", "ledger.new-1": "2"}
+        (service.scene.folder / "fail").touch()
+        worker.wait_for_line("generation 2 has failed to start", TIMEOUT)
+        wait_until(lambda: set(psutil.Process(worker.pid).children()) == before, TIMEOUT)
+        assert versions(service) == {"old"}
+        assert len(service.events("ready")) == 3
+
+
+@pytest.mark.parametrize("environ", [{}, {"GREENWORKER_TASK_ISOLATION": "process"}], ids=["default", "children"])
+def test_a_crash_and_a_command_during_standby_reach_the_new_generation(service, environ):
+    with service.running(**environ) as worker:
+        deploy(service, worker, "new", SLOW_EXPORT)
+        worker.wait_for_line(r"^(default|ledger)@\S+ ready", TIMEOUT, count=4)
+        service.scene.celery.control.add_consumer("extra", destination=[node("default")])
+        worker.wait_for_line("Remote control: add_consumer", TIMEOUT, count=2)
+        os.kill(service.pid_of("ledger"), signal.SIGKILL)
+        worker.wait_for_line("runs generation 1 as ledger@", TIMEOUT, count=2)
+        results = [service.send("post", "ledger", number, "release" if number == 0 else None) for number in range(8)]
+        wait_until(lambda: service.events("begin"), TIMEOUT)
+        (service.scene.folder / "succeed").touch()
+        worker.wait_for_line("Quiet: accepting no new work", TIMEOUT, count=3)
+        assert service.describe("extra")["version"] == "new"
+        (service.scene.folder / "release").touch()
+        results[-1].get(TIMEOUT)
+    assert service.events("begin", "end") == [f"{event}:{number}" for number in range(8) for event in ("begin", "end")]
+
+
+def test_a_missing_queue_fails_the_reload(open_scene):
+    service = Service(open_scene("rabbitmq", results="redis"))
+    with service.running("--only", "ledger") as worker:
+        deploy(service, worker, "new", sections="[worker ledger]\nqueues = absent\n[queue absent]\ndeclare = no\n")
+        worker.wait_for_line("generation 2 has failed to start", TIMEOUT)
+        assert "queue absent does not exist" in worker.output
+        assert service.describe("ledger")["version"] == "old"
+
+
+def test_a_broadcast_shutdown_reaches_a_generation_that_cannot_hear_it_yet(service):
+    with service.running() as worker:
+        deploy(service, worker, "new", SLOW_IMPORT, SECTIONS + "[worker mail]")
+        wait_until(lambda: len(service.events("import")) == 2, TIMEOUT)
+        family = psutil.Process(worker.pid).children(recursive=True)
+        service.scene.celery.control.shutdown()
+        assert worker.wait(TIMEOUT) == 0
+    assert not any(is_running(each.pid) for each in family)
+    assert "a reload starts it again" not in worker.output
+
+
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_a_new_supervisor_waits_for_the_orphan_of_a_worker_with_one_slot(open_scene, broker):
+    service = Service(open_scene(broker, results="redis"))
+    with service.running() as first:
+        results = [service.send("post", "ledger", number, "release" if number == 0 else None) for number in range(8)]
+        wait_until(lambda: service.events("begin"), TIMEOUT)
+        os.kill(first.pid, signal.SIGKILL)
+        with service.running() as second:
+            assert service.describe("celery")["node"] == "default"
+            assert "(ledger) of an earlier supervisor" in second.output
+            (service.scene.folder / "release").touch()
+            results[-1].get(TIMEOUT)
+            assert service.describe("ledger")["node"] == "ledger"
+            assert second.stop() == 0
+    assert service.events("begin", "end") == [f"{event}:{number}" for number in range(8) for event in ("begin", "end")]
