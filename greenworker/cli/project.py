@@ -20,7 +20,9 @@ from greenworker.cli.output import warn, warn_about_settings
 from greenworker.errors import AppError, SettingsError
 from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, config_files, settings_from
 from greenworker.settings.ini import CONFIG_VARIABLE
-from greenworker.settings.model import Settings
+from greenworker.settings.model import Settings, SettingsWarning
+from greenworker.settings.overridden import dropped_queues
+from greenworker.settings.worker import WorkerSettings
 
 OLDEST_DJANGO = (4, 1)  # added connections.all(initialized_only=True)
 # The settings listed in the help of commands that talk to running nodes
@@ -116,6 +118,19 @@ def start_notes(app: App, settings: Settings) -> Iterable[str]:
     from greenworker.celery_compat.config import report  # imports Celery
 
     return report.startup_notes(settings, celery)
+
+
+def default_queue_warnings(app: App) -> Iterable[SettingsWarning]:
+    """Return a warning if the sections [worker NAME] leave out queues that the app would consume without them."""
+    if not app.settings.covered_queues:
+        return ()
+    if _celery(app) is None:
+        queues = [name for name in app.known_queues() if name in WorkerSettings().queues and app.router is None]
+    else:
+        from greenworker.celery_compat.config.queues import default_queues  # imports Celery
+
+        queues = default_queues(_celery(app))
+    return dropped_queues(queues, app.settings.covered_queues, "the app's default queues")
 
 
 def project_lines(app: App, settings: Settings) -> Iterable[str]:

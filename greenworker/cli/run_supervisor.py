@@ -49,10 +49,11 @@ def run(namespace: argparse.Namespace) -> int:
             if not namespace.quiet:
                 names = f" ({', '.join(settings.by_worker)})" if settings.by_worker else ""
                 announce(f"greenworker {greenworker.__version__} supervisor of {count} worker processes{names}")
+        _log_warnings(settings)
         supervisor = Supervisor(
             settings,
             partial(spawn_worker, invocation),
-            partial(_read_settings, namespace),
+            partial(_reload_settings, namespace),
             partial(_report_ready, invocation, count),
             {STARTED_VARIABLE: "yes"},
             SystemdNotifier.from_environ(invocation.environ),
@@ -69,6 +70,17 @@ def _read_settings(namespace: argparse.Namespace) -> Settings:
     settings = settings_from(namespace)
     refuse_flags_for_several_workers(settings)
     return settings
+
+
+def _reload_settings(namespace: argparse.Namespace) -> Settings:
+    settings = _read_settings(namespace)
+    _log_warnings(settings)
+    return settings
+
+
+def _log_warnings(settings: Settings) -> None:
+    for warning in settings.warnings:
+        logger.warning("%s", warning)
 
 
 def _process_count(settings: Settings) -> int | None:

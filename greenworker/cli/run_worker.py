@@ -35,6 +35,7 @@ from greenworker.cli.process import (
 from greenworker.cli.project import (
     app_config_file,
     app_name,
+    default_queue_warnings,
     load_project,
     project_steps,
     start_notes,
@@ -54,6 +55,7 @@ from greenworker.settings import Settings
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.early import WORKER_NAME_VARIABLE, is_supervised
 from greenworker.settings.ini import CONFIG_VARIABLE
+from greenworker.settings.model import SettingsWarning
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory, for_current_user
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
@@ -282,7 +284,12 @@ def _run(
     if namespace.purge and STARTED_VARIABLE not in invocation.environ:
         _purge(settings, controller.queues.values())
     invocation.environ[STARTED_VARIABLE] = "yes"
-    for text in (*start_notes(app, app.settings), *settings_warnings(settings), *library_warnings):
+    for text in (
+        *start_notes(app, app.settings),
+        *settings_warnings(settings),
+        *library_warnings,
+        *_service_warnings(app, identity),
+    ):
         logger.warning("%s", text)
     report_loaded(invocation, settings.log.file)
     try:
@@ -294,6 +301,13 @@ def _run(
     if controller.restart_wanted and not handover.replaced:
         invocation.reexec(node_name.exec_environ())
     return exit_code
+
+
+def _service_warnings(app: App, identity: WorkerIdentity | None) -> Iterable[SettingsWarning]:
+    """Return the warnings that only one process of a service logs. A supervisor logs those that need no import."""
+    if identity is None:
+        return app.settings.warnings
+    return default_queue_warnings(app) if identity.index == 0 else ()
 
 
 def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:

@@ -29,6 +29,7 @@ def facts(node: Node) -> dict[str, Any]:
         "database_connections": _database_connections(node),
         "unshared_databases": _unshared_databases(),
         "blocking_drivers": [str(finding) for finding in blocking_drivers(node.settings.worker.pool)],
+        "settings_warnings": [list(warning) for warning in node.settings.warnings],
         "integrations": dict(registry.states),
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
         "tasks": _tasks(node),

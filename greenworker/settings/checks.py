@@ -77,7 +77,8 @@ def _not_greater(settings: Settings, lower: Name, upper: Name) -> Iterator[Viola
 
 def _excluded_queues(settings: Settings) -> Iterator[Violation]:
     if not settings.worker.consumed_queues:
-        text = "[worker] exclude_queues excludes all of [worker] queues; expected at least one queue to consume from"
+        header = f"[worker {settings.worker_name}]" if settings.worker_name else "[worker]"
+        text = f"[worker] exclude_queues excludes all of {header} queues; expected at least one queue to consume from"
         yield Violation((("worker", "exclude_queues"), ("worker", "queues")), text)
 
 

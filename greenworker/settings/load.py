@@ -16,7 +16,7 @@ from typing import Any, NoReturn, TextIO
 import configargparse
 
 from greenworker.errors import SettingsError
-from greenworker.settings import checks, named_workers, table
+from greenworker.settings import checks, named_workers, overridden, table
 from greenworker.settings.ini import SourceFile, read_files, read_ini
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Origin, Settings
@@ -96,6 +96,10 @@ def _values_of_worker(
         elif not is_flag and key in named_workers.NAMED_AFTER_SECTION:
             text = named_workers.NAMED_AFTER_SECTION[key].format(name)
             values[section, key] = RawValue(row, section, text, (SettingsLayer.FILES, 0), f"[{header}]")
+    if settings.workers[name].concurrency == 1 and settings.origin("worker", "concurrency").kind != "override":
+        for key in "processes", "autoscale":  # if inherited, either would run several tasks at once
+            if getattr(settings.workers[name], key) is None and settings.origin("worker", key).kind != "override":
+                values.pop(("worker", key), None)
     # The same file may serve containers that run one worker each, so it is always the first that runs beat.
     has_beat_flag = settings.origin("beat", "enabled").kind == "override"
     candidates = settings.worker.only if has_beat_flag and settings.worker.only else settings.workers
@@ -107,13 +111,19 @@ def _values_of_worker(
 def _with_workers(settings: Settings, by_worker: Mapping[str, Settings], environ: Mapping[str, str]) -> Settings:
     """Add the settings of the selected named workers. Commands such as ``queues`` then see all their queues."""
     if not by_worker:
-        return settings
+        return replace(settings, warnings=tuple(overridden.find_warnings(settings, ())))
     selected = {}
     for name in settings.worker.only or by_worker:
         own = with_urls(_with_implied_concurrency(by_worker[name]), environ)
         selected[name] = replace(own, worker=replace(own.worker, processes=own.worker.processes or 1))
     queues = tuple(dict.fromkeys(queue for each in selected.values() for queue in each.worker.consumed_queues))
-    selected = {name: replace(each, service_queues=queues) for name, each in selected.items()}
+    warnings = tuple(dict.fromkeys(overridden.find_warnings(settings, list(selected.values()))))
+    settings = replace(settings, warnings=warnings)
+    selected = {name: replace(each, service_queues=queues, warnings=warnings) for name, each in selected.items()}
+    if settings.origin("worker", "queues").is_default:
+        settings = replace(settings, covered_queues=overridden.covered_queues(settings))
+        first = next(iter(selected))
+        selected[first] = replace(selected[first], covered_queues=settings.covered_queues)
     if settings.origin("worker", "queues").kind != "override":
         origins = {**settings.origins, ("worker", "queues"): Origin("file", "the sections [worker NAME]")}
         settings = replace(settings, worker=replace(settings.worker, queues=queues), origins=MappingProxyType(origins))

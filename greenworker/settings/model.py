@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from greenworker.base import units
 from greenworker.base.records import record
@@ -498,6 +498,16 @@ class Origin:
 DEFAULT_ORIGIN = Origin()
 
 
+class SettingsWarning(NamedTuple):
+    """A valid setting that does not do what it says, and what to do about it."""
+
+    text: str
+    fix: str
+
+    def __str__(self) -> str:
+        return f"{self.text}. Fix: {self.fix}"
+
+
 @dataclass(frozen=True, slots=True)
 class Settings:
     """All settings of one process. ``load_settings`` creates it and fills in the default broker and results URLs."""
@@ -526,6 +536,11 @@ class Settings:
     worker_name: str = field(default="", repr=False, compare=False, kw_only=True)
     # Not a setting: the queues of all those workers, which the service's metrics cover.
     service_queues: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
+    # Not a setting: what ``overridden`` has found for the whole service.
+    warnings: tuple[SettingsWarning, ...] = field(default=(), repr=False, compare=False, kw_only=True)
+    # Not a setting: the sections' queues, if they replace defaults that only the app knows. Of the named workers, only
+    # the first gets them, so that only one warns.
+    covered_queues: frozenset[str] = field(default=frozenset(), repr=False, compare=False, kw_only=True)
     origins: Mapping[tuple[str, str], Origin] = field(default_factory=_empty_mapping, repr=False, compare=False)
     # Not a setting: creates kombu connections with a Celery project's options (ConnectionOptions.make_kombu).
     make_kombu: Callable[..., Any] | None = field(default=None, repr=False, compare=False)

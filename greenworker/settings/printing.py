@@ -29,7 +29,7 @@ def given_text(settings: Settings, *, masked: bool) -> str:
     lines: list[str] = []
     for name, section, values in sections(settings):
         rows = [row for row in section.rows if not settings.origin(name, row.key).is_default]
-        lines += ["", f"[{name}]"] if rows else []
+        lines += ["", f"[{name}]"] if rows or section is table.NAMED_WORKER else []  # an empty one is a worker too
         last = None
         for row in rows:
             comment, *value_lines = _value_lines(row, name, row.value_in(values), settings, may_mask=masked)

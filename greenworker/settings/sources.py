@@ -191,6 +191,8 @@ def _is_section(section: str) -> bool:
 def _unknown_section(section: str) -> str:
     word, _, name = section.partition(" ")
     for named in table.NAMED_SECTIONS:
+        if joined := re.fullmatch(rf"{named.name}s?[:./=_-]+ ?(\S*[\w*])", section, re.IGNORECASE):
+            return f"unknown section [{section}]; did you mean {named.header(joined[1])}?"
         if word == named.name:
             return f"section [{named.name}] needs a {named.of}: expected {named.title}"
         if name and _closest_match(word, (named.name,)):
@@ -217,15 +219,16 @@ def _unknown_key(entry: IniEntry) -> str:
     sections = [each for each in (*table.SECTIONS, *table.NAMED_SECTIONS) if each is not table.NAMED_WORKER]
     if table.split_section(entry.section)[0] == named_workers.SECTION and ("worker", entry.key) in table.ROW_BY_NAME:
         return f"{problem}; it applies to all workers of the service, and belongs in [worker]"
+    current = _section(entry.section)
     owners = [section.title for section in sections if entry.key in section.keys]
-    if owners:
+    if owners and f"{entry.key}s" not in current.keys:
         return f"{problem}; it belongs in {' or '.join(owners)}"
     flag = f"--{entry.key}".replace("_", "-")  # these are often Celery's names: broker_url, result_backend
     for row in table.ROWS:
         if flag in row.flags:
-            section_hint = "" if row.section == entry.section else f" in [{row.section}]"
+            is_overridable = current is table.NAMED_WORKER and named_workers.KEYS.get(row.key) == row.section
+            section_hint = "" if row.section == entry.section or is_overridable else f" in [{row.section}]"
             return f"{problem}; did you mean {row.key!r}{section_hint}?"
-    current = _section(entry.section)
     hint = _closest_match(entry.key, current.keys)
     if hint:
         return f"{problem}; did you mean {hint!r}?"

@@ -73,6 +73,22 @@ def project_queues(celery: Any) -> Iterator[object]:
         yield getattr(queue, "name", queue)
 
 
+def default_queues(celery: Any) -> list[str]:
+    """Return what a worker without -Q consumes: ``task_queues``, or else the default queue if a task goes there."""
+    if celery.conf.task_queues:
+        queues = celery.amqp.Queues(celery.conf.task_queues)  # amqp.queues also has those of -Q and of routes
+        return [queue.alias or queue.name for queue in queues.values()]
+    if not all(isinstance(router, MapRoute) for router in celery.amqp.routes):
+        return []  # a router function needs the arguments of a call
+    default = celery.conf.task_default_queue
+    for name, task in celery.tasks.items():
+        routed: Mapping[str, Any] = next(filter(None, (router(name) for router in celery.amqp.routes)), {})
+        queue = getattr(task, "queue", None) or routed.get("queue") or default
+        if getattr(queue, "name", queue) == default and not name.startswith("celery."):
+            return [default]
+    return []
+
+
 def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
     """Return the project's definition of a queue, with the overrides from ``[queue NAME]``.
 

@@ -7,12 +7,19 @@ import argparse
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.output import print_stderr, warn, warn_about_settings
-from greenworker.cli.project import find_app_name, import_project, project_lines, project_steps, task_count
+from greenworker.cli.output import print_stderr, warn
+from greenworker.cli.project import (
+    default_queue_warnings,
+    find_app_name,
+    import_project,
+    project_lines,
+    project_steps,
+    task_count,
+)
 from greenworker.cli.section_warnings import section_warnings
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.integrations.socketio import socketio_warnings
-from greenworker.settings.command_line import add_arguments, settings_from
+from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
 
@@ -28,7 +35,7 @@ With --import, it also imports the app and checks the settings in its code. It w
 setting and what it maps to, or why it has no effect."""
 
 EPILOG = """\
-exit codes: 0 valid settings; 78 invalid settings
+exit codes: 0 valid settings, even with warnings; 78 invalid settings
 
 examples:
   greenworker check-config -C /etc/greenworker/shop.ini
@@ -55,12 +62,16 @@ def run(namespace: argparse.Namespace) -> int:
     except SettingsError as error:
         print_stderr(f"{error}\n{_count(len(error.problems))}")
         return EXIT_CONFIG
-    print(_summary(settings))
+    warnings = [*settings.warnings, *settings_warnings(settings)]
+    if app is not None:
+        warnings += [*default_queue_warnings(app), *section_warnings(app), *socketio_warnings()]
+    print(_summary(settings, len(warnings)))
     if app is not None:
         print("\n".join([f"  tasks    {task_count(app)}", *project_lines(app, settings)]))
-        for text in (*section_warnings(app), *socketio_warnings()):
-            warn("check-config", text)
-    warn_about_settings("check-config", settings)
+    elif settings.covered_queues:
+        print("The sections replace the app's default queues. Add --import to check that none is left out.")
+    for warning in warnings:
+        warn("check-config", str(warning))
     return EXIT_OK
 
 
@@ -88,11 +99,12 @@ def _worker_line(settings: Settings) -> str:
     return f"  worker   {settings.worker_name}: {worker.pool}, {slots}, for {', '.join(worker.consumed_queues)}"
 
 
-def _summary(settings: Settings) -> str:
+def _summary(settings: Settings, warnings: int) -> str:
+    verdict = f"Valid, but with {warnings} warning(s)" if warnings else "OK"
     given = sum(origin.is_set_by_operator for origin in settings.origins.values())
     return "\n".join(
         (
-            f"OK: {given} {'setting' if given == 1 else 'settings'} given, the rest are defaults",
+            f"{verdict}: {given} {'setting' if given == 1 else 'settings'} given, the rest are defaults",
             f"  app      {find_app_name(settings) or 'none'}",
             *(map(_worker_line, settings.by_worker.values()) if settings.by_worker else [_pool_line(settings)]),
             f"  broker   {mask(settings.broker.url)}",

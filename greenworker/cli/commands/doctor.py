@@ -25,7 +25,7 @@ from greenworker.broker.health import ServerHealth
 from greenworker.cli import deployment, findings
 from greenworker.cli.findings import Facts
 from greenworker.cli.output import escape_control_chars
-from greenworker.cli.project import client_app
+from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import make_console, make_table
 from greenworker.diagnosis.costs import explain
@@ -90,6 +90,7 @@ def run(namespace: argparse.Namespace) -> int:
             fix = "the broker is running, so correct that, or name the right one with -A, -C or -b"
         results, code = [Finding(PROBLEM, "broker", str(exc), fix)], EXIT_UNAVAILABLE
     results += _check_backend(app, namespace.timeout)
+    results += _check_settings(app, facts)
     results.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = findings.task_profiles(facts)
     _add_costs(tasks, facts)
@@ -134,6 +135,14 @@ def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> 
     yield from findings.check_strays(impatient_driver(app.settings).find_strays([each.name for each in found.queues]))
     yield from findings.check_clocks(found)
     yield from findings.check_workers(facts, found.broker)
+
+
+def _check_settings(app: App, facts: Facts) -> list[Finding]:
+    """Report the warnings about this command's settings, and about those that the workers run with."""
+    warnings: list[tuple[str, str]] = [*app.settings.warnings, *default_queue_warnings(app)]
+    for node in facts.values():
+        warnings += [(text, fix) for text, fix in node.get("settings_warnings", ())]  # 0.7.0 has none
+    return [Finding(WARNING, "settings", text, fix) for text, fix in dict.fromkeys(warnings)]
 
 
 def _diagnose(app: App, found: Survey, facts: Facts, timeout: float) -> Iterator[Finding]:
