@@ -7,7 +7,7 @@ The invariants:
 * No process is stopped while it has a task, unless the operator asks for that (see ``Process.stop``).
 * Without a crash, no position is ever without a consumer. Two positions never have the same node name.
 * The number of processes is bounded.
-* In the end, one generation runs, with exactly its processes. It is the last one, unless that was broken or has crashed.
+* In the end, one generation runs, with exactly its processes: the last one, unless that was broken or has crashed.
 * After a stop, no process starts, and none is left.
 """
 
