@@ -58,7 +58,7 @@ class SystemdNotifier:
         """Send the status with ``note``, and with ``alive`` ping systemd's watchdog. Call this every second."""
         if not self.address:
             return
-        fields = [f"STATUS={self._status(report)}{note}"]
+        fields = [f"STATUS={self._status(report)}{note if report.ready else ''}"]
         if alive:
             fields.append("WATCHDOG=1")
         self._previous = report

@@ -120,6 +120,7 @@ class WorkController:
     consumer = FromStep[Consumer]("consumer")
     execution = FromStep[TaskExecution]("consumer")
     is_shutdown_broadcast = False  # set by the mailbox
+    _shutdown_mode: ShutdownMode | None = None  # as last requested
 
     def __init__(
         self,
@@ -292,8 +293,7 @@ class WorkController:
         """Start a warm shutdown, along with the supervisor and its other workers, if any. Does not wait."""
         self._remote_shutdown = True
         self.restart_wanted = False
-        if not self.shutdown.begun:
-            self._shut_down(ShutdownMode.WARM)
+        self._shut_down(ShutdownMode.WARM)
         self.report_now()
 
     @property
@@ -360,8 +360,7 @@ class WorkController:
         elif signum is signal.SIGHUP and self._hangup is HangupAction.RESTARTS:
             self.request_reload()
         mode = self._listener_signals.mode_for(signum)
-        is_echo = mode is ShutdownMode.WARM and self._remote_shutdown  # the supervisor passes that on to all
-        if mode is not None and not is_echo:
+        if mode is not None:
             self.restart_wanted = False
             self._shut_down(mode, signum)
 
@@ -371,7 +370,10 @@ class WorkController:
         Receivers may block, so they run in their own thread: the signal listener must stay free for the next signal.
         """
         self.shutdown.request(mode)
-        if not worker_shutting_down.receivers:
+        # A remote shutdown comes twice, because the supervisor passes it on to all processes.
+        is_echo = self._remote_shutdown and mode is self._shutdown_mode
+        self._shutdown_mode = mode
+        if is_echo or not worker_shutting_down.receivers:
             return
         exit_code = EXIT_PUT_BACK if mode is ShutdownMode.COLD or self._stalled else EXIT_OK
         fields = {"sig": signum.name, "how": mode.value.title(), "exitcode": exit_code}

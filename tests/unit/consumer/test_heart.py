@@ -31,6 +31,7 @@ class Node:
             settings=Settings(cluster=ClusterSettings(**cluster)),
             timer=FakeTimer(self.clock),
             events=self.events,
+            hostname="shop@lab",
             handover=Handover({}),
             pool=SimpleNamespace(busy=2),
             services=SimpleNamespace(dispatcher=SimpleNamespace(started=Counter({"shop.add": 3, "shop.ship": 4}))),

@@ -218,7 +218,7 @@ def test_a_point_that_was_recorded_just_now_gives_no_age():
 
 def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without_the_token():
     supervisor = SimpleNamespace(
-        workers=[], groups=[], last_report=Report(), last_iteration_at=time.monotonic(), exits=0
+        workers=[], worker_names=[], last_report=Report(), last_iteration_at=time.monotonic(), exits=0
     )
     overview = Overview(supervisor, Totals())
     overview.set_backlog({"depths": {"q": 20}}, "")
