@@ -247,8 +247,8 @@ class ConcurrencyPolicy:
         task.calling -= bool(run.last_refused)
         for service, was_refused in run.last_refused.items():
             service.runs[task.name] -= 1
-            if was_refused and verdict is SUCCESS and not run.has_retried and task in service.users:
-                service.count_swallowed(task.name, now)
+            if was_refused and verdict is SUCCESS and not run.has_retried:
+                service.count_swallowed(task.name, now, is_user=task in service.users)
 
     def _count_hosts(self, task: TaskState, run: Observed, seconds: float, now: float) -> bool:
         """Count the hosts that a run has called. Return False if it has skipped the work, and so proves nothing."""
@@ -372,8 +372,8 @@ class ConcurrencyPolicy:
         return dict([(host, row) for host, row in found if row["runs"]][-MAX_LISTED:])
 
     def outages(self, now: float) -> dict[str, dict[str, Any]]:
-        """Describe the hosts that refuse every call of their users."""
-        found = [(host, each.outage(now)) for host, each in self._services.items() if each.users]
+        """Describe the hosts that refuse every call."""
+        found = [(host, each.outage(now)) for host, each in self._services.items() if each.refusals]
         return dict([(host, row) for host, row in found if row][-MAX_LISTED:])
 
     def learned(self) -> dict[str, dict[str, Any]]:

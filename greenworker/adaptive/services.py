@@ -18,6 +18,7 @@ MAX_CALLERS = 20  # task names that are listed for a host
 WINDOW = 60.0  # seconds that a host's figures cover, roughly
 RECENT = 600.0  # seconds for which swallowed refusals are reported
 OUTAGE_REFUSALS = 20  # in a row
+CUSTOMER_REFUSALS = 5  # in a row, before a host is reported that only some runs of a task call
 QUOTA_ANSWERS = 2  # times the slowest answer. A service that only limits the calls at once has room again sooner
 
 
@@ -27,6 +28,7 @@ class SwallowedRefusals:
 
     runs: int = 0
     last_at: float = -math.inf
+    is_user: bool = False  # see Service
 
 
 class Call(NamedTuple):
@@ -140,10 +142,12 @@ class Service:
         self._fewest_refused = min(self._fewest_refused, open_at_start)
         self._accepted_at_refusal = self._recent_calls - self._recent_refusals
 
-    def count_swallowed(self, task: str, now: float) -> None:
+    def count_swallowed(self, task: str, now: float, *, is_user: bool = True) -> None:
         if (swallowed := self.callers.get(task)) is not None:
             if now > swallowed.last_at + RECENT:
                 swallowed.runs = 0
+                swallowed.is_user = False
+            swallowed.is_user |= is_user
             swallowed.runs += 1
             swallowed.last_at = now
 
@@ -184,8 +188,11 @@ class Service:
         """Return the recent runs that swallowed a refusal, by task name, and what the service has accepted."""
         at_once = 0 if self.ceiling.fails_at_random else self._fewest_refused - 1
         is_quota = self.last_refusal in RATE_LIMITS and (self._has_quota or not at_once)
+        recent = {task: each for task, each in self.callers.items() if now < each.last_at + RECENT}
+        refuses_all = self._in_a_row >= CUSTOMER_REFUSALS
         return {
-            "runs": {task: each.runs for task, each in self.callers.items() if now < each.last_at + RECENT},
+            "runs": {task: each.runs for task, each in recent.items() if each.is_user or refuses_all},
+            "is_one_of_many": not (self.users and any(each.is_user for each in recent.values())) and refuses_all,
             "refusal": self.last_refusal,
             "at_once": at_once,
             "per_minute": self._accepted_at_refusal if is_quota else None,
@@ -195,7 +202,8 @@ class Service:
         if self._in_a_row < OUTAGE_REFUSALS or now > self._refused_at + RECENT:
             return None
         return {
-            "tasks": sorted(user.name for user in self.users),
+            "tasks": sorted(user.name for user in self.users) or sorted(self.callers),
+            "is_one_of_many": not self.users,
             "refusal": self.last_refusal,
             "calls": self._in_a_row,
         }

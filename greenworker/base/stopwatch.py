@@ -18,6 +18,7 @@ from greenworker.base.current import CURRENT
 
 MAX_HOSTS = 10  # for one run
 OTHER_HOSTS = "other hosts"
+MIN_CORE_WAIT = 0.001  # seconds; asking the kernel takes 10 us
 
 
 class Breakdown(NamedTuple):
@@ -29,6 +30,7 @@ class Breakdown(NamedTuple):
     database: float
     queries: int
     hosts: Mapping[str, float] | None  # in HTTP and SMTP calls; None if it made none
+    core: float = 0.0  # waiting for a CPU. Outside the event loop, this can overlap with queries and calls
 
 
 class Stopwatch:
@@ -41,17 +43,25 @@ class Stopwatch:
         "_database",
         "_hosts",
         "_queries",
+        "_take_core_wait",
+        "core",
         "cpu",
         "is_computing",
         "loop",
+        "resumed_at",
+        "resumed_cpu",
         "suspended_at",
     )
 
-    def __init__(self, cpu_clock: Callable[[], float]) -> None:
+    def __init__(self, cpu_clock: Callable[[], float], take_core_wait: Callable[[float], float]) -> None:
+        self._take_core_wait = take_core_wait
         self._cpu_clock = cpu_clock
-        # The switch timer writes the next four. While the run computes, ``cpu`` is its CPU time less the clock's value.
+        # The switch timer writes the public ones. While the run computes, ``cpu`` lacks the clock's value.
         self.is_computing = True
-        self.cpu = -cpu_clock()
+        self.resumed_at = monotonic()
+        self.resumed_cpu = cpu_clock()
+        self.cpu = -self.resumed_cpu
+        self.core = 0.0
         self.loop = 0.0
         self.suspended_at = 0.0
         self._connection = 0.0
@@ -63,7 +73,7 @@ class Stopwatch:
     def mark(self) -> float:
         """Return the time on a clock that only runs while no part is counting, as ``since`` for the next methods."""
         cpu = self.cpu + self._cpu_clock() if self.is_computing else self.cpu
-        return monotonic() - cpu - self.loop - self._blocked
+        return monotonic() - cpu - self.core - self.loop - self._blocked
 
     def add_query(self, since: float, count: int) -> None:
         self._database += self._take(since)
@@ -88,9 +98,13 @@ class Stopwatch:
         """Return the totals. Threads that outlive the run do not change them."""
         if self.is_computing:
             self.is_computing = False
-            self.cpu += self._cpu_clock()
+            cpu = self._cpu_clock()
+            self.cpu += cpu
+            lost = monotonic() - self.resumed_at - (cpu - self.resumed_cpu)
+            if lost > MIN_CORE_WAIT:
+                self.core += self._take_core_wait(lost)
         hosts = self._hosts and self._hosts.copy()
-        return Breakdown(self.cpu, self.loop, self._connection, self._database, self._queries, hosts)
+        return Breakdown(self.cpu, self.loop, self._connection, self._database, self._queries, hosts, self.core)
 
 
 def current_stopwatch() -> Stopwatch | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -235,7 +236,10 @@ def _check_moved(facts: Facts) -> Issues:
     reasons = {name: task["reason"] for name, task in _tasks(facts) if task["isolation"] == AUTO and task.get("reason")}
     for name, reason in sorted(reasons.items()):
         fix = f"none is needed; to keep it in the worker, set isolation = green in [task {name}]"
-        yield OK, f"{name} runs in child processes: {reason}", fix
+        on_nodes = [task for each, task in _tasks(facts) if each == name and task.get("child_runs") is not None]
+        in_children, runs = (sum(task[key] for task in on_nodes) for key in ("child_runs", "runs"))
+        where = f"has had {in_children:,} of {runs:,} run(s)" if in_children < runs else "runs"
+        yield OK, f"{name} {where} in child processes: {reason}", fix
 
 
 def _check_time_limits(facts: Facts) -> Issues:
@@ -307,11 +311,17 @@ def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
 
 def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
     if task["isolation"] == PROCESS and task.get("cpu_seconds") is not None and task["runtime"] is not None:
-        return _behavior_in_child(task["cpu_seconds"], task["runtime"])
+        cpu, waited = task["cpu_seconds"], task.get("wait_seconds")  # their sum has no wait for a core
+        return _behavior_in_child(cpu, task["runtime"] if waited is None else cpu + waited)
     if task["isolation"] == PROCESS or task["longest_block"] is None:  # blocks are measured on the event loop
         return {"behavior": "not measured", "suits": task["isolation"]}
     if task["in_children"]:
-        return {"behavior": "blocks", "suits": PROCESS}
+        mostly_waits = (task.get("wait_seconds") or 0.0) > (task["runtime"] or math.inf) / 2
+        return (
+            {"behavior": "waits and blocks", "suits": AUTO}
+            if mostly_waits
+            else {"behavior": "blocks", "suits": PROCESS}
+        )
     return _behavior_in_worker(task)
 
 

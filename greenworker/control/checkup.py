@@ -81,6 +81,8 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "hangs_at": children["hangs"].get(task.name),
             "uses_gevent": task.name in children["use_gevent"],
             "cpu_seconds": children["cpu_seconds"].get(task.name),
+            "wait_seconds": children["wait_seconds"].get(task.name),
+            "child_runs": children["child_runs"].get(task.name),
             "runs": runs.get(task.name, 0),
             "watched_runs": children["watched_runs"].get(task.name, 0) if may_be_watched else None,
             "shares": {

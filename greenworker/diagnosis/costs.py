@@ -24,6 +24,7 @@ ADVICE = {
         "It waits for the event loop for {share}, and {heaviest} uses the most CPU time. If there are idle cores, "
         "raise --processes."
     ),
+    "core": "It waits for a core for {share}. Add cores or raise the CPU limit; more tasks at once cannot help.",
     REST: "It spends {share} on what is not measured, such as sleeping, locks, Redis, subprocesses or downloads.",
 }
 

@@ -27,7 +27,8 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
             continue
         calls = sum(row["calls"] for row in rows)
         text = f"{host} has refused the last {calls:,} calls ({rows[0]['refusal']}) of {listing(tasks)}"
-        sections = "\n".join(f"[limit {task}]\npause_after = 5 failures in 1m" for task in tasks[:MAX_TASKS])
+        key = " per argument NAME" if rows[0].get("is_one_of_many") else ""  # or it would pause every customer
+        sections = "\n".join(f"[limit {task}]\npause_after = 5 failures in 1m{key}" for task in tasks[:MAX_TASKS])
         fix = (
             "repair the service. So that an outage does not use up the backlog, have the task raise or retry, and add "
             f"a circuit breaker:\n{sections}"
@@ -50,6 +51,8 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
 
 def _fix(tasks: Sequence[str], rows: Sequence[Row]) -> str:
     """Return the advice, with sections that divide what the service has accepted among the tasks."""
+    if all(row.get("is_one_of_many") for row in rows):
+        return "have the task retry a refused call. Most runs call other hosts, so do not limit the whole task"
     share = HEADROOM / len(tasks)
     at_once = sum(row["at_once"] for row in rows)
     per_minute = sum(row["per_minute"] or 0 for row in rows)

@@ -183,10 +183,25 @@ def busy_time() -> float:
     return thread_time() + cpu_wait()
 
 
-def cpu_wait() -> float:
-    """Return the seconds that the calling thread has spent waiting for a CPU, or 0 if the kernel does not say."""
+class CoreWait:
+    """Divides the time that one thread has waited for a CPU among the runs that have lost time."""
+
+    def __init__(self) -> None:
+        self._counted = cpu_wait()
+
+    def take(self, at_most: float) -> float:
+        """Return the seconds since the last call."""
+        before, self._counted = self._counted, cpu_wait()
+        return max(0.0, min(at_most, self._counted - before))
+
+
+def cpu_wait(thread: str = "thread-self") -> float:
+    """Return the seconds that a thread has waited for a CPU or for its cgroup's quota, or 0 if the kernel does not say.
+
+    ``thread`` is its directory in /proc.
+    """
     try:
-        file = posix.open("/proc/thread-self/schedstat", posix.O_RDONLY)
+        file = posix.open(f"/proc/{thread}/schedstat", posix.O_RDONLY)
         try:
             return int(posix.read(file, 100).split()[1]) / 1e9
         finally:

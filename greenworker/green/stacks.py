@@ -105,17 +105,18 @@ def blocking_hint(location: str) -> str:
     return ""
 
 
-def blocking_location(stack: Sequence[FrameType]) -> str:
+def blocking_location(stack: Sequence[FrameType], names: Sequence[str] = ()) -> str:
     """Describe where a task blocks: the line in the task's body, which needs changing, and the innermost line.
 
     ``stack`` runs from the innermost frame to the executor's. The body is taken to be the outermost frame outside
-    installed packages. If the project is installed too, it is the outermost frame that is not a known wrapper's.
+    installed packages. If the project is installed too, it is the outermost frame that is not a known wrapper's. A
+    function with one of ``names`` goes first, because the project's decorators are further out.
     """
     candidates = [frame for frame in reversed(stack) if not _is_wrapper(frame)] or [stack[0]]
     own = [frame for frame in candidates if "-packages/" not in frame.f_code.co_filename] or candidates
-    body = next(
-        (frame for frame in own if frame.f_code.co_name != "__call__"), own[-1]
-    )  # a Task class's wraps the body
+    named = [frame for name in names for frame in own if frame.f_code.co_name == name]
+    unwrapped = [frame for frame in own if frame.f_code.co_name != "__call__"]  # a Task class's wraps the body
+    body = (named or unwrapped or own[-1:])[0]
     return format_frame(body) if body is stack[0] else f"{format_frame(body)}, in {format_frame(stack[0])}"
 
 

@@ -20,9 +20,11 @@ from typing import Any
 from greenlet import gettrace, settrace
 
 from greenworker.base.current import CURRENT
-from greenworker.base.stopwatch import Stopwatch
+from greenworker.base.stopwatch import MIN_CORE_WAIT, Stopwatch
 from greenworker.green.base import Backend
+from greenworker.green.block_timer import CoreWait
 
+CORE_WAIT_AGE = 0.05  # seconds after which a wait for a CPU that no run has claimed is forgotten
 MIN_POLL_WAIT = 0.0005  # seconds; a poll that returns sooner after the last switch counts as not having waited
 
 
@@ -35,7 +37,9 @@ class SwitchTimer:
         self._other: Callable[[str, Any], object] | None = None  # the trace function that was there before
         self._stop_polls: Callable[[], None] | None = None
         self._computing: Stopwatch | None = None
+        self._core_wait = CoreWait()
         # All monotonic
+        self._forget_at = 0.0
         self._switched_at = 0.0
         self._polled_at = 0.0
         self._unseen_since = math.inf  # no poll has found a wait that began after this still waiting
@@ -60,10 +64,10 @@ class SwitchTimer:
 
     def start_stopwatch(self) -> Stopwatch:
         """Return a stopwatch for the run that the caller is about to begin."""
-        stopwatch = Stopwatch(thread_time)
-        if self._is_started:
-            self._computing = stopwatch
-        return stopwatch
+        if not self._is_started:
+            return Stopwatch(thread_time, CoreWait().take)
+        self._computing = Stopwatch(thread_time, self._core_wait.take)
+        return self._computing
 
     def _on_poll(self) -> None:
         now = monotonic()
@@ -71,6 +75,9 @@ class SwitchTimer:
         self._unseen_since = now if has_waited else self._polled_at
         self._ready_at = (self._unseen_since + now) / 2
         self._polled_at = now
+        if now > self._forget_at:
+            self._forget_at = now + CORE_WAIT_AGE
+            self._core_wait.take(0.0)
 
     def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
         """Runs in the greenlet that was switched to, and so in its context."""
@@ -78,12 +85,18 @@ class SwitchTimer:
         left = self._computing
         if left is not None and left.is_computing:
             left.is_computing = False
-            left.cpu += thread_time()
+            cpu = thread_time()
+            left.cpu += cpu
+            lost = now - left.resumed_at - (cpu - left.resumed_cpu)
+            if lost > MIN_CORE_WAIT:
+                left.core += self._core_wait.take(lost)
             left.suspended_at = now
         entered = self._computing = getattr(CURRENT.get(), "stopwatch", None)
         if entered is not None and not entered.is_computing:
             entered.is_computing = True
-            entered.cpu -= thread_time()
+            entered.resumed_at = now
+            entered.resumed_cpu = thread_time()
+            entered.cpu -= entered.resumed_cpu
             ready_at = entered.suspended_at if entered.suspended_at >= self._unseen_since else self._ready_at
             if now > ready_at:
                 entered.loop += now - ready_at

@@ -77,6 +77,7 @@ class Usage(NamedTuple):
     total: float
     blocked: float
     cpu: float
+    core_wait: float = 0.0  # the part of ``cpu`` in which it had none
 
 
 class JobResult(NamedTuple):
@@ -96,7 +97,7 @@ class JobResult(NamedTuple):
 
     @classmethod
     def unflatten(
-        cls, outcome: Outcome, state: Any, usage: tuple[float, float, float], retire: bool, breakdown: Any, *rest: Any
+        cls, outcome: Outcome, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any, *rest: Any
     ) -> JobResult:
         return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown), *rest)
 

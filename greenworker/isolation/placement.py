@@ -151,6 +151,7 @@ class Placement(Middleware):
         profile.started += 1
         trial = profile.trial
         if in_child:
+            profile.child_runs += 1
             self._given_child.add(profile.name)
             if trial is not None:
                 trial.started_in_children += 1
@@ -198,6 +199,7 @@ class Placement(Middleware):
             # A child's first run also imports and connects. With max_tasks_per_child = 1, there are no others.
             if request.name in child.names or child.retired or not profile.seconds:
                 profile.add_child_run(usage.total, usage.cpu, usage.blocked)
+                profile.add_cpu_time(usage.cpu - usage.core_wait)
             child.names.add(request.name)
         needs_more_evidence = profile.blocked and not profile.moved and profile.ended < FIRST_RUNS
         if not needs_more_evidence:

@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 WINDOW = 50  # runs that the mean blocking time covers, roughly
 # Seconds of blocking in the average run. A name moves to child processes above the first, and back below the second.
 HEAVY, LIGHT = 0.01, 0.003
+RUN_WEIGHT = 0.2  # of the latest run, in a moving average
 MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
 MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
 LONG_BLOCK = 2.0  # seconds; a run that blocks for longer is not given a second chance
@@ -104,6 +105,8 @@ class Profile:
     waited: float = 0.0
     seconds: float = 0.0
     load: float = 1.0
+    computed: float | None = None  # the CPU time of a run in a child, likewise; only for reports, like the next
+    child_runs: int = 0
     announced: tuple[bool, str] = False, ""  # ``moved`` and ``pinned``, as last logged
     blocked_waiting: float = 0.0  # the part of ``blocked`` that was spent waiting inside C
     waiting_runs: set[float] = field(default_factory=set)  # the first few runs that did so
@@ -216,6 +219,9 @@ class Profile:
             self.unpin()
         self.add_run(seconds, waited)
 
+    def add_cpu_time(self, seconds: float) -> None:
+        self.computed = seconds if self.computed is None else self.computed + RUN_WEIGHT * (seconds - self.computed)
+
     def add_child_run(self, seconds: float, cpu: float, blocked: float) -> None:
         """Record a run in a child. There, waits inside C look like any other, so they keep their earlier share."""
         if self.pinned == WAIT:
@@ -224,7 +230,7 @@ class Profile:
 
     def add_run(self, seconds: float, waited: float, blocked: float = 0.0) -> None:
         """Record a finished run. ``blocked`` is what ``add_block`` has not recorded already."""
-        weight = 0.2 if self.seconds else 1.0
+        weight = RUN_WEIGHT if self.seconds else 1.0
         self.seconds += weight * (seconds - self.seconds)
         self.waited += weight * (max(0.0, waited) - self.waited)
         self.runs = self.runs * (1 - 1 / WINDOW) + 1

@@ -129,11 +129,15 @@ def add_run_time(costs: defaultdict[str, float], request: Request) -> None:
     breakdown: Breakdown | None = request.breakdown
     if breakdown is None:
         return
-    cpu, loop, connection, database, queries, hosts = breakdown
+    cpu, loop, connection, database, queries, hosts, core = breakdown
     shares_a_thread = request.task.runs_on_asyncio and request.child is None  # with the other coroutines
     if not shares_a_thread:
         costs["cpu"] += min(max(0.0, cpu), request.runtime)  # the thread that ends an overdue run has another clock
         costs["loop"] += loop
+        if core:
+            measured = cpu + loop + connection + database + (sum(hosts.values()) if hosts else 0.0)
+            core = max(0.0, min(core, request.runtime - measured))
+        costs["core"] += core
     states = registry.states
     if queries or states.get("django_queries") is ACTIVE or states.get("sqlalchemy_queries") is ACTIVE:
         costs["database"] += database

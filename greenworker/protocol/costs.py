@@ -26,6 +26,7 @@ PARTS = {
     "calls": "calls",
     "connection": "connection",
     "loop": "event loop",
+    "core": "no core",
 }
 HOST = "host:"
 MAX_HOSTS = 20  # for one task name

@@ -16,7 +16,7 @@ from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
 from greenworker.settings.kinds import Boolean
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
-from greenworker.settings.printing import masked_rows
+from greenworker.settings.printing import secret_rows
 from greenworker.settings.urls import PARAMETERS, unknown_parameters
 
 WORDS = "words"
@@ -210,7 +210,7 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
     exposed = tuple(
         f"{row.name} was given on the command line, where the process list shows its password to every user; "
         "put it in an INI file"
-        for row in masked_rows(settings)
+        for row in secret_rows(settings)
         if settings.origin(row.section, row.key).kind == "override"
     )
     urls = (("[broker] url", settings.broker.url), ("[results] url", (settings.results.url or "",)))

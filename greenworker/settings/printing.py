@@ -7,7 +7,7 @@ from typing import Any
 
 from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
-from greenworker.settings.secrets import MASK, mask_url
+from greenworker.settings.secrets import MASK, has_password, mask_url
 
 _HEADER = """\
 # greenworker settings. The comment above each value shows where it comes from.
@@ -72,6 +72,12 @@ def masked_rows(settings: Settings) -> tuple[table.SettingRow, ...]:
     """Return the settings whose current values contain a secret and are therefore masked."""
     values = ((row, row.value_in(getattr(settings, row.section))) for row in table.ROWS)
     return tuple(row for row, value in values if _masked_lines(row, value) != _plain_lines(row, value))
+
+
+def secret_rows(settings: Settings) -> tuple[table.SettingRow, ...]:
+    """Like ``masked_rows``, without the URLs that have no password."""
+    lines = {row.name: _plain_lines(row, row.value_in(getattr(settings, row.section))) for row in masked_rows(settings)}
+    return tuple(row for row in masked_rows(settings) if row.key != "url" or any(map(has_password, lines[row.name])))
 
 
 def _masked_lines(row: table.SettingRow, value: Any) -> list[str]:

@@ -14,6 +14,9 @@ HIDDEN = "<hidden>"  # replaces a whole value in an error message
 
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.\-]*://")
 _USER = re.compile(r"[^/?#@]*")
+_PASSWORD = re.compile(
+    r"://[^/?@]*:.+@|^rediss?://[^/?:]+@|(pass(word|wd)?|pwd|secret|token|(?<!ssl)key|sig)=.", re.IGNORECASE
+)
 _HOST_AND_PORT = re.compile(r"(\[[0-9A-Fa-f:.]*(?:%[\w.%-]*)?\]|[^:\[\]]*)(:\d*)?")
 
 
@@ -48,6 +51,11 @@ def mask_url(url: str) -> str:
             hash_sign + MASK if hash_sign else "",
         )
     )
+
+
+def has_password(url: str) -> bool:
+    """Return whether a URL visibly contains a secret. ``mask_url`` also hides what only might be one."""
+    return _PASSWORD.search(url) is not None
 
 
 def mask(value: object) -> str:

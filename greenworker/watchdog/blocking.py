@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
@@ -35,6 +35,7 @@ from greenworker.base.threads import RESTART_DELAY
 from greenworker.execution.interruption import NEVER
 from greenworker.execution.request import Request
 from greenworker.green.base import Backend
+from greenworker.green.block_timer import cpu_wait
 from greenworker.green.stacks import (
     STANDARD_ERROR,
     blocking_hint,
@@ -59,6 +60,7 @@ MAX_BLOCK = 300.0  # seconds; after that the process counts as hung, and other w
 BUSY_CPU_SHARE = 0.1  # above this the loop's thread was computing, not suspended; low, to allow for CPU quotas
 STOP_TIMEOUT = 1.0
 STALLED_AFTER = 10.0  # seconds without a check
+MIN_OWN_TIME = 0.02  # seconds that a task must have kept the loop, without the time that the process had no core
 NO_TASK = "(no task)"  # the worker's own code, or a greenlet spawned by the app or a task
 
 
@@ -95,6 +97,19 @@ class BlockRecord:
     seconds: float
 
 
+class Sample(NamedTuple):
+    """The code that has the loop. ``task`` is empty if the loop itself is running or waiting. Times are monotonic."""
+
+    task: str = ""
+    id: str = ""
+    location: str = ""
+    expired: bool = False  # its shutdown timeout has passed; only checked in a long block
+    started_at: float = 0.0
+    limit_at: float = NEVER  # when its next limit is due
+    resumed_at: float = 0.0  # see OngoingBlock
+    resumed_cpu: float = 0.0
+
+
 @dataclass(slots=True)
 class OngoingBlock:
     """A block in progress. ``began`` and ``seen`` (the last sample) are monotonic."""
@@ -103,6 +118,9 @@ class OngoingBlock:
     id: str
     began: float
     seen: float
+    resumed_at: float = 0.0  # when the task got the loop, if its stopwatch tells
+    resumed_cpu: float = 0.0  # the loop's CPU time then, or else at the first sample
+    computed: float = 0.0  # since then
     logged: bool = False
     samples: Counter[str] = field(default_factory=Counter)  # by location
 
@@ -137,6 +155,8 @@ class BlockWatch:
         self._free_at = 0.0  # when the last block was seen to end; this and the next two are monotonic
         self._signal_at = self._keep_alive_at = 0.0
         self._held: deque[float] = deque(maxlen=1)  # for how long C code held the GIL
+        self._loop_directory = ""  # of its thread, in /proc
+        self._core_waits: deque[tuple[float, float]] = deque(maxlen=4)  # of both threads, and when they were read
         self._poll = backend.original("select", "poll")
         self._wakeup = backend.original("_thread", "allocate_lock")()  # released to wake the native thread
         self._wakeup.acquire()
@@ -149,8 +169,10 @@ class BlockWatch:
         """Start watching the loop of the calling thread. Idempotent."""
         if not self._running:
             loop_thread = self._backend.original("_thread", "get_ident")()
+            native_id = self._backend.original("_thread", "get_native_id")()
+            self._loop_directory = f"self/task/{native_id}"
             try:
-                self._gil_watch.start(self._backend.original("_thread", "get_native_id")())
+                self._gil_watch.start(native_id)
             except OSError as exc:
                 logger.warning("Cannot create a timer, so C code that holds the GIL will not be reported: %s", exc)
             self._running, self._stopping = True, False
@@ -215,7 +237,7 @@ class BlockWatch:
                 if late < TOLERANCE:
                     pause = min(TOLERANCE - late, MAX_PAUSE)
                 else:
-                    self._sample(loop_thread, now, long=late > LONG_BLOCK)
+                    self._sample(loop_thread, now, time.clock_gettime(cpu_clock), long=late > LONG_BLOCK)
                     if LONG_BLOCK < late < MAX_BLOCK and now >= self._keep_alive_at:
                         self._keep_alive_at = now + LONG_BLOCK
                         self._policy.keep_alive()
@@ -228,42 +250,51 @@ class BlockWatch:
         finally:
             self._gil_watch.expect(time.monotonic() + RESTART_DELAY)  # the wait before a restart is not a held GIL
 
-    def _sample(self, loop_thread: int, now: float, *, long: bool) -> None:
-        task, id, started_at, location, limit_at, expired = self._inspect_stack(thread_stack(loop_thread), long=long)
+    def _sample(self, loop_thread: int, now: float, cpu: float, *, long: bool) -> None:
+        found = self._inspect_stack(thread_stack(loop_thread), long=long)
+        task, id, location = found.task, found.id, found.location
         # A signal makes system calls fail with EINTR, so none is sent before a deadline. Once the shutdown timeout has
         # passed, one is sent for every sample, because each of many CPU-bound tasks needs its own.
-        if expired or now >= max(self._signal_at, limit_at):
+        if found.expired or now >= max(self._signal_at, found.limit_at):
             self._signal_at = now + SIGNAL_INTERVAL
             signal.pthread_kill(loop_thread, SIGNAL)
         ongoing = self._ongoing
-        if ongoing is not None and (ongoing.task, ongoing.id) == (task, id):
+        if ongoing is not None and (ongoing.task, ongoing.id, ongoing.resumed_at) == (task, id, found.resumed_at):
+            ongoing.computed = cpu - ongoing.resumed_cpu
             ongoing.seen = now
             ongoing.samples[location] += 1
             self._log_ongoing(ongoing, location)
             return
         since = max(self._lag.due, self._free_at) if ongoing is None else ongoing.seen
-        self._end_block(now)
+        if ongoing is not None:
+            self._end_block(now)
+        self._free_at = now
         if task:
-            # A task that started after the last beat has blocked the loop since its start.
-            began = started_at if since - BEAT_INTERVAL < started_at < now else since
-            self._ongoing = OngoingBlock(task, id, began, now, samples=Counter([location]))
+            # A task that got the loop after the last beat has blocked it since then.
+            got_at = min(now, found.resumed_at or found.started_at)
+            began = got_at if got_at > since - BEAT_INTERVAL else since
+            resumed_cpu = found.resumed_cpu or cpu
+            self._ongoing = OngoingBlock(task, id, began, now, found.resumed_at, resumed_cpu, cpu - resumed_cpu)
+            self._ongoing.samples[location] += 1
 
-    def _inspect_stack(self, stack: Sequence[FrameType], *, long: bool) -> tuple[str, str, float, str, float, bool]:
-        """Return details of the task on ``stack``.
-
-        They are its name, id, start time and location, when its next limit is due (monotonic), and, in a ``long``
-        block, whether its shutdown timeout has passed. The name is empty if the loop itself is running or waiting.
-        """
+    def _inspect_stack(self, stack: Sequence[FrameType], *, long: bool) -> Sample:
         body = find_request(stack)
         if body is not None:
             request, executor = body
-            limits = request.limits
-            limit_at = NEVER if limits is None else limits.due_at
-            location, expired = blocking_location(stack[: executor + 1]), long and self._policy.expire(request)
-            return request.task.name, request.id, request.started_at, location, limit_at, expired
+            limits, stopwatch = request.limits, request.stopwatch
+            return Sample(
+                request.task.name,
+                request.id,
+                blocking_location(stack[: executor + 1], _function_names(request.task)),
+                expired=long and self._policy.expire(request),
+                started_at=request.started_at,
+                limit_at=NEVER if limits is None else limits.due_at,
+                resumed_at=0.0 if stopwatch is None else stopwatch.resumed_at,
+                resumed_cpu=0.0 if stopwatch is None else stopwatch.resumed_cpu,
+            )
         if not stack or str(stack[0].f_globals.get("__name__")).partition(".")[0] == self._backend.name:
-            return "", "", 0.0, "", NEVER, False
-        return NO_TASK, "", 0.0, format_frame(stack[0]), NEVER, long and self._policy.expire(None)
+            return Sample()
+        return Sample(NO_TASK, "", format_frame(stack[0]), expired=long and self._policy.expire(None))
 
     def _log_ongoing(self, ongoing: OngoingBlock, location: str) -> None:
         """Log a long block while it is in progress, since it may never end. ``location`` is where it is now."""
@@ -284,10 +315,16 @@ class BlockWatch:
     def _end_block(self, now: float) -> None:
         """Record the end of the current block: the loop, or another task, is running again."""
         self._free_at = now
+        # While this thread has no core, it may hold the GIL, or miss the end of a block. So its wait counts too.
+        core_wait = cpu_wait(self._loop_directory) + cpu_wait()
+        self._core_waits.append((core_wait, time.monotonic()))
         ongoing, self._ongoing = self._ongoing, None
         if ongoing is None:
             return
         seconds = (ongoing.seen + now) / 2 - ongoing.began  # it ended between two samples
+        earlier = max((wait for wait, at in self._core_waits if at <= ongoing.began), default=self._core_waits[0][0])
+        if max(ongoing.computed, ongoing.seen - ongoing.began - (core_wait - earlier)) < MIN_OWN_TIME:
+            return
         self.seconds += seconds
         self.totals[ongoing.task] += seconds
         self.count += seconds >= self._policy.block_after
@@ -299,6 +336,12 @@ class BlockWatch:
         self.longest[ongoing.task] = block
         if seconds >= max(self._policy.block_after, 2 * before.seconds if before is not None else 0.0):
             self._unlogged.append(block)
+
+
+def _function_names(task: Any) -> tuple[str, str]:
+    """Return what a task's function may be called. Not every decorator keeps its name."""
+    function = getattr(task, "celery", task).run
+    return task.name.rpartition(".")[2], getattr(function, "__name__", "")
 
 
 # --- C code that holds the GIL ---------------------------------------------------------------------------------------

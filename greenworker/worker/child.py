@@ -40,7 +40,7 @@ from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
-from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
+from greenworker.green.block_timer import MIN_BLOCK, CoreWait, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
 from greenworker.integrations.django.release import uses_django
@@ -193,7 +193,7 @@ class ChildWorker:
         began, cpu = request.started_at, time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
         if self._app.settings.worker.time_breakdown:
-            request.stopwatch = Stopwatch(time.process_time)
+            request.stopwatch = Stopwatch(time.process_time, CoreWait().take)
         watch = self._watch if job.is_watched else None
         with nullcontext() if watch is None else watch.watching(request.name):
             outcome = self._executor.execute(request, run, hooks)
@@ -204,10 +204,11 @@ class ChildWorker:
         run.ended = True
         seconds, cpu = time.monotonic() - began, time.process_time() - cpu
         blocked = cpu if cpu > MIN_BLOCK else 0.0
+        core_wait = 0.0
         if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
-            cpu += self._cpu_wait - before
-        usage = Usage(seconds, blocked, cpu)
+            core_wait = self._cpu_wait - before
+        usage = Usage(seconds, blocked, cpu + core_wait, core_wait)
         if type(outcome) is not Succeeded and self._app.settings.limits:
             from greenworker.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
 

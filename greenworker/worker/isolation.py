@@ -233,7 +233,10 @@ class Isolation:
         }
         if self._gate is None:
             counts = {"max_children": 0, "busy": 0, "waiting": 0}
-            return {"children": [], **counts, "tasks": {}, "cpu_seconds": {}, "hangs": {}, "use_gevent": [], **sharing}
+            by_name: dict[str, Any] = {
+                key: {} for key in ("tasks", "cpu_seconds", "wait_seconds", "child_runs", "hangs")
+            }
+            return {"children": [], **counts, **by_name, "use_gevent": [], **sharing}
         return self._gate.info() | sharing
 
     def advice(self, task: str) -> str:

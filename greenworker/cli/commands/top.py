@@ -40,14 +40,15 @@ STYLES = {
     "calls": ("~", "green"),
     "connection": ("+", "magenta"),
     "loop": ("!", "yellow"),
+    "core": ("x", "cyan"),
     REST: (".", "dim"),
 }
 LABELS = {**PARTS, REST: REST}
 
 DESCRIPTION = """\
 Show each task name's rate, errors, wait and run time during about the last minute, on all greenworker nodes. The bar
-splits its run time into CPU time, database queries, outgoing calls, waiting for a connection or for the event loop, and
-the rest. The task name with the most run time in all comes first. In a terminal, this refreshes until Ctrl-C."""
+splits its run time into CPU time, database queries, outgoing calls, waiting for a connection, the event loop or a core,
+and the rest. The task name with the most run time in all comes first. In a terminal, this refreshes until Ctrl-C."""
 
 EPILOG = """\
 exit codes:

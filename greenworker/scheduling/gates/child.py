@@ -98,7 +98,10 @@ class ChildGate(Gate, Middleware):
             "busy": len(self._loads),
             "waiting": self._count_waiting(CHILD) + self._count_waiting(SPARE_CORE) + len(self._acked),
             "tasks": {name: profile.reason() for name, profile in moved.items()},
-            "cpu_seconds": {name: round(each.seconds - each.waited, 4) for name, each in moved.items() if each.seconds},
+            "cpu_seconds": {name: round(each.computed, 4) for name, each in moved.items() if each.computed is not None},
+            "wait_seconds": {name: round(each.waited, 4) for name, each in moved.items() if each.seconds},
+            # Of the names that also run in the worker
+            "child_runs": {name: each.child_runs for name, each in moved.items() if not each.needs_own_process},
             "hangs": {name: each.hang.line for name, each in self._profiles.items() if each.hang is not None},
             "use_gevent": [name for name, each in self._profiles.items() if each.uses_gevent],
         }

@@ -231,7 +231,7 @@ METRICS = (
     MetricRow(
         "greenworker_task_part_seconds_total",
         "counter",
-        "Run time by part: cpu, database, calls, connection (waiting for one) or loop (waiting for the event loop). A "
+        "Run time by part: cpu, database, calls, and the waits for a connection, the event loop or a core. A "
         "part that is unknown has no series. What they leave of greenworker_task_run_seconds_sum is not measured.",
         ("task", "part"),
         _parts,

@@ -71,7 +71,7 @@ class WorkerInspector:
         running = worker.ledger.at(Stage.RUNNING)
         by_task = Counter(request.message.task for request in running)
         paused, isolation = worker.consumer.queues.paused, worker.isolation.info()
-        del isolation["cpu_seconds"]  # only for the doctor
+        del isolation["cpu_seconds"], isolation["wait_seconds"], isolation["child_runs"]  # only for the doctor
         statistics = worker.consumer.parts.services.scheduler.statistics
         limits = heapq.nlargest(MAX_SERIES, statistics.limits().items(), key=lambda item: item[1]["waiting"])
         return {

@@ -1,0 +1,128 @@
+"""``doctor`` says what is true of a task, also when the worker gets only part of a core."""
+
+import contextlib
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.integration.adaptive.test_services import Service, closed_port
+from tests.support.monitoring.diagnosis import NODE, Shop
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.servers.rabbitmq import free_port
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def shop(open_scene):
+    shop = Shop(open_scene("redis"), "celery")
+    (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/crowded"))
+    return shop
+
+
+def start(shop, *arguments):
+    return shop.scene.start("worker", app="shop:app", environ=shop.environ, arguments=["-n", NODE, *arguments])[0]
+
+
+def run_all(shop, worker, name, calls):
+    for arguments in calls:
+        shop.send(name, *arguments)
+    worker.wait_for_line(rf"shop\.{name}\[.* succeeded", 120.0, count=len(calls))
+
+
+def doctor(shop):
+    return json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "5s").stdout)
+
+
+@contextlib.contextmanager
+def neighbours(processes):
+    core = {max(os.sched_getaffinity(0))}
+    # Each has a session, like the worker, because the kernel may divide a core among sessions.
+    busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"], start_new_session=True) for _ in range(3)]
+    try:
+        for thread in [each.pid for each in busy] + [thread.id for each in processes for thread in each.threads()]:
+            os.sched_setaffinity(thread, core)
+        yield
+    finally:
+        for each in busy:
+            each.kill()
+            each.wait(30)
+
+
+@contextlib.contextmanager
+def quota(processes):
+    """Allow a fifth of a core, in a cgroup below the one that this process is in."""
+    own = Path("/proc/self/cgroup").read_text()
+    version_1 = re.search(r":cpu(?:,cpuacct)?:/(.*)", own)
+    parent = Path("/sys/fs/cgroup", f"cpu/{version_1[1]}" if version_1 else own.strip().rpartition("::/")[2])
+    group = parent / f"greenworker-test-{os.getpid()}"
+    with contextlib.ExitStack() as stack:
+        try:
+            group.mkdir()
+            stack.callback(group.rmdir)
+            (group / ("cpu.cfs_quota_us" if version_1 else "cpu.max")).write_text("20000")
+        except OSError as error:
+            pytest.skip(f"cannot create a cgroup with a CPU quota: {error}")
+
+        def leave():
+            pids = (group / "cgroup.procs").read_text().split()
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    (parent / "cgroup.procs").write_text(pid)
+            return not pids
+
+        stack.callback(wait_until, leave)
+        for process in processes:
+            (group / "cgroup.procs").write_text(str(process.pid))
+        yield
+
+
+@pytest.mark.parametrize("load", [neighbours, quota])
+def test_time_without_a_core_is_called_that_and_causes_no_finding(shop, load):
+    worker = start(shop, "--children", "4")
+    process = psutil.Process(worker.pid)
+    with load([process, *process.children(recursive=True)]), Service(seconds=0.02).running(free_port()) as host:
+        for name, count in {"steps": 20, "green_steps": 20, "compute": 12, "nap": 60}.items():
+            run_all(shop, worker, name, [()] * count)
+        run_all(shop, worker, "deliver", [(host,)] * 60)
+        report = doctor(shop)
+    assert [each["text"] for each in report["findings"] if each["level"] in {"warning", "problem"}] == []
+    assert "moves to child processes" not in worker.output
+    tasks = {name.removeprefix("shop."): task for name, task in report["tasks"].items()}
+    assert [name for name, task in tasks.items() if task["behavior"] == "blocks"] == []
+    assert tasks["green_steps"]["longest_block"] == 0
+    assert tasks["nap"]["behavior"] == "mostly waits"
+    assert tasks["compute"]["behavior"] == "CPU-bound"
+    assert "waits for a core" in tasks["compute"]["limited_by"]
+
+    with load([process]):
+        run_all(shop, worker, "blocks", [()] * 3)
+    (finding,) = (each for each in doctor(shop)["findings"] if each["check"] == "blocking")
+    assert re.match(r"shop.blocks kept other tasks .* \(render\), in .* \(work\)", finding["text"])
+
+
+def test_a_task_that_mostly_waits_is_not_sent_to_children_for_good(shop):
+    worker = start(shop, "--children", "2")
+    run_all(shop, worker, "mostly_waits", [()] * 24)
+    report = doctor(shop)
+    (finding,) = (each for each in report["findings"] if each["check"] == "isolation")
+    assert re.match(r"shop.mostly_waits has had \d+ of 24 run\(s\) in child processes", finding["text"])
+    assert report["tasks"]["shop.mostly_waits"]["suits"] == "auto"
+
+
+@pytest.mark.parametrize("arguments", [[], ["--isolation", "process"]], ids=["default", "children"])
+def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
+    worker = start(shop, *arguments)
+    with Service(seconds=0).running(free_port()) as healthy, closed_port() as broken:
+        run_all(shop, worker, "deliver", [*[(healthy,)] * 4, (broken,), *[(healthy,)] * 3] * 25)
+    findings = {each["kind"]: each for each in doctor(shop)["findings"] if each["subject"] in {broken, healthy}}
+    assert findings["refused_calls"]["text"].startswith(f"25 run(s) of shop.deliver succeeded although {broken}")
+    assert "[limit" not in findings["refused_calls"]["fix"]
+    assert findings["service_down"]["fix"].endswith("per argument NAME")
