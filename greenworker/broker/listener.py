@@ -64,6 +64,7 @@ class Listener:
     """
 
     def __init__(self, connect: Callable[[], Any], on_reconnect: Callable[[], None] = lambda: None) -> None:
+        self.standby: Any = None  # while listening: an unopened client from broker/standby, if there is one
         self._connect = connect
         self._on_reconnect = on_reconnect
         self._subscriptions: list[Subscription] = []
@@ -207,6 +208,7 @@ class Listener:
             for subscription in self._subscriptions:
                 self._consume(connection, channel, subscription)
             connection.begin()
+            self.standby = connection.standby()
         except BaseException as exc:
             kombu.collect()
             if isinstance(exc, connection.errors) and not isinstance(exc, NoBroadcastsError):
@@ -283,6 +285,7 @@ class Listener:
             raise _broker_error(connection.kombu, exc) from exc
 
     def _close(self) -> None:
+        self.standby = None
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.kombu.collect()

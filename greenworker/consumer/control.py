@@ -42,7 +42,7 @@ class ControlStep(ConsumerStep[Consumer]):
 
     def create(self, consumer: Consumer) -> None:
         custom = {command.name: command for command in consumer.parts.app.node_commands}
-        self._mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **custom})
+        self.mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **custom})
         self._name = NodeNameGuard(consumer.parts.hostname, consumer.parts.settings.broker.accept)
         handover, hostname = consumer.parts.handover, consumer.parts.hostname
 
@@ -53,7 +53,7 @@ class ControlStep(ConsumerStep[Consumer]):
             if not handover.shares(hostname):
                 self._name.on_taken(connection)
 
-        consumer.listener.subscribe(Subscription(queue, self._mailbox.on_message, on_taken))
+        consumer.listener.subscribe(Subscription(queue, self.mailbox.on_message, on_taken))
         if handover.shares(hostname):
             handover.when_done(consumer.listener.reopen)
 
@@ -64,10 +64,10 @@ class ControlStep(ConsumerStep[Consumer]):
     def stop(self, consumer: Consumer) -> None:
         if consumer.closing.is_set():
             consumer.listener.stop()
-            self._mailbox.stop()
+            self.mailbox.stop()
 
     def info(self, consumer: Consumer) -> Mapping[str, Any]:
-        return {"listening": consumer.listener.listening, "dropped": self._mailbox.dropped}
+        return {"listening": consumer.listener.listening, "dropped": self.mailbox.dropped}
 
 
 class NameTakenError(GreenworkerError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import platform
+import time
 from typing import TYPE_CHECKING, ClassVar
 
 import greenworker
@@ -30,6 +31,7 @@ class Heart(ConsumerStep["Consumer"]):
     requires: ClassVar[tuple[str, ...]] = ("events",)
     _ticker: Ticker | None = None
     _skips = 0  # intervals that remain without an event
+    due_at = math.inf  # monotonic; after that, StandIn repeats the last ``fields`` and advances this
 
     def start(self, consumer: Consumer) -> None:
         interval = consumer.parts.settings.cluster.heartbeat_interval
@@ -62,7 +64,7 @@ class Heart(ConsumerStep["Consumer"]):
         if interval and parts.settings.origin("cluster", "heartbeat_interval").is_default:
             intervals = math.ceil(consumer.cluster.members.count / (MAX_RATE * interval))
         self._skips = intervals - 1
-        fields = {
+        self.fields = {
             "freq": interval * intervals or ON_DEMAND_INTERVAL,
             "active": parts.pool.busy,
             "processed": sum(parts.services.dispatcher.started.values()),
@@ -71,7 +73,8 @@ class Heart(ConsumerStep["Consumer"]):
             "sw_ver": greenworker.__version__,
             "sw_sys": platform.system(),
         }
-        parts.events.send(kind, fields)
+        self.due_at = time.monotonic() + (interval * intervals or math.inf)
+        parts.events.send(kind, self.fields)
 
 
 def _load_average() -> list[float]:

@@ -17,7 +17,9 @@ import logging
 import re
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -31,7 +33,7 @@ from greenworker.errors import BrokerError, EncodeError, GreenworkerError, Malfo
 from greenworker.protocol.control_state import to_persisted
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.pidbox import REPLY_EXCHANGE, Command, decode_command, encode_reply
+from greenworker.protocol.pidbox import REPLY_EXCHANGE, REPLY_EXPIRES, Command, decode_command, encode_reply
 
 logger = logging.getLogger(__name__)
 
@@ -39,11 +41,11 @@ IMMEDIATE_COMMAND = "ping"
 ROUTINE_COMMANDS = ("enable_events", "heartbeat")  # monitors send these every few seconds
 CLOCK_SKEW = 5.0  # seconds that a client's clock may lag behind ours before its commands count as expired
 REPLY_TIMEOUT = 5.0  # seconds for the broker to accept a reply
-REPLY_EXPIRES = 10.0  # seconds; kombu's reply queues outlive their client by the same time
 LOG_INTERVAL = 60.0  # minimum seconds between log lines about dropped messages
 STOP_TIMEOUT = 1.0
 ORDERING_TIMEOUT = 0.25  # seconds that a command waits for the previous one; Celery clients wait 1 s for a reply
 MAX_COMMANDS = 50  # maximum number of concurrent commands
+MAX_CLAIMS = 1_000  # pings that are remembered, so that none is answered twice
 
 
 class Mailbox:
@@ -60,6 +62,7 @@ class Mailbox:
         self._runner = CommandRunner()
         self._logged_at = float("-inf")  # monotonic; when a dropped message was last logged
         self._failed: set[str] = set()  # commands whose traceback was logged
+        self._claims: OrderedDict[int, str] = OrderedDict()  # who answers each ping, by its ticket's hash
 
     def on_message(self, message: Any) -> None:
         """Handle a kombu message: if it is addressed to this node, run its command and reply."""
@@ -73,7 +76,7 @@ class Mailbox:
         except MalformedMessage as exc:
             self._drop(exc.reason)
             return
-        if name is None:
+        if name is None or (command.method == IMMEDIATE_COMMAND and not self._claim(command, "listener")):
             return
         if time.time() > command.expires + CLOCK_SKEW:
             self._drop(f"{command.method!r} arrived {time.time() - command.expires:.0f} s after its sender timed out")
@@ -82,6 +85,20 @@ class Mailbox:
         elif not self._runner.submit(command.method, functools.partial(self._handle, name, command)):
             names = ", ".join(self._runner.names)
             self._reply(name, command, {"error": f"not started: {MAX_COMMANDS} commands are still running ({names})"})
+
+    def answer_ping(self, envelope: Envelope, publish: Callable[[Envelope, str, str], None]) -> None:
+        """Reply if this is a ping for this node that the listener has not seen. Takes no lock: see StandIn."""
+        with suppress(MalformedMessage):  # the listener gets it too, and reports it
+            command = decode_command(envelope, self._node.settings.broker.accept)
+            name = self._addressed_as(command)
+            if command.method == IMMEDIATE_COMMAND and name and command.reply_to and self._claim(command, "stand-in"):
+                reply = encode_reply(name, {"ok": "pong"}, command, self._node.logical_clock.value)
+                publish(reply, REPLY_EXCHANGE, command.reply_to)
+
+    def _claim(self, ping: Command, claimant: str) -> bool:
+        if len(self._claims) > MAX_CLAIMS:
+            self._claims.popitem(last=False)
+        return ping.ticket is None or self._claims.setdefault(hash(ping.ticket), claimant) == claimant  # atomic
 
     def _addressed_as(self, command: Command) -> str | None:
         """Return the name under which this node replies to ``command``, or None if the command is for other nodes."""

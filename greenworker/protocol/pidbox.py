@@ -21,7 +21,9 @@ from greenworker.protocol.message import Envelope
 from greenworker.protocol.serialization import decode, encode
 
 NAMESPACE = "celery"  # Celery's ``control_exchange``
+EXCHANGE = f"{NAMESPACE}.pidbox"
 REPLY_EXCHANGE = f"reply.{NAMESPACE}.pidbox"
+REPLY_EXPIRES = 10  # seconds; kombu's reply queues outlive their client by the same time
 MAX_BODY_BYTES = 4 * 1024 * 1024  # twice the size of the 50,000 revoked ids that nodes exchange
 TRANSIENT = 1
 NOOP_COMMAND = b'{"method": "ping", "arguments": {}, "destination": [""]}'  # a command that no node executes

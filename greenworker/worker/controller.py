@@ -198,6 +198,7 @@ class WorkController:
         if make_fork_server is not None and self.isolation.needs_server:
             self.isolation.server = make_fork_server(self)
         self._build()
+        self.is_told_to_pause = False  # written by the guardian, so even while the loop is blocked
         self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
@@ -386,6 +387,8 @@ class WorkController:
 
         The guardian counts signals itself, because a task may be blocking the signal listener.
         """
+        if signum in PAUSE_SIGNALS:
+            self.is_told_to_pause = signum is signal.SIGTSTP
         mode = self._guardian_signals.mode_for(signum)
         return None if mode is None else self.shutdown.start_deadline(mode)
 

@@ -19,6 +19,7 @@ from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ConsumerNode
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import QueueChanges
+from greenworker.consumer.stand_in import StandIn
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.errors import SettingsError, StopTask
 from greenworker.execution.request import Request
@@ -124,11 +125,13 @@ class PoolStep(Step[WorkController]):
             parent.execution.blame(task_id)  # the consumer step creates that later
 
         hangs = HangWatch(parent.backend, hang_after, parent.blocker, blame)
+        stand_in = StandIn(parent.backend)
 
         def on_sample(thread: int, now: float, due: float) -> None:
             if self.on_sample is not None:
                 self.on_sample(thread, now, due)
             hangs.check(thread, now, due)  # may terminate the process
+            stand_in.on_block(parent.consumer, now, due)
 
         def expire(request: Request | None) -> bool:
             expired = parent.shutdown.expire(request)

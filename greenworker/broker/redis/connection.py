@@ -251,7 +251,7 @@ class RedisConnection:
         self.socket.settimeout(timeout)  # raises if the socket is closed; redis-py would silently reconnect
         with self._heartbeat_writer:
             unread, self._unread = self._unread, 0
-            connection.send_packed_command(_pack(commands), check_health=False)
+            connection.send_packed_command(pack_commands(commands), check_health=False)
         try:
             meanwhile()
             for _ in range(unread):
@@ -265,7 +265,7 @@ class RedisConnection:
             raise
 
 
-def _pack(commands: Sequence[tuple[Argument, ...]]) -> list[bytes]:
+def pack_commands(commands: Sequence[tuple[Argument, ...]]) -> list[bytes]:
     """Encode commands as chunks to send, without copying large arguments. redis-py takes twice as long."""
     chunks: list[bytes] = []
     parts: list[bytes] = []

@@ -88,7 +88,7 @@ def unpack(raw: bytes, queue: str) -> RedisMessage:
     """
     try:
         message = decode_message(raw.decode())
-        body = _body(message)
+        body = body_of(message)
         properties = message["properties"]
         origin = properties.get("delivery_info") or {}
         headers = message.get("headers") or {}
@@ -101,7 +101,7 @@ def unpack(raw: bytes, queue: str) -> RedisMessage:
         return RedisMessage(Envelope(raw, None, None, {}, {}), "", queue, False)
 
 
-def _body(message: Mapping[str, Any]) -> str | bytes:
+def body_of(message: Mapping[str, Any]) -> str | bytes:
     body = message["body"]
     if not isinstance(body, str):
         raise TypeError(f"expected a string as the body, got {type(body).__name__}")

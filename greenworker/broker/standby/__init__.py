@@ -1,0 +1,1 @@
+"""Minimal broker clients for a native thread. kombu's use green sockets and locks, which need the event loop."""
