@@ -15,6 +15,7 @@ Rules:
 from __future__ import annotations
 
 import enum
+import errno
 import logging
 import sys
 import time
@@ -89,6 +90,10 @@ PROGRAMMING_ERRORS = (TypeError, AttributeError, NameError, ImportError, SyntaxE
 # Libraries share no base class for an unreachable server, but they use similar class names.
 CONNECTION_ERRORS = frozenset({"ConnectionError", "ConnectError", "TimeoutError", "OperationalError", "InterfaceError"})
 FILE_ERRORS = (FileNotFoundError, FileExistsError, PermissionError, IsADirectoryError, NotADirectoryError)
+PORT_ADVICE = (
+    ". Each worker process runs the boot steps, and only one can listen on a port. Run one process on a free port, or "
+    "replace a probe's server with greenworker's own: set [http] listen, and probe /livez and /readyz"
+)
 
 
 class StepError(GreenworkerError):
@@ -105,6 +110,8 @@ class StepError(GreenworkerError):
         ]
         where = f" at line {lines[-1]}" if lines else ""
         advice = ". Fix or remove the step" if self.exit_code == EXIT_CONFIG else ""
+        if isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE:
+            advice = PORT_ADVICE
         super().__init__(f"{describe_step(step)} could not {action}{where}: {type(cause).__name__}: {cause}{advice}")
 
     @property

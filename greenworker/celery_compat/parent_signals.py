@@ -80,6 +80,15 @@ class ParentSignals(ParentDuties):
         signals.worker_ready.send(sender=consumer)
 
 
+def left_to_forks(celery: Any) -> list[str]:
+    """Describe the project's code that prefork runs in its parent, and that commonly feeds a probe."""
+    steps = [*celery.steps["worker"], *celery.steps["consumer"]]
+    found = sorted(f"the boot step {getattr(step, 'name', step)}" for step in steps)
+    if signals.heartbeat_sent.receivers:
+        found.append("the receivers of heartbeat_sent")
+    return found
+
+
 def _take_receivers(signal: Any) -> list[Any]:
     receivers = list(signal.receivers)
     signal.receivers.clear()

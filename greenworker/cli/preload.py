@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import pkgutil
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
+from typing import Any
 
 from greenworker.app.app import App
 from greenworker.green.backends import get_backend
@@ -28,6 +30,7 @@ LAZY_MODULES = (
     "greenworker.scheduling.gates.child",
     "greenworker.worker.child",
 )
+SERVER_DELAY = 2.0  # seconds after worker_ready, whose receivers often leave it to a thread to open the port
 
 
 class Preload:
@@ -51,7 +54,7 @@ class Preload:
 
     def serve_worker(self, app: App) -> Fork | None:
         """Like ``serve_import``, after ``begin_worker``."""
-        return self._serve(WORKER_TEMPLATE_VARIABLE, app, app.begin_template)
+        return self._serve(WORKER_TEMPLATE_VARIABLE, app, lambda: ProbeCheck(app, self._hazards))
 
     def _serve(self, variable: str, app: App, get_duties: Callable[[], ParentDuties | None]) -> Fork | None:
         request = self._requests.pop(variable, None)
@@ -91,6 +94,45 @@ class Preload:
                 "; ".join(shared),
             )
         return True
+
+
+class ProbeCheck(ParentDuties):
+    """The app's duties, and a warning if a server in the template may depend on code that only runs in the forks."""
+
+    def __init__(self, app: App, hazards: ForkHazards) -> None:
+        self._duties = app.begin_template()
+        self._hazards = hazards
+        self._in_forks = _left_to_forks(app)
+
+    def ready(self) -> Any:
+        result = self._duties.ready()
+        if self._in_forks:
+            timer = threading.Timer(SERVER_DELAY, self._warn)
+            timer.daemon = True
+            timer.start()
+        return result
+
+    def shutdown(self) -> None:
+        self._duties.shutdown()
+
+    def _warn(self) -> None:
+        for address in self._hazards.servers():
+            logger.warning(
+                "The project's server on %s runs in the template process. Unlike in prefork, it does not see the "
+                "variables that these set in the worker processes: %s. If it is a probe that depends on them, it "
+                "fails: run one process, or set [http] listen and probe /livez and /readyz instead",
+                address,
+                ", ".join(self._in_forks),
+            )
+
+
+def _left_to_forks(app: App) -> list[str]:
+    celery = getattr(app, "celery", None)
+    if celery is None:
+        return []
+    from greenworker.celery_compat.parent_signals import left_to_forks  # imports Celery
+
+    return left_to_forks(celery)
 
 
 def _wants_preload(app: App, settings: Settings) -> bool:

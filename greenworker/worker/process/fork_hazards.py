@@ -11,7 +11,7 @@ import stat
 import sys
 import traceback
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 
@@ -46,6 +46,16 @@ class ForkHazards:
             breaking.append("ddtrace, which can deadlock after repeated forks")
         shared = [*self._threads(), *self._descriptors()]
         return list(dict.fromkeys(breaking)), list(dict.fromkeys(shared))
+
+    def servers(self) -> list[str]:
+        """Return the addresses on which the project listens in this process."""
+        addresses = []
+        for descriptor, status in _open_files():
+            if stat.S_ISSOCK(status.st_mode) and (status.st_dev, status.st_ino) not in self._files:
+                with suppress(OSError), _borrow_socket(descriptor) as probe:  # a thread may have closed it
+                    if probe.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                        addresses.append(_address(probe.getsockname()))
+        return addresses
 
     def _threads(self) -> Iterator[str]:
         green = other_green_threads(self._backend)
@@ -101,16 +111,22 @@ def _open_files() -> Iterator[tuple[int, os.stat_result]]:
 
 def _describe_socket(descriptor: int) -> str:
     """Return "" for a socket that processes can share, such as those of StatsD and syslog."""
+    with _borrow_socket(descriptor) as probe:
+        if probe.type == socket.SOCK_DGRAM:
+            return ""
+        try:
+            peer = probe.getpeername()
+        except OSError:  # it is not connected
+            return f"a socket on {_address(probe.getsockname())}"
+        return f"a connection to {_address(peer)}" if peer else "a socket pair"
+
+
+@contextmanager
+def _borrow_socket(descriptor: int) -> Iterator[_socket.socket]:
     was_blocking = os.get_blocking(descriptor)
     probe = _socket.socket(fileno=descriptor)
     try:
-        if probe.type == socket.SOCK_DGRAM:
-            return ""
-        if peer := probe.getpeername():
-            return f"a connection to {_address(peer)}"
-        return "a socket pair"
-    except OSError:  # it is not connected
-        return f"a socket on {_address(probe.getsockname())}"
+        yield probe
     finally:
         probe.detach()
         os.set_blocking(descriptor, was_blocking)  # a default timeout would have changed it
