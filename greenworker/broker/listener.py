@@ -64,7 +64,7 @@ class Listener:
     """
 
     def __init__(self, connect: Callable[[], Any], on_reconnect: Callable[[], None] = lambda: None) -> None:
-        self.standby: Any = None  # while listening: an unopened client from broker/standby, if there is one
+        self.native_client: Any = None  # while listening: an unopened client from broker/native, if there is one
         self._connect = connect
         self._on_reconnect = on_reconnect
         self._subscriptions: list[Subscription] = []
@@ -208,7 +208,7 @@ class Listener:
             for subscription in self._subscriptions:
                 self._consume(connection, channel, subscription)
             connection.begin()
-            self.standby = connection.standby()
+            self.native_client = connection.native_client()
         except BaseException as exc:
             kombu.collect()
             if isinstance(exc, connection.errors) and not isinstance(exc, NoBroadcastsError):
@@ -285,7 +285,7 @@ class Listener:
             raise _broker_error(connection.kombu, exc) from exc
 
     def _close(self) -> None:
-        self.standby = None
+        self.native_client = None
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.kombu.collect()

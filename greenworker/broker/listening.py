@@ -69,13 +69,13 @@ class ListeningConnection:
             return float(self.kombu.heartbeat) / 4
         return POLL_TIMEOUT
 
-    def standby(self) -> Any:
+    def native_client(self) -> Any:
         """Return a client with which a native thread can listen too, or None. Call this after ``begin``."""
         if self.kombu.transport.driver_name != "py-amqp":
             return None
-        from greenworker.broker.standby.amqp import AmqpStandby
+        from greenworker.broker.native.amqp import NativeAmqpClient
 
-        return AmqpStandby(self.kombu.connection)
+        return NativeAmqpClient(self.kombu.connection)
 
     def keep_alive(self) -> None:
         """See Source.keep_alive. Only greenworker's own transports need it."""

@@ -33,32 +33,32 @@ class StandIn:
             self._deadline = 0.0  # in a reload, a successor has our name now, and the blocked loop cannot rename us
         elif now - due > LONG_BLOCK and consumer.pool.busy and consumer.parts.settings.cluster.control:
             self._deadline = min(now + LINGER, due + consumer.parts.settings.guardian.hang_after)
-            if self._start_at <= now < self._deadline and (standby := consumer.listener.standby):
+            if self._start_at <= now < self._deadline and (client := consumer.listener.native_client):
                 self._start_at = float("inf")
-                self._backend.original("_thread", "start_new_thread")(self._serve, (consumer, standby))
+                self._backend.original("_thread", "start_new_thread")(self._serve, (consumer, client))
 
-    def _serve(self, consumer: Consumer, standby: Any) -> None:
+    def _serve(self, consumer: Consumer, client: Any) -> None:
         try:
             control: Any = consumer.blueprint.step("control")
             with ExitStack() as stack:
-                standby.open(stack, f"{time.time_ns()}.{consumer.hostname}")
+                client.open(stack, f"{time.time_ns()}.{consumer.hostname}")
                 command = None
                 # A listener that reconnects pings its own name, and would take our reply for another node's.
-                while time.monotonic() < self._deadline and consumer.listener.standby is standby:
+                while time.monotonic() < self._deadline and consumer.listener.native_client is client:
                     if command is not None:
-                        control.mailbox.answer_ping(command, standby.publish)
-                    self._beat_if_overdue(consumer, standby)
-                    command = standby.receive(LONG_BLOCK)
+                        control.mailbox.answer_ping(command, client.publish)
+                    self._beat_if_overdue(consumer, client)
+                    command = client.receive(LONG_BLOCK)
             self._start_at = 0.0
         except Exception as exc:  # the watchdog starts another thread
             self._start_at = time.monotonic() + RETRY_DELAY
             text = "Cannot answer pings while a task blocks the event loop; check the broker, or probe /livez: %r"
             log_without_locks(self._backend.original("select", "poll"), logger, logging.WARNING, text, exc)
 
-    def _beat_if_overdue(self, consumer: Consumer, standby: Any) -> None:
+    def _beat_if_overdue(self, consumer: Consumer, client: Any) -> None:
         heart: Any = consumer.blueprint.step("heart")
         if time.monotonic() > heart.due_at + LONG_BLOCK and not consumer.parts.handover.replaced:
             heart.due_at = time.monotonic() + heart.fields["freq"] - LONG_BLOCK
             event = encode_event("worker-heartbeat", {**heart.fields, "active": consumer.pool.busy})
             key, envelope = encode_events([event], consumer.hostname, os.getpid(), consumer.parts.logical_clock.value)
-            standby.publish(envelope, EXCHANGE, key)
+            client.publish(envelope, EXCHANGE, key)

@@ -15,11 +15,11 @@ from redis.exceptions import RedisError
 from greenworker.broker.connection import ConnectionOptions, with_url_parameters
 from greenworker.broker.driver import KombuAddress
 from greenworker.broker.listening import POLL_TIMEOUT, ListeningConnection
+from greenworker.broker.native.redis import NativeRedisClient
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.connection import connect_error, following, master_of, open_redis_connection, tls_options
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
-from greenworker.broker.standby.redis import RedisStandby
 
 REPLY_TIMEOUT = 60.0  # seconds until a popped message is redelivered if the reply that carried it was lost
 READ_TIMEOUT = 0.1  # seconds that a BRPOP blocks. Closing a channel has to wait for it; kombu's default is 1 s
@@ -125,11 +125,11 @@ class RedisListening(ListeningConnection):
     def begin(self) -> None:
         self.kombu.transport.cycle.on_poll_start()
 
-    def standby(self) -> RedisStandby | None:
+    def native_client(self) -> NativeRedisClient | None:
         channel = self.kombu.default_channel
         if not self.sockets() or getattr(channel.subclient.connection, "credential_provider", None):  # green code
             return None
-        return RedisStandby(channel, self.sockets()[0])
+        return NativeRedisClient(channel, self.sockets()[0])
 
     def count_others(self, mailbox: Any) -> int:
         """Count the subscribers by publishing an empty message, which kombu ignores."""

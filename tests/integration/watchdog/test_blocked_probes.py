@@ -37,12 +37,15 @@ def blocked(folder: Path, url: str, *flags: str, pool: str = "gevent", **more: A
     """Yield a worker whose loop is blocked until ``release``, and a client. ``more`` are Celery's settings."""
     settings = {"broker_url": url, **more}
     files = {"shop.py": fill(load_program("blocked_probes/shop"), settings=settings)}
-    arguments = ["-P", pool, "-c", "4", *flags]
+    arguments = [*flags] if pool == "gevent" else ["-P", pool, *flags]
     with Worker(folder, app="shop", files=files, arguments=arguments) as worker, Celery(set_as_current=False) as client:
         client.conf.update(settings)
         client.send_task("shop.compute", [str(folder / "gate")])
-        worker.wait_for_line("computing")
-        yield worker, client
+        try:
+            worker.wait_for_line("computing")
+            yield worker, client
+        finally:
+            (folder / "gate").touch()  # a supervisor's blocked process would outlive a failed test
         release(worker)
         assert worker.stop() == 0
         assert "Traceback" not in worker.output

@@ -1,4 +1,4 @@
-"""The standby client for RabbitMQ. The letters that describe a method's arguments are those of py-amqp."""
+"""The native client for RabbitMQ. The letters that describe a method's arguments are those of py-amqp."""
 
 import struct
 from contextlib import ExitStack
@@ -8,7 +8,7 @@ from amqp.serialization import dumps
 from amqp.spec import Basic, Channel, Connection, Queue
 
 from greenworker.broker.amqp.codec import FrameEncoder, PropertyDecoder
-from greenworker.broker.standby.peer import TIMEOUT, Peer
+from greenworker.broker.native.peer import TIMEOUT, Peer
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.pidbox import EXCHANGE
 
@@ -16,7 +16,7 @@ FRAME = struct.Struct(">BHI")  # type, channel, and size of the payload
 METHOD, CHANNEL = 1, 1  # the type of a method's frame, and our only channel
 
 
-class AmqpStandby:
+class NativeAmqpClient:
     def __init__(self, connection: Any) -> None:
         self._peer = Peer(connection.sock)
         self._original = connection  # only its settings are read

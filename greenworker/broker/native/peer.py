@@ -1,4 +1,4 @@
-"""Unpatched sockets for the standby clients."""
+"""Unpatched sockets for the native clients."""
 
 import _socket
 import ssl

@@ -1,18 +1,18 @@
-"""The standby client for Redis. It has two connections, because one that has subscribed cannot publish."""
+"""The native client for Redis. It has two connections, because one that has subscribed cannot publish."""
 
 from contextlib import ExitStack
 from typing import Any
 
+from greenworker.broker.native.peer import Peer
 from greenworker.broker.redis.connection import ReplyReader, check_replies, pack_commands
 from greenworker.broker.redis.keys import fanout_channel
 from greenworker.broker.redis.message import body_of, pack
-from greenworker.broker.standby.peer import Peer
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.pidbox import EXCHANGE, REPLY_EXCHANGE, REPLY_EXPIRES
 
 
-class RedisStandby:
+class NativeRedisClient:
     def __init__(self, channel: Any, sock: Any) -> None:
         connection = channel.subclient.connection
         self._peer = Peer(sock)
