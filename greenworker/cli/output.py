@@ -24,7 +24,7 @@ CONFIRMATION = "yes"
 
 def print_stderr(text: str) -> None:
     """Print to stderr. Write errors are ignored, because there is nowhere else to report them."""
-    _write_line(_unredirected("stderr"), text)
+    _write_line(_unredirected("stderr"), escape_control_chars(text))
 
 
 def announce(text: str) -> None:
@@ -57,6 +57,12 @@ def escape_control_chars(value: Any) -> Any:
     if isinstance(value, dict):
         return {escape_control_chars(name): escape_control_chars(item) for name, item in value.items()}
     return [escape_control_chars(item) for item in value] if isinstance(value, (list, tuple)) else value
+
+
+def one_line(text: str) -> str:
+    """Return ``text`` with all control characters escaped, so that it cannot forge another line or column."""
+    escaped: str = escape_control_chars(text)
+    return escaped.replace("\n", "\\n").replace("\t", "\\t")
 
 
 def _escape(character: str) -> str:

@@ -16,9 +16,10 @@ from greenworker.app.remote.control import Control, revoked_by
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base import units
 from greenworker.cli.main import COMMANDS
-from greenworker.cli.output import print_stderr, warn
+from greenworker.cli.output import one_line, print_stderr, warn
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import error_of, is_unknown, make_console, show_replies
+from greenworker.cli.replies import error_of, is_unknown, show_replies
+from greenworker.cli.terminal import Console
 from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
 from greenworker.control.inspect_commands import MAX_HISTORY
@@ -118,7 +119,7 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
     if namespace.json:
         print_json(replies)
     elif replies:
-        show_replies(make_console(), name, replies if command.answered else dict.fromkeys(replies, "sent"))
+        show_replies(Console(), name, replies if command.answered else dict.fromkeys(replies, "sent"))
     if name == "scheduled" and not namespace.json:
         with closing(driver_for(app.settings).purger(publisher_options(app.settings))) as purger:
             if delayed := purger.count_delayed():
@@ -126,7 +127,8 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
     if name in {"task_history", "task_failures"} and not namespace.custom and arguments.get("n", 0) > MAX_HISTORY:
         full = [node for node, reply in replies.items() if isinstance(reply, list) and len(reply) == MAX_HISTORY]
         if full:
-            warn(group, f"{', '.join(full)} returned only the latest {MAX_HISTORY}, which is the most a node returns")
+            names = one_line(", ".join(full))
+            warn(group, f"{names} returned only the latest {MAX_HISTORY}, which is the most a node returns")
     code = exit_code(group, name, replies, namespace.destination, timeout, broker=mask(app.settings.broker.url))
     if not (replies or namespace.destination) and revoked_by(name, arguments) is not None:
         warn(
@@ -160,7 +162,7 @@ def exit_code(
         )
     unsupported = [node for node, reply in replies.items() if is_unknown(sent, reply)]
     if unsupported:
-        nodes_text = ", ".join(unsupported)
+        nodes_text = one_line(", ".join(unsupported))
         print_stderr(
             f"greenworker {command}: {sent!r} is not supported by {nodes_text}; Celery nodes lack some commands"
         )

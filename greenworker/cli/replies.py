@@ -6,23 +6,15 @@ layouts for Celery-style tasks and queues, uniform records, lists, mappings and 
 
 from __future__ import annotations
 
-import os
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from rich import box
-from rich.console import Console, Group, RenderableType
-from rich.padding import Padding
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.remote.commands import NO_COMMAND
 from greenworker.cli.output import escape_control_chars
+from greenworker.cli.terminal import Console, Group, Renderable, Table, Text, multiline
 
-PIPED_WIDTH = 160  # columns if the output is not a terminal
 MAX_LINE_CHARS = 100  # longest reply that fits in the table of all nodes
 MIN_WIDTH_FOR_ARGUMENTS = 100  # minimum terminal width for showing task arguments
 MAX_ARGUMENTS_CHARS = 100
@@ -31,19 +23,6 @@ MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multi
 NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapped
 WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
-
-
-class Output(Console):
-    """A console that raises BrokenPipeError for output.py to handle, where rich would exit with 1."""
-
-    def on_broken_pipe(self) -> None:
-        raise BrokenPipeError
-
-
-def make_console() -> Output:
-    """Return a console that prints text verbatim, without markup, emoji or highlighting."""
-    width = None if sys.stdout.isatty() or "COLUMNS" in os.environ else PIPED_WIDTH
-    return Output(width=width, markup=False, emoji=False, highlight=False)
 
 
 def error_of(reply: Any) -> str | None:
@@ -61,26 +40,24 @@ def show_replies(console: Console, command: str, replies: Mapping[str, Any]) -> 
     replies = escape_control_chars(replies)
     lines = {node: _line(command, reply) for node, reply in sorted(replies.items())}
     if all(line is not None for line in lines.values()):
-        table = make_table("Node", "Reply")
+        table = Table("Node", "Reply")
         for node, line in lines.items():
-            table.add_row(node, line)
+            table.add_row(node, line or "")
         console.print(table)
         return
     for node, line in lines.items():
         console.print(Text(node, "bold"))
-        console.print(
-            Padding(render_reply(replies[node], console.width) if line is None else line, (0, 0, 0, 2), expand=False)
-        )
+        console.print(Group(line or render_reply(replies[node], console.width), indent=2))
         console.print()
 
 
-def _line(command: str, reply: Any) -> Text | None:
+def _line(command: str, reply: Any) -> Renderable | None:
     """Return the reply as one line, or None if it does not fit."""
     if is_unknown(command, reply):
         return Text(f"does not support {command!r}", "dim")
     error = error_of(reply)
     if error is not None:
-        return Text(error, "red")
+        return multiline(error, "red")
     if isinstance(reply, Mapping) and len(reply) == 1:
         [(name, value)] = reply.items()
         text = text_of(value) if name == "ok" else f"{name}: {text_of(value)}"
@@ -94,14 +71,6 @@ def _line(command: str, reply: Any) -> Text | None:
 # --- one node's reply -------------------------------------------------------------------------------------------------
 
 
-def make_table(*columns: str) -> Table:
-    """Return a borderless table in the style that all commands use."""
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
-    for name in columns:
-        table.add_column(name, overflow="fold")
-    return table
-
-
 def text_of(value: Any) -> str:
     """Format a scalar value."""
     if value is None:
@@ -113,7 +82,7 @@ def text_of(value: Any) -> str:
     return str(value).strip("\n")
 
 
-def render_reply(reply: Any, width: int) -> RenderableType:
+def render_reply(reply: Any, width: int) -> Renderable:
     """Render a reply of any shape for a terminal of ``width`` columns."""
     tasks = list(_tasks(reply))
     if tasks:
@@ -124,28 +93,27 @@ def render_reply(reply: Any, width: int) -> RenderableType:
     if records:
         return _record_table(records, width)
     if isinstance(reply, Mapping):
-        return Text(text_of(reply["ok"])) if set(reply) == {"ok"} else _rows(reply, width)
+        return multiline(text_of(reply["ok"])) if set(reply) == {"ok"} else _rows(reply, width)
     if isinstance(reply, list):
-        return Group(*(render_reply(item, width) for item in reply))
-    return Text(text_of(reply))
+        return Group(*(text_of(item) if isinstance(item, str) else render_reply(item, width) for item in reply))
+    return multiline(text_of(reply))
 
 
 def _rows(reply: Mapping[str, Any], width: int) -> Table:
     """Render a mapping as name-value rows. Nested names are joined with dots."""
-    table = Table(box=None, pad_edge=False, show_header=False)
-    table.add_column(style="dim", overflow="fold")
-    table.add_column(overflow="fold")
+    table = Table("", "", gap=2)
     rows = list(_flat(reply))
     left = width - max((len(name) for name, _ in rows), default=0) - 2
     for name, value in rows:
+        label = Text(name, "dim")
         if value in ([], {}):
-            table.add_row(name, "none")
+            table.add_row(label, "none")
         elif isinstance(value, list) and any(isinstance(item, (Mapping, list)) for item in value):
-            table.add_row(name, render_reply(value, left))
+            table.add_row(label, render_reply(value, left))
         elif isinstance(value, list):
-            table.add_row(name, ", ".join(map(text_of, value)))
+            table.add_row(label, ", ".join(map(text_of, value)))
         else:
-            table.add_row(name, "" if value is None else text_of(value))
+            table.add_row(label, "" if value is None else multiline(text_of(value)))
     return table
 
 
@@ -181,13 +149,13 @@ def _fits_cell(name: str, value: Any) -> bool:
     return not isinstance(value, Mapping)
 
 
-def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
+def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> Renderable:
     """Render a table with a row per record. Multiline values follow their row, or all rows with the same stack."""
     long = [name for name in records[0] if any("\n" in text_of(record[name]) for record in records)]
     short = [name for name in records[0] if name not in long]
     if not long:
         return _short_table(short, records, width)
-    parts: list[RenderableType] = []
+    parts: list[Renderable] = []
     groups: dict[object, list[Mapping[str, Any]]] = {}
     for index, record in enumerate(records):
         groups.setdefault(record["stack"] if long == ["stack"] else index, []).append(record)
@@ -195,19 +163,21 @@ def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> Renderabl
         parts.append(_short_table(short, group[:MAX_GROUP_ROWS], width))
         if len(group) > MAX_GROUP_ROWS:
             parts.append(f"and {len(group) - MAX_GROUP_ROWS} more with this stack (--json has their ids)")
-        parts += [Padding(text_of(group[0][name]), (0, 0, 1, 0)) for name in long]
+        for name in long:
+            indent = 0 if name == "stack" else 2  # a stack has its own
+            parts.append(Group(multiline(text_of(group[0][name])), "", indent=indent))
     return Group(*parts)
 
 
-def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
+def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], width: int) -> Renderable:
     """Render a table, or name-value rows for each record if most cells would wrap."""
     cells = [[_cell(name, record[name]) for name in names] for record in records]
     widths = dict(zip(names, (max(map(len, column)) for column in zip(*cells, strict=True)), strict=True))
     needed = sum(min(chars, WRAPPED_WIDTHS.get(name, chars)) + 3 for name, chars in widths.items())
     if needed > MAX_OVERFLOW * width:
         parts = [{name: record[name] for name in names} for record in records]
-        return Group(*(Padding(_rows(part, width), (0, 0, 1, 0)) for part in parts))
-    table = make_table(*(name.replace("_", " ").capitalize() for name in names))
+        return Group(*(Group(_rows(part, width), "") for part in parts))
+    table = Table(*(name.replace("_", " ").capitalize() for name in names))
     for name, column in zip(names, table.columns, strict=True):
         column.no_wrap = name in NO_WRAP_FIELDS
     for row in cells:
@@ -279,11 +249,11 @@ def format_elapsed(seconds: float) -> str:
 def _task_table(tasks: Sequence[tuple[str, Mapping[str, Any]]], width: int) -> Table:
     """Render a table of tasks. Ids are never wrapped, so that they can be copied."""
     wide = width >= MIN_WIDTH_FOR_ARGUMENTS
-    table = make_table("Task", "Id", "When", *(["Arguments"] if wide else []))
+    table = Table("Task", "Id", "When", *(["Arguments"] if wide else []))
     table.columns[1].no_wrap = table.columns[2].no_wrap = True
     for when, task in tasks:
-        arguments = Text(_arguments(task), no_wrap=True, overflow="ellipsis")
-        arguments.truncate(MAX_ARGUMENTS_CHARS, overflow="ellipsis")
+        [shortened] = Text(_arguments(task), no_wrap=True).render(MAX_ARGUMENTS_CHARS)
+        arguments = Text(shortened.plain, no_wrap=True)
         table.add_row(str(task["name"]), str(task["id"]), when, *([arguments] if wide else []))
     return table
 
@@ -304,7 +274,7 @@ def _is_queue(item: Any) -> bool:
 
 def _queue_table(queues: Sequence[Mapping[str, Any]]) -> Table:
     """Render a table of queues. Of the thirty fields in kombu's description, only the routing ones are shown."""
-    table = make_table("Queue", "Exchange", "Type", "Routing key")
+    table = Table("Queue", "Exchange", "Type", "Routing key")
     for queue in queues:
         exchange = queue["exchange"]
         name = f"{queue['name']} (paused)" if queue.get("paused") else queue["name"]

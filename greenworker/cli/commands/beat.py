@@ -24,7 +24,7 @@ from greenworker.cli.detach import (
     should_detach,
     spawn_detached,
 )
-from greenworker.cli.output import warn, warn_about_settings
+from greenworker.cli.output import one_line, warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import app_name, load_project, with_app_config_file
 from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
@@ -211,5 +211,6 @@ def _next(task: PeriodicTask, state: Progress | None, now: datetime, zone: tzinf
 
 
 def _table(rows: Sequence[Sequence[str]]) -> str:
+    rows = [list(map(one_line, row)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)

@@ -15,7 +15,7 @@ from greenworker.app.app import App
 from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
 from greenworker.base import units
-from greenworker.cli.output import warn, warn_about_settings
+from greenworker.cli.output import escape_control_chars, one_line, warn, warn_about_settings
 from greenworker.cli.project import find_app_name, load_project, with_app_config_file
 from greenworker.cli.values import duration, json_array, json_object, json_or_text
 from greenworker.cli.workflow_tree import WorkflowReader, progress
@@ -212,7 +212,7 @@ def _wait(result: AsyncResult, timeout: float) -> Any:
             break  # the last wait outlasts a restart of the store
         if tree is not None and progress(tree) != shown:
             shown = progress(tree)
-            print(f"greenworker call: {shown}", file=sys.stderr, flush=True)
+            print(f"greenworker call: {one_line(shown)}", file=sys.stderr, flush=True)
     return result.get(timeout=max(0.0, deadline - time.monotonic()), propagate=False)
 
 
@@ -230,9 +230,9 @@ def _print_result(result: AsyncResult, name: str, timeout: float, settings: Sett
     if result.successful():
         print(_format_result(value))
         return EXIT_OK
-    print(f"greenworker call: {name} [{result.id}] {result.state}: {_format_failure(value)}", file=sys.stderr)
+    print(one_line(f"greenworker call: {name} [{result.id}] {result.state}: {_format_failure(value)}"), file=sys.stderr)
     if result.traceback and result.traceback != str(value):  # they are equal for an unregistered task
-        print(result.traceback.rstrip(), file=sys.stderr)
+        print(escape_control_chars(result.traceback.rstrip()), file=sys.stderr)
     return EXIT_TASK_FAILED
 
 

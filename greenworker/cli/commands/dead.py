@@ -15,10 +15,6 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.app import App
 from greenworker.app.remote.dead_letters import (
     CHUNK,
@@ -28,9 +24,10 @@ from greenworker.app.remote.dead_letters import (
     requeue_dead_letters,
 )
 from greenworker.broker.dead_letters import DeadQueue
-from greenworker.cli.output import confirm_delete, escape_control_chars
+from greenworker.cli.output import confirm_delete, one_line
 from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app
-from greenworker.cli.replies import format_elapsed, make_console, make_table
+from greenworker.cli.replies import format_elapsed
+from greenworker.cli.terminal import Console, Table, Text, multiline
 from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK, MalformedMessage, UsageError
 from greenworker.protocol.dead_letters import DeadLetterInfo, DeathRecord, has_body
@@ -48,7 +45,6 @@ MIN_ID_CHARS = 4  # minimum length of an abbreviated id
 SHORT_ID_CHARS = 8  # length of an id in the list; longer if needed to keep the ids distinct
 MAX_BODY_CHARS = 10_000  # for a body that cannot be decoded
 MIN_REASON_CHARS = 20
-GAP = 3  # spaces between table columns
 Item = TypeVar("Item")  # a dead letter, with or without its parsed headers
 Found = TypeVar("Found", bound=FoundDeadLetter)
 MoreFields = Sequence[Mapping[str, str]]  # for each message, if any
@@ -198,7 +194,7 @@ def _list(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namesp
     if namespace.json:
         print_json([each.content for each in found])
     else:
-        show_list(make_console(), [each.content for each in found])
+        show_list(Console(), [each.content for each in found])
     return EXIT_OK
 
 
@@ -207,14 +203,17 @@ def _show(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namesp
     if namespace.json:
         print_json([info for info, _ in dead_letters], [envelope for _, envelope in dead_letters])
     else:
-        show_details(make_console(), dead_letters)
+        show_details(Console(), dead_letters)
     return EXIT_OK
 
 
 def _retry(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
     truncated = [each.content.id for each in found if not has_body(each.letter.envelope)]
     if truncated:
-        print(f"Not requeued because their bodies were too large to store: {', '.join(truncated)}", file=sys.stderr)
+        print(
+            f"Not requeued because their bodies were too large to store: {one_line(', '.join(truncated))}",
+            file=sys.stderr,
+        )
         found = [each for each in found if each.content.id not in truncated]
     return _apply("requeued", _by_queue(found), functools.partial(requeue_dead_letters, app))
 
@@ -275,13 +274,13 @@ def show_list(console: Console, dead_letters: Sequence[DeadLetterInfo], argument
     id_chars = _distinct_prefix_length({info.id for info in dead_letters})
     with_queue = len({info.last_death.queue for info in dead_letters}) > 1
     last = ["Arguments", "Error"] if arguments else ["Reason"]
-    table = make_table("ID", "Task", *(["Queue"] if with_queue else []), "Age", "Attempts", *last)
+    table = Table("ID", "Task", *(["Queue"] if with_queue else []), "Age", "Attempts", *last)
     rows = [_cells(info, id_chars, with_queue, console.width // 3) for info in dead_letters]
     for row, text in zip(rows, arguments, strict=False):
-        row.insert(-1, bounded_text(_plain(text, newlines=False), console.width // 6))
+        row.insert(-1, bounded_text(one_line(text), console.width // 6))
     names = [str(column.header) for column in table.columns]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
-    reason_width = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - GAP * (len(widths) - 1))
+    reason_width = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - table.gap * (len(widths) - 1))
     for *cells, reason in rows:
         table.add_row(*map(Text, cells), Text(bounded_text(reason, reason_width)))
     console.print(table)
@@ -291,7 +290,7 @@ def _cells(info: DeadLetterInfo, id_chars: int, with_queue: bool, max_width: int
     death = info.last_death
     cells = [info.id[:id_chars], info.task or "-", *([death.queue] if with_queue else []), _age(death.at)]
     cells = [bounded_text(cell, max_width) for cell in [*cells, str(death.tries or "-")]]
-    return [_plain(cell, newlines=False) for cell in [*cells, f"{death.kind}: {death.reason}"]]
+    return [one_line(cell) for cell in [*cells, f"{death.kind}: {death.reason}"]]
 
 
 def show_details(
@@ -299,17 +298,16 @@ def show_details(
 ) -> None:
     """Print the full details of each dead letter."""
     for index, (info, envelope) in enumerate(dead_letters):
-        console.print(Text(_plain(f"{info.task or 'no task'}  {info.id}"), "bold"))
-        table = Table(box=None, pad_edge=False, show_header=False)
-        table.add_column(style="dim", no_wrap=True)
-        table.add_column(overflow="fold")
+        console.print(Text(f"{info.task or 'no task'}  {info.id}", "bold"))
+        table = Table("", "", gap=2)
+        table.columns[0].no_wrap = True
         for number, death in enumerate(info.deaths):
-            table.add_row("previously" if number else "reason", Text(_plain(_describe(death))))
+            table.add_row(Text("previously" if number else "reason", "dim"), multiline(_describe(death)))
         headers = {name: value for name, value in envelope.headers.items() if not _is_redundant(name, value)}
         rows = {**content_of(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
         for name, value in {**rows, "headers": headers, **(more[index] if more else {})}.items():
             text = value if isinstance(value, str) else pprint.pformat(value, width=max(40, console.width - 16))
-            table.add_row(name, Text(_plain(text)))
+            table.add_row(Text(name, "dim"), multiline(text))
         console.print(table)
         console.print()
 
@@ -348,9 +346,3 @@ def _distinct_prefix_length(ids: set[str]) -> int:
     return next(
         (size for size in range(SHORT_ID_CHARS, longest) if len({each[:size] for each in ids}) == len(ids)), longest
     )
-
-
-def _plain(text: str, *, newlines: bool = True) -> str:
-    """Return ``text`` with control characters escaped, but keep line breaks if ``newlines`` is set."""
-    shown: str = escape_control_chars(text)
-    return shown if newlines else shown.replace("\n", "\\n")

@@ -10,10 +10,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from rich.padding import Padding
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.app import App
 from greenworker.app.remote.survey import Survey, ask_some, impatient_driver, reply_timeout
 from greenworker.app.remote.vitals import collect_vitals
@@ -24,10 +20,10 @@ from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
 from greenworker.cli import deployment, findings
 from greenworker.cli.findings import Facts
-from greenworker.cli.output import escape_control_chars
+from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import make_console, make_table
+from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.diagnosis.costs import explain
 from greenworker.diagnosis.errors import check_room
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
@@ -196,10 +192,9 @@ def _check_backend(app: App, timeout: float) -> list[Finding]:
 
 
 def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str]) -> None:
-    console = make_console()
-    tasks = escape_control_chars(tasks)
+    console = Console()
     if tasks:
-        table = make_table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
+        table = Table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
         table.columns[1].justify = table.columns[2].justify = "right"
         for name, task in list(tasks.items())[:MAX_TASKS]:
             average = "" if task["runtime"] is None else f"{task['runtime']:.3f}s"
@@ -207,10 +202,10 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
             table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], suits)
         console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")
     if not_run:
-        console.print(Text(f"Not run yet, and so not watched: {escape_control_chars(', '.join(not_run))}\n"))
+        console.print(f"Not run yet, and so not watched: {', '.join(not_run)}", "")
     sections = [_section(name, task) for name, task in tasks.items() if _needs_section(task)]
     if sections:
-        console.print(Text("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
+        console.print(multiline("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
 
 
 def _describe_watch(task: Mapping[str, Any]) -> str:
@@ -223,9 +218,11 @@ def _describe_watch(task: Mapping[str, Any]) -> str:
 
 
 def _section(name: str, task: Mapping[str, Any]) -> str:
-    text = f"[task {name}]\nisolation = {task['suits']}\n"
+    text = f"[task {one_line(name)}]\nisolation = {task['suits']}\n"
     if task["shares"]:
-        text += f"# If it refreshes {listing(task['shares'])} for other tasks, they need the same isolation.\n"
+        text += (
+            f"# If it refreshes {one_line(listing(task['shares']))} for other tasks, they need the same isolation.\n"
+        )
     return text
 
 
@@ -237,21 +234,18 @@ def _needs_section(task: Mapping[str, Any]) -> bool:
 
 
 def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -> None:
-    console = make_console()
+    console = Console()
     explained = [name for name, task in tasks.items() if task["limited_by"]]
     if explained:
         console.print("Where the most time goes (see greenworker top):")
         for name in heapq.nlargest(MAX_EXPLAINED, explained, key=lambda name: tasks[name]["costs"]["seconds"]):
-            line = Text.assemble(
-                (escape_control_chars(name), "bold"), ": ", escape_control_chars(tasks[name]["limited_by"])
-            )
-            console.print(Padding(line, (0, 0, 0, 2), expand=False))
+            line = Text(name, "bold") + Text(f": {tasks[name]['limited_by']}")
+            console.print(Group(line, indent=2))
         console.print()
-    grid = Table.grid(padding=(0, 2))
-    for no_wrap in (True, True, False):
-        grid.add_column(no_wrap=no_wrap, overflow="fold")
+    grid = Table("", "", "", gap=2)
+    grid.columns[0].no_wrap = grid.columns[1].no_wrap = True
     for each in results:
-        text = escape_control_chars(each.text + (f"\nFix: {each.fix}" if each.fix else ""))
+        text = Group(each.text, multiline(f"Fix: {each.fix}")) if each.fix else each.text
         grid.add_row(Text(each.level, STYLES[each.level]), each.check, text)
     counts = Counter(each.level for each in results)
-    console.print(grid, f"\n{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")
+    console.print(grid, "", f"{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import sys
 import threading
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
@@ -13,16 +12,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
-from rich.live import Live
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.remote.events import Events
 from greenworker.base.clock import Clock, SystemClock
-from greenworker.cli.output import escape_control_chars
+from greenworker.cli.output import one_line
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import format_elapsed, make_console, make_table
+from greenworker.cli.replies import format_elapsed
+from greenworker.cli.terminal import Console, Group, Renderable, Table, Text
 from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
@@ -30,6 +25,7 @@ from greenworker.settings.secrets import mask
 
 SUMMARY = "Monitor tasks and workers in real time."
 REFRESHES_PER_SECOND = 4
+DRAW_TIMEOUT = 5.0  # for the last refresh
 MAX_EVENTS = 1_000_000_000
 MAX_IDS = 50_000  # cached task names by id, because most events carry only the id
 MAX_LINES = 50
@@ -76,10 +72,10 @@ def run(namespace: argparse.Namespace) -> int:
         if namespace.json:
             for event in itertools.islice(events, namespace.limit):
                 print(json.dumps(event, ensure_ascii=False), flush=True)
-        elif namespace.dump or not sys.stdout.isatty():
+        elif namespace.dump or not Console().is_terminal:
             names = TaskNames()
             for event in itertools.islice(events, namespace.limit):
-                print(format_event(escape_control_chars({**event, "name": names.name_of(event)})), flush=True)
+                print(one_line(format_event({**event, "name": names.name_of(event)})), flush=True)
         else:
             print(f"Events on {mask(app.settings.broker.url)}")
             _watch(events, namespace.limit)
@@ -90,9 +86,23 @@ def run(namespace: argparse.Namespace) -> int:
 
 def _watch(events: Events, limit: int | None) -> None:
     view = EventView(lambda: events.connection_error, SystemClock())
-    with Live(view, console=make_console(), refresh_per_second=REFRESHES_PER_SECOND):
+    console = Console()
+    stopped = threading.Event()
+
+    def refresh() -> None:
+        with console.live() as draw:
+            while not stopped.wait(1 / REFRESHES_PER_SECOND):
+                draw(view.render(console.width, console.height))
+            draw(view.render(console.width, console.height))
+
+    thread = threading.Thread(target=refresh, name="refresh", daemon=True)
+    thread.start()
+    try:
         for event in itertools.islice(events, limit):
-            view.add(escape_control_chars(event))
+            view.add(event)
+    finally:
+        stopped.set()
+        thread.join(DRAW_TIMEOUT)
 
 
 # --- the live view ----------------------------------------------------------------------------------------------------
@@ -153,7 +163,7 @@ class TaskNames:
 
 
 class EventView:
-    """Counts events and renders them for rich. One thread adds events while another renders."""
+    """Counts events and renders them. One thread adds events while another renders."""
 
     def __init__(self, connection_error: Callable[[], str | None], clock: Clock) -> None:
         """``connection_error`` returns why the broker connection is down, or None while it is up."""
@@ -189,24 +199,23 @@ class EventView:
 
     # --- rendering ---------------------------------------------------------------------------------------------------
 
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        height = options.height or console.size.height
+    def render(self, width: int, height: int) -> Group:
         with self._lock:
             now = self._clock.monotonic()
-            parts: list[RenderableType] = [self._node_table(now, height // 5), Text()]
-            tasks = self._task_table(now, height // 4, options.max_width) if self._tasks else Text(_HINT, "dim")
+            parts: list[Renderable] = [self._node_table(now, height // 5), Text()]
+            tasks = self._task_table(now, height // 4, width) if self._tasks else Text(_HINT, "dim")
             parts += [tasks, Text()]
-            used = sum(len(console.render_lines(part, options)) for part in parts)
+            used = len(Group(*parts).render(width))
             free_rows = max(0, height - used - 2)
             lines = list(self._lines)[-free_rows:] if free_rows else []
-            parts += [Text(line, no_wrap=True, overflow="ellipsis") for line in lines]
+            parts += [Text(line, no_wrap=True) for line in lines]
         connection_error = self._connection_error()
         if connection_error:
-            parts.append(Text(f"Disconnected, retrying: {connection_error}", "red", no_wrap=True, overflow="ellipsis"))
-        yield Group(*parts)
+            parts.append(Text(f"Disconnected, retrying: {connection_error}", "red", no_wrap=True))
+        return Group(*parts)
 
     def _node_table(self, now: float, max_rows: int) -> Table:
-        table = make_table("Node", "Running", "Processed", "Load", "Last seen")
+        table = Table("Node", "Running", "Processed", "Load", "Last seen")
         for column in table.columns[1:]:
             column.justify = "right"
         for name, node in sorted(self._nodes.items())[: max(1, max_rows)]:
@@ -215,12 +224,13 @@ class EventView:
             load = node.event.get("loadavg")
             latest = str(load[0]) if isinstance(load, list) and load else "?"
             cells = [name, str(node.event.get("active", "?")), str(node.event.get("processed", "?")), latest]
-            table.add_row(*cells, f"{format_elapsed(silence)} ago", style="red" if lost else "")
+            cells.append(f"{format_elapsed(silence)} ago")
+            table.add_row(*(Text(cell, "red" if lost else "") for cell in cells))
         return table
 
     def _task_table(self, now: float, max_rows: int, width: int) -> Table:
         wide = width >= MIN_WIDTH_FOR_TIMES
-        table = make_table("Task", "Received", "Succeeded", "Failed", "Retried", *(("Per sec", "Mean") if wide else ()))
+        table = Table("Task", "Received", "Succeeded", "Failed", "Retried", *(("Per sec", "Mean") if wide else ()))
         for column in table.columns[1:]:
             column.justify = "right"
             column.no_wrap = True  # only task names wrap

@@ -14,9 +14,9 @@ from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_fail
 from greenworker.app.remote.survey import queues_to_search
 from greenworker.app.services import failed_store, revoke_store
 from greenworker.cli.commands import dead
-from greenworker.cli.output import confirm, confirm_delete, escape_control_chars, print_stderr
+from greenworker.cli.output import confirm, confirm_delete, one_line, print_stderr
 from greenworker.cli.project import client_app
-from greenworker.cli.replies import make_console
+from greenworker.cli.terminal import Console
 from greenworker.cli.values import past_time
 from greenworker.errors import EXIT_OK
 from greenworker.execution.revocations import STORE_TIMEOUT, Revocations
@@ -126,9 +126,9 @@ def _print(found: Sequence[FailedTask], namespace: argparse.Namespace, *, in_ful
         for fields, envelope in zip(more, envelopes, strict=True):
             if "args" in dead.content_of(envelope):  # then those are shown in full
                 del fields["arguments"]
-        dead.show_details(make_console(), list(zip(infos, envelopes, strict=True)), more)
+        dead.show_details(Console(), list(zip(infos, envelopes, strict=True)), more)
     else:
-        dead.show_list(make_console(), infos, [task.details.arguments for task in found])
+        dead.show_list(Console(), infos, [task.details.arguments for task in found])
     return EXIT_OK
 
 
@@ -148,7 +148,7 @@ def _change(
     plan = RetryPlan(app, found, revocations.covers_any) if retry else None
     for reason, ids in plan.skipped.items() if plan else ():
         named = ", ".join(ids[:MAX_NAMED]) + (", ..." if ids[MAX_NAMED:] else "")
-        print_stderr(escape_control_chars(f"Skipping {_tasks(len(ids))} ({named}): {reason}"))
+        print_stderr(one_line(f"Skipping {_tasks(len(ids))} ({named}): {reason}"))
     count = len(plan.tasks if plan else found)
     if not namespace.force and (not retry or (count > 1 and sys.stdin.isatty())):
         stack.close()  # other readers wait for us, and the answer may take long

@@ -8,9 +8,6 @@ from contextlib import closing, suppress
 from datetime import datetime
 from typing import Any
 
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.app import App
 from greenworker.app.remote.history import search_nodes
 from greenworker.app.remote.stored_history import HistoryReader
@@ -21,7 +18,8 @@ from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, print_stderr, warn
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_seconds, make_console, make_table
+from greenworker.cli.replies import format_seconds
+from greenworker.cli.terminal import Console, Table, Text
 from greenworker.cli.values import past_time
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.protocol.history import RUNS, Query
@@ -147,7 +145,7 @@ def _ask_workers(app: App, query: Query, namespace: argparse.Namespace) -> list[
 
 
 def _print(entries: Sequence[Mapping[str, Any]]) -> None:
-    console = make_console()
+    console = Console()
     if console.width >= MIN_WIDTH_FOR_COLUMNS:
         console.print(_table(entries))
         return
@@ -161,7 +159,7 @@ def _print(entries: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _table(entries: Sequence[Mapping[str, Any]]) -> Table:
-    table = make_table("Ended", "State", "Task", "Id", "Attempt", "Wait", "Run", "Arguments", "Outcome")
+    table = Table("Ended", "State", "Task", "Id", "Attempt", "Wait", "Run", "Arguments", "Outcome")
     for column in table.columns[:7]:
         column.no_wrap = True
     for column in table.columns[4:7]:

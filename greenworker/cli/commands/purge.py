@@ -11,7 +11,7 @@ from contextlib import closing
 from greenworker.app.remote.backlog_by_key import ParkingKeys
 from greenworker.app.remote.purge import Purge, PurgeLocation
 from greenworker.app.remote.survey import queues_to_search
-from greenworker.cli.output import confirm_delete, warn
+from greenworker.cli.output import confirm_delete, one_line, warn
 from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
@@ -74,7 +74,7 @@ def run(namespace: argparse.Namespace) -> int:
     for note in purge.notes:
         warn("purge", note)
     for line in _lines([name for name in queues if name in existing], deleted):
-        print(line)
+        print(one_line(line))
     return EXIT_OK
 
 

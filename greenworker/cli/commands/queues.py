@@ -6,17 +6,15 @@ import argparse
 from collections.abc import Iterable
 from dataclasses import asdict
 
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.app import App
 from greenworker.app.remote.backlog_by_key import KeyBacklog, ParkingKeys, backlog_by_key
 from greenworker.app.remote.survey import QueueReport, Survey, reply_timeout
 from greenworker.cli import deployment
-from greenworker.cli.output import escape_control_chars, warn
+from greenworker.cli.output import one_line, warn
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_elapsed, make_console, make_table
+from greenworker.cli.replies import format_elapsed
+from greenworker.cli.terminal import Console, Table, Text
 from greenworker.errors import EXIT_OK
 
 SUMMARY = "List the queues, with their waiting, delayed and dead tasks."
@@ -55,13 +53,11 @@ def run(namespace: argparse.Namespace) -> int:
         paused = [asdict(each) for each in found.paused_tasks]
         print_json({"queues": queues, "delayed": found.delayed, "paused_tasks": paused, "broker": asdict(found.broker)})
     else:
-        make_console().print(queue_table(found.queues))
+        Console().print(queue_table(found.queues))
         if any(queue.delayed is None for queue in found.queues):
             print(f"{found.delayed:,} delayed in all queues together")
         for each in found.paused_tasks:
-            print(
-                f"{escape_control_chars(each.pattern)} is paused since {each.since[:19]} UTC: {each.waiting:,} waiting"
-            )
+            print(f"{one_line(each.pattern)} is paused since {each.since[:19]} UTC: {each.waiting:,} waiting")
     if not found.nodes:
         warn("queues", deployment.no_workers(app, found, namespace.timeout))
     return EXIT_OK
@@ -75,7 +71,7 @@ def _print_by_key(app: App, found: Survey, namespace: argparse.Namespace) -> Non
         print_json(asdict(backlog))
         return
     if backlog.keys:
-        make_console().print(_key_table(backlog.keys))
+        Console().print(_key_table(backlog.keys))
     else:
         print("No key has waiting or running tasks")
     if backlog.other_parked:
@@ -85,27 +81,27 @@ def _print_by_key(app: App, found: Survey, namespace: argparse.Namespace) -> Non
 
 
 def _key_table(keys: Iterable[KeyBacklog]) -> Table:
-    table = make_table("Key", "Waiting", "Parked", "Running", "Oldest", "Tasks")
+    table = Table("Key", "Waiting", "Parked", "Running", "Oldest", "Tasks")
     for column in table.columns[1:-1]:
         column.justify = "right"
         column.no_wrap = True
     for each in keys:
         oldest = "?" if each.oldest is None else format_elapsed(each.oldest)
         counts = [f"{count:,}" for count in (each.waiting, each.parked, each.running)]
-        tasks = Text(escape_control_chars(", ".join(each.tasks)))
-        table.add_row(Text(escape_control_chars(each.key)), *counts, oldest if each.waiting else "", tasks)
+        tasks = ", ".join(each.tasks)
+        table.add_row(each.key, *counts, oldest if each.waiting else "", tasks)
     return table
 
 
 def queue_table(queues: Iterable[QueueReport]) -> Table:
     """Return a table of these queues."""
-    table = make_table("Queue", "Waiting", "Oldest", "Delayed", "Dead", "Consumers", "State")
+    table = Table("Queue", "Waiting", "Oldest", "Delayed", "Dead", "Consumers", "State")
     for column in table.columns[1:-1]:
         column.justify, column.no_wrap = "right", True
     for queue in queues:
         oldest = "" if not queue.depth else "?" if queue.oldest is None else format_elapsed(queue.oldest)
         counts = ["?" if count is None else f"{count:,}" for count in (queue.delayed, queue.dead, queue.consumers)]
-        table.add_row(escape_control_chars(queue.name), f"{queue.depth or 0:,}", oldest, *counts, _state(queue))
+        table.add_row(queue.name, f"{queue.depth or 0:,}", oldest, *counts, _state(queue))
     return table
 
 

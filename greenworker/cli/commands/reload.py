@@ -13,7 +13,7 @@ from pathlib import Path
 
 from greenworker.base.records import record
 from greenworker.cli.order import command_first
-from greenworker.cli.output import escape_control_chars, print_stderr
+from greenworker.cli.output import one_line, print_stderr
 from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, settings_from
@@ -53,7 +53,7 @@ class LocalWorker:
     ignores_hangup: bool
 
     def __str__(self) -> str:
-        return f"process {self.pid}: {escape_control_chars(' '.join(('greenworker', *self.arguments)))}"
+        return f"process {self.pid}: {one_line(' '.join(('greenworker', *self.arguments)))}"
 
     def uses_configs(self, configs: Sequence[str]) -> bool:
         """Return whether the command line names all these config files."""

@@ -6,16 +6,13 @@ import argparse
 from collections.abc import Mapping
 from typing import Any
 
-from rich.table import Table
-from rich.text import Text
-
 from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import Control
 from greenworker.cli import remote
-from greenworker.cli.output import escape_control_chars
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import error_of, format_elapsed, make_console, make_table
+from greenworker.cli.replies import error_of, format_elapsed
+from greenworker.cli.terminal import Console, Table, Text
 from greenworker.control.inspect_commands import MAX_LISTED_TASKS
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
@@ -50,7 +47,7 @@ def run(namespace: argparse.Namespace) -> int:
     if namespace.json:
         remote.print_json(nodes)
     elif nodes:
-        make_console().print(_table(escape_control_chars(nodes)))
+        Console().print(_table(nodes))
     stats = {name: node[STATS] for name, node in nodes.items()}
     return remote.exit_code(
         "status", STATS, stats, namespace.destination, timeout, broker=mask(app.settings.broker.url)
@@ -71,7 +68,7 @@ def _query(control: Control, destination: list[str] | None, timeout: float) -> d
 def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
     has_generations = any(isinstance(node[STATS], Mapping) and "generation" in node[STATS] for node in nodes.values())
     extra = ["Generation"] if has_generations else []
-    table = make_table("Node", "Running", "Total", "Queues", "Uptime", "Memory", *extra)
+    table = Table("Node", "Running", "Total", "Queues", "Uptime", "Memory", *extra)
     for column in (1, 2, *range(4, len(table.columns))):
         table.columns[column].justify = "right"
         table.columns[column].no_wrap = True

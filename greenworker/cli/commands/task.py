@@ -21,10 +21,11 @@ from greenworker.app.task_sections import has_history
 from greenworker.broker.drivers import driver_class_for
 from greenworker.cli import deployment
 from greenworker.cli.commands.queues import queue_table
-from greenworker.cli.output import escape_control_chars, warn
+from greenworker.cli.output import escape_control_chars, one_line, warn
 from greenworker.cli.project import chord_progress, client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_elapsed, format_seconds, make_console
+from greenworker.cli.replies import format_elapsed, format_seconds
+from greenworker.cli.terminal import Console
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, GreenworkerError, ResultsError, UsageError
 from greenworker.limits.store import paused_queue
@@ -297,7 +298,7 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
         print_json(task)
     elif not in_full:
         parts = [f"{datetime.now():%H:%M:%S}", _summary(task), _progress_text(task["progress"])]
-        print(escape_control_chars("  ".join(filter(None, parts))))
+        print(one_line("  ".join(filter(None, parts))))
     else:
         for label, text in _rows(task):
             if text is not None:
@@ -305,7 +306,7 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
         backlog = [queue for queue in found.queues if queue.depth or queue.delayed]
         if task["state"] == UNKNOWN and (backlog or found.delayed):
             print("\nIt may be waiting in one of these queues:")
-            make_console().print(queue_table(backlog or found.queues))
+            Console().print(queue_table(backlog or found.queues))
         elif task["state"] == UNKNOWN:
             print("\nThe queues are empty. It may have ended long ago, or have been sent to another queue or broker.")
     print(end="", flush=True)
@@ -315,7 +316,7 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield from (("Task", task["name"]), ("Id", task["id"]), ("State", _summary(task)), ("Queue", task["queue"]))
     yield "Attempt", None if task["chord"] else task["attempt"]
     yield "Keys", " ".join(task["keys"] or ()) or None
-    yield "Arguments", task["arguments"] or None
+    yield "Arguments", one_line(task["arguments"] or "") or None
     yield "Progress", _progress_text(task["progress"])
     yield "Result", task["result"]
     yield "Time", task["breakdown"] and _time_text(task["waited"], task["breakdown"])
@@ -323,7 +324,7 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield "Attempts", _lines(attempts[::-1], _attempt_text) if len(attempts) > 1 else None
     yield "Parent", task["parent"]
     yield "Children", _lines(task["children"], _child_text) or None
-    yield "Workflow", task["workflow"] and "\n".join(draw(task["workflow"]))
+    yield "Workflow", task["workflow"] and "\n".join(map(one_line, draw(task["workflow"])))
     if death := task["dead_letter"]:
         yield "Dead letter", f"{death['kind']}: {death['reason']}"
         yield "", f"To send it again: greenworker dead retry -Q {death['queue']} {task['id']}"
@@ -348,7 +349,7 @@ def _time_text(waited: float, breakdown: Mapping[str, Any]) -> str:
 
 def _lines(entries: Sequence[Mapping[str, Any]], describe: Callable[[Mapping[str, Any]], str]) -> str:
     more = ["... (greenworker history ID lists the earlier ones)"] if len(entries) > MAX_LISTED else []
-    return "\n".join([*more, *map(describe, entries[-MAX_LISTED:])])
+    return "\n".join([*more, *(one_line(describe(entry)) for entry in entries[-MAX_LISTED:])])
 
 
 def _attempt_text(entry: Mapping[str, Any]) -> str:

@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
-
-from rich.console import Group
-from rich.live import Live
-from rich.table import Table
-from rich.text import Text
 
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.history import ask_costs
@@ -21,7 +15,8 @@ from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, print_stderr
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_seconds, make_console, make_table
+from greenworker.cli.replies import format_seconds
+from greenworker.cli.terminal import Console, Group, Table, Text
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
 from greenworker.settings.secrets import mask
@@ -32,7 +27,7 @@ REFRESH_INTERVAL = 1.0  # seconds, besides the timeout for which it waits for th
 BAR_WIDTH = 20
 MIN_WIDTH_FOR_SHARES = 150  # columns of the terminal
 MIN_WIDTH_FOR_QUERIES = 110
-OTHER_LINES = 5  # on the screen, besides the rows
+OTHER_LINES = 6  # on the screen, besides the rows
 # Each part has its own character too, so that the bar can be read without colours.
 STYLES = {
     "cpu": ("#", "red"),
@@ -81,7 +76,7 @@ def run(namespace: argparse.Namespace) -> int:
 
 def _show(namespace: argparse.Namespace) -> int:
     app = client_app("top", namespace)
-    console = make_console()
+    console = Console()
     with app.control.connected() as control:
         report = _ask(control, namespace)
         if not report["nodes"]:
@@ -89,14 +84,14 @@ def _show(namespace: argparse.Namespace) -> int:
             return EXIT_NO_WORKERS
         if namespace.json:
             print_json(report)
-        elif namespace.once or not sys.stdout.isatty():
+        elif namespace.once or not console.is_terminal:
             console.print(_screen(report, namespace.total, console.width))
         else:
             try:
-                with Live(console=console, screen=True, auto_refresh=False) as live:
+                with console.live(screen=True) as draw:
                     while True:
                         rows = max(1, console.height - OTHER_LINES)
-                        live.update(_screen(report, namespace.total, console.width, rows), refresh=True)
+                        draw(_screen(report, namespace.total, console.width, rows))
                         time.sleep(REFRESH_INTERVAL)
                         report = _ask(control, namespace)
             except KeyboardInterrupt:  # the way to leave
@@ -123,15 +118,15 @@ def _screen(report: Mapping[str, Any], is_total: bool, width: int, rows: int | N
         return Group(title)
     legend = Text("  ").join(Text(f"{mark} {LABELS[part]}", style) for part, (mark, style) in STYLES.items())
     if width >= MIN_WIDTH_FOR_QUERIES:
-        legend.append("  ? unknown")
+        legend += Text("  ? unknown")
     return Group(title, _table(tasks[:rows], width), "", legend)
 
 
 def _table(tasks: Sequence[Mapping[str, Any]], width: int) -> Table:
     shares = LABELS if width >= MIN_WIDTH_FOR_SHARES else {}
     more = ["Wait p95", "Run p95", "Queries"] if width >= MIN_WIDTH_FOR_QUERIES else []
-    table = make_table("Task", "Rate", "Errors", "Run p50", *more, "Total", "Time goes to", *shares.values())
-    table.padding = (0, 0, 0, 1)
+    table = Table("Task", "Rate", "Errors", "Run p50", *more, "Total", "Time goes to", *shares.values())
+    table.gap = 2
     for column in table.columns[1:]:
         column.justify = "left" if column.header == "Time goes to" else "right"
         column.no_wrap = True
@@ -162,5 +157,5 @@ def _bar(parts: Mapping[str, float | None]) -> Text:
     for part, (mark, style) in STYLES.items():
         covered += parts[part] or 0.0
         end = round(BAR_WIDTH * covered / total) if total else 0
-        bar.append(mark * (end - len(bar)), style)
+        bar += Text(mark * (end - bar.width), style)
     return bar

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import io
 
-from rich.console import Console
-
 from greenworker.cli.replies import show_replies
+from greenworker.cli.terminal import Console
 
 
 def test_equal_stacks_are_printed_once_with_the_commonest_first():

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from greenworker.cli.remote import exit_code
-from greenworker.cli.replies import Output, format_elapsed, show_replies
+from greenworker.cli.replies import format_elapsed, show_replies
+from greenworker.cli.terminal import Console
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE
 
 UNKNOWN = {"error": "KeyError('slow')"}  # a Celery node's reply to an unknown command
@@ -19,7 +20,7 @@ ID = "8f7c4e2a-6f1d-4a57-9c3e-2f8f0d1f6f1e"
 
 def shown(command: str, answers: dict[str, Any], width: int = 80) -> str:
     output = io.StringIO()
-    show_replies(Output(file=output, width=width, markup=False, highlight=False), command, answers)
+    show_replies(Console(output, width), command, answers)
     lines = [line.rstrip() for line in output.getvalue().splitlines()]
     assert all(len(line) <= width for line in lines)
     return "\n".join(lines)

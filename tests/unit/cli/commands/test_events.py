@@ -6,16 +6,16 @@ import io
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from greenworker.cli.commands import events
 from greenworker.cli.commands.events import OTHERS, EventView, Rate, format_event
+from greenworker.cli.terminal import Console
 from tests.support.clocks import FakeClock
 
 
 def drawn(view: EventView, width: int = 80, height: int = 24) -> str:
     output = io.StringIO()
-    Console(file=output, width=width, height=height, markup=False, highlight=False).print(view)
+    Console(output, width).print(view.render(width, height))
     return output.getvalue()
 
 
