@@ -22,7 +22,7 @@ from wcwidth import wcwidth
 from greenworker.cli.output import one_line
 
 PIPED_WIDTH = 160  # columns if the output is not a terminal
-MIN_COLUMN_WIDTH = 4  # a table overflows a terminal that is too narrow for this
+MIN_COLUMN_WIDTH = 3  # a table overflows a terminal that is too narrow for this
 RULE = "─"
 EFFECTS = {"bold": "1", "dim": "2"}
 COLORS = {"red": "31", "green": "32", "yellow": "33", "blue": "34", "magenta": "35"}
@@ -142,7 +142,7 @@ class Table:
             if not wide:
                 break
             wrapping = [index for index in wide if not self.columns[index].no_wrap]
-            widths[max(wrapping or wide, key=lambda index: widths[index])] -= 1
+            widths[max(reversed(wrapping or wide), key=lambda index: widths[index])] -= 1
         return widths
 
     def _render_row(self, row: Sequence[Renderable], widths: Sequence[int]) -> Iterator[Text]:
