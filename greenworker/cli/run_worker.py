@@ -48,6 +48,7 @@ from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
+from greenworker.integrations.structlog import structlog_warnings
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerIdentity
 from greenworker.service.logs import name_log_lines, use_native_handler_locks
@@ -288,6 +289,7 @@ def _run(
         *start_notes(app, app.settings),
         *settings_warnings(settings),
         *library_warnings,
+        *structlog_warnings(),
         *_service_warnings(app, identity),
     ):
         logger.warning("%s", text)
