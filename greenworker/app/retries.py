@@ -18,6 +18,7 @@ from greenworker.base.clock import to_datetime
 from greenworker.base.introspection import signature_of
 from greenworker.errors import ConversionError, Ignore, MaxRetriesExceededError, Reject, Retry
 from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.redaction import is_redacted
 from greenworker.protocol.redelivery import RETURNED
 
 MAX_EXPONENT = 64  # 2 ** 64 seconds exceeds any maximum; a larger exponent could overflow a float
@@ -74,7 +75,10 @@ def retry_message(message: TaskMessage, retry: Retry, now: datetime) -> tuple[Ta
         changes["headers"] = headers
     args, kwargs = given.get("args", message.args), given.get("kwargs", message.kwargs)
     if args is not message.args or kwargs is not message.kwargs:
-        changes |= {"args": args, "kwargs": kwargs, "argsrepr": None, "kwargsrepr": None}
+        changes |= {"args": args, "kwargs": kwargs}
+        # Both texts stay if one hides something, because a retry may pass by position what came by name.
+        if not (is_redacted(message.argsrepr, message.args) or is_redacted(message.kwargsrepr, message.kwargs)):
+            changes |= {"argsrepr": None, "kwargsrepr": None}
     next_attempt = replace(message, retries=message.retries + 1, eta=eta, **changes)
     return next_attempt, max(0.0, (eta - now).total_seconds()) if eta is not None else 0.0
 

@@ -16,11 +16,13 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
+from celery.utils.saferepr import saferepr
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
 
@@ -36,6 +38,8 @@ from greenworker.execution.links import Link
 from greenworker.execution.request import current_request
 from greenworker.protocol import events
 from greenworker.protocol.debounce import CALLED_BY
+from greenworker.protocol.display import MAX_REPR_CHARS
+from greenworker.protocol.redaction import is_redacted
 from greenworker.settings.urls import broker_of
 
 _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
@@ -47,6 +51,25 @@ def install_producers(app: CeleryClient) -> None:
     producers = ProducerFactory(app)
     app.celery.producer_or_acquire = producers.producer_or_acquire
     app.celery.events.default_dispatcher = producers.default_dispatcher
+    amqp = app.celery.amqp
+    amqp.create_task_message = partial(_create_message, amqp.create_task_message)
+
+
+def _create_message(create: Callable[..., Any], task_id: str, name: str, *args: Any, **options: Any) -> Any:
+    """Let a retry inherit the texts that hide its arguments, which Celery drops.
+
+    As options of the retry, they would collide with those of an overridden ``apply_async``. In the producer, they would
+    miss the task-sent event.
+    """
+    request = own_request(task_id)
+    if request is not None and request.message.task == name:
+        message = request.message
+        values = {"argsrepr": message.args, "kwargsrepr": message.kwargs}
+        texts = {key: getattr(message, key) for key in values if options.get(key) is None}
+        describe = partial(saferepr, maxlen=MAX_REPR_CHARS)
+        if any(is_redacted(text, values[key], describe) for key, text in texts.items()):
+            options |= texts  # both, because a retry may pass by position what came by name
+    return create(task_id, name, *args, **options)
 
 
 class ProducerFactory:

@@ -139,6 +139,12 @@ class TaskSettings:
         "The most space that the history of all workers may take. Beyond that, the oldest runs are deleted. In Redis, "
         "it also takes no more than 5 % of maxmemory.",
     )
+    mask_arguments: bool = setting(
+        True,
+        Boolean(),
+        "In the history and the dashboard, mask arguments whose names end in password, passwd, passphrase, secret, "
+        "token, api_key, access_key, private_key, secret_key, authorization or credentials.",
+    )
     ignore_result: bool = setting(False, Boolean(), "Do not store results.")
     track_started: bool = setting(False, Boolean(), "Store the STARTED state when a task starts.")
     default_queue: str = setting(

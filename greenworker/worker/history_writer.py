@@ -28,6 +28,7 @@ from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait
 from greenworker.middleware.history import TaskHistory, unsuccessful
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.history import PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
+from greenworker.worker.masking import mask_arguments
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +61,7 @@ class HistoryWriter(Middleware):
 
     def __init__(self, app: App, memory: TaskHistory, costs: TaskCosts, hostname: str) -> None:
         self.dropped = 0
+        self._app = app
         self._lifetimes = {task.name: seconds for task in app.tasks.values() if (seconds := history_for(app, task))}
         self._max_bytes = app.settings.task.history_size
         self._store = history_store(app.settings, create=True)
@@ -120,7 +122,7 @@ class HistoryWriter(Middleware):
         return (
             *(message.id, message.task, outcome.state, message.parent_id, keys, message.root_id),
             *(request.delivery.queue, self._hostname, message.retries + 1, round(time.time(), 3), waited, runtime),
-            *(_arguments(request), *ending, costs),
+            *(mask_arguments(self._app, message.task, _arguments(request)), *ending, costs),
         )
 
     # --- in its thread ----------------------------------------------------------------------------------------------

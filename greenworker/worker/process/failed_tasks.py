@@ -12,6 +12,7 @@ from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_fail
 from greenworker.broker.failed_tasks import MAX_TASKS
 from greenworker.execution.revocations import Revocations
 from greenworker.protocol.metrics import MAX_SERIES
+from greenworker.worker.masking import mask_arguments
 
 
 class FailedQueries:
@@ -41,7 +42,7 @@ class FailedQueries:
         """Return the latest tasks of a group."""
         with contextlib.ExitStack() as cleanup:
             latest = heapq.nlargest(limit, self._group(name, exception, cleanup), key=lambda task: task.at)
-        return {"tasks": [_describe(task) for task in latest]}
+        return {"tasks": [_describe(self._app, task) for task in latest]}
 
     def change(self, retry: bool, name: str, exception: str, id: str, until: str) -> dict[str, Any]:
         """Retry or delete a group, or its task ``id``, except what failed after ``until``, and so was not seen."""
@@ -59,12 +60,12 @@ class FailedQueries:
         return (task for task in tasks if (task.details.task, task.content.last_death.kind) == (name, exception))
 
 
-def _describe(task: FailedTask) -> dict[str, Any]:
+def _describe(app: App, task: FailedTask) -> dict[str, Any]:
     details, death = task.details, task.content.last_death
     return {
         "id": details.id,
         "name": details.task,
-        "arguments": details.arguments,
+        "arguments": mask_arguments(app, details.task, details.arguments),
         "exception": death.kind,
         "error": death.reason,
         "traceback": details.traceback,

@@ -34,6 +34,7 @@ from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.results.progress import progress_of
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 from greenworker.watchdog.preemption import find_request
+from greenworker.worker.masking import mask_arguments
 from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.history import HistoryQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
@@ -258,5 +259,6 @@ def _describe(request: Request, now: float, detailed: bool) -> dict[str, Any]:
     if detailed:
         args = message.argsrepr or bounded_repr(message.args)
         kwargs = message.kwargsrepr or bounded_repr(message.kwargs)
-        details["args"] = bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS)
+        text = bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS)
+        details["args"] = mask_arguments(request.task.app, message.task, text)
     return details
