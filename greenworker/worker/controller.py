@@ -120,6 +120,7 @@ class WorkController:
     consumer = FromStep[Consumer]("consumer")
     execution = FromStep[TaskExecution]("consumer")
     is_shutdown_broadcast = False  # set by the mailbox
+    is_told_to_pause = False  # written by the guardian, so even while the loop is blocked
     _shutdown_mode: ShutdownMode | None = None  # as last requested
 
     def __init__(
@@ -198,7 +199,6 @@ class WorkController:
         if make_fork_server is not None and self.isolation.needs_server:
             self.isolation.server = make_fork_server(self)
         self._build()
-        self.is_told_to_pause = False  # written by the guardian, so even while the loop is blocked
         self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
