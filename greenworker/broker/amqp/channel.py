@@ -376,10 +376,11 @@ class TaskChannel(_BaseChannel):
         """Consume ``queues`` with one limit shared by all of them.
 
         A single queue uses its consumer's window as the limit, which is cheaper for RabbitMQ. Once the limit has
-        changed, it uses the channel's limit too.
+        changed, it uses the channel's limit too. So it does after a pause, since a new window would not count the
+        messages that are still here.
         """
         has_changed = self._shared_limit or any(self.window(queue) not in {0, limit} for queue in self._consumers)
-        if len(queues) == 1 and not has_changed:
+        if len(queues) == 1 and not has_changed and not self._has_left_over():
             self._replace(queues[0], limit)
             return
         if limit != self._shared_limit:
@@ -445,10 +446,20 @@ class TaskChannel(_BaseChannel):
                 self._remove_sink(tag)
         super().abandon()
 
+    def _has_left_over(self) -> bool:
+        """Return whether a cancelled consumer has unsettled messages."""
+        return any(consumer.is_cancelled for consumer in self.holders.copy().values())
+
     def _replace(self, spec: QueueSpec, window: int) -> None:
         old = dict(self._consumers[spec.name])
         old_windows = [consumer.window for consumer in old.values()]
-        if old_windows != [window]:
+        if old_windows == [window]:
+            return
+        if spec.has_single_consumer and not spec.auto_delete:
+            # A classic queue does not start delivering its backlog to a waiting consumer that becomes the active one.
+            self.cancel(spec.name)
+            self._consume(spec, window)
+        else:
             self._consume(spec, window)
             for tag in old:
                 self._cancel_consumer(spec.name, tag)

@@ -13,6 +13,9 @@ the QueueScheduler buffers the excess. The exceptions are running out of memory,
 that is overfull: for OVERFULL_TIMEOUT it has had over twice as many messages here as are wanted. Its window shrinks,
 and its buffer is dispatched, so that the worker can hand the excess back (scheduling/look_ahead).
 
+A consumer that replaces others starts empty, and so takes a whole window on top of what they hold. A replacement
+therefore waits while more than a window is left over from earlier ones, or repeated changes would take in any backlog.
+
 A large prefetch is spread over several channels. To process an ack, RabbitMQ scans the channel's unacked deliveries,
 oldest first. If tasks finish out of order, an ack costs the broker 15 us with 1,000 unacked deliveries and 238 us with
 10,000. A limit also has only 16 bits.
@@ -51,7 +54,7 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 MIN_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 30.0  # seconds between attempts to consume a queue
-SHRINK_INTERVAL = 1.0  # seconds between attempts to shrink the window of a quorum queue
+SHRINK_INTERVAL = 1.0  # seconds between attempts to make a change of a window that had to wait
 OVERFULL_TIMEOUT = 10.0  # seconds
 QUORUM_PRIORITIES_SINCE = (4, 3)  # the version of RabbitMQ from which quorum queues have strict priorities
 MAX_QUORUM_PRIORITY = 31
@@ -484,7 +487,10 @@ class Consumption:
         too_large = sum(channel.window(name) for channel in channels) > sum(wanted)
         may_cancel = self._classic.get(name) or self.receiver.requeuing or is_overfull
         if queue.has_single_consumer or (too_large and may_cancel):
-            return wanted + [0] * (len(channels) - len(wanted))
+            if self._may_replace(name, sum(wanted)):
+                return wanted + [0] * (len(channels) - len(wanted))
+            self._plan_again_later()
+            return [channel.window(name) for channel in channels]
         if too_large:
             idle = [(channel, tag) for channel in channels for tag in channel.idle_consumers(name)]
             if idle and not self._has_backlog(name):  # otherwise whole windows are in transit, and would be requeued
@@ -494,9 +500,21 @@ class Consumption:
         for number, window in enumerate(wanted):
             windows[number] += max(0, min(window - windows[number], sum(wanted) - sum(windows)))
         if sum(windows) > sum(wanted):
-            self._shrink_at = time.monotonic() + SHRINK_INTERVAL
-            self.due_at = min(self.due_at, self._shrink_at)
+            self._plan_again_later()
         return windows
+
+    def _may_replace(self, name: str, wanted: int) -> bool:
+        """Return whether the queue may get new consumers now, whose windows add up to ``wanted``."""
+        window = sum(channel.window(name) for channel in self._channels)
+        is_urgent = self.receiver.requeuing or window > self._limits.get(name, math.inf)
+        if is_urgent or window in {0, wanted}:
+            return True
+        left_over = sum(channel.count_held(name)[1] for channel in self._channels)
+        return left_over <= wanted
+
+    def _plan_again_later(self) -> None:
+        self._shrink_at = time.monotonic() + SHRINK_INTERVAL
+        self.due_at = min(self.due_at, self._shrink_at)
 
 
 class UnavailableQueues:

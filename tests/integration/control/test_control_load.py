@@ -46,6 +46,7 @@ def test_ping_is_fast_while_all_slots_are_busy(broker: str, open_scene: OpenScen
     speed.at_most(percentiles[98], 0.2, "p99 of the seconds for a ping")
 
 
+@pytest.mark.timeout(360)  # as long as its tasks last; beside other tests, the rounds alone can take two minutes
 @pytest.mark.parametrize("broker", BROKERS)
 def test_busy_worker_adds_and_cancels_consumer_repeatedly(broker: str, open_scene: OpenScene) -> None:
     with busy_worker(broker, open_scene, seconds=10.0) as control:
