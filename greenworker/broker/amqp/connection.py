@@ -329,8 +329,9 @@ class AmqpConnection(pyamqp.Connection):
         return self._handle_buffered()
 
     def read_ready(self) -> None:
-        """Read and handle available data without blocking. For a loop that knows that the socket is readable."""
-        if self._handle_buffered():
+        """Read and handle available data without blocking. Call it if ``buffered``, or if the socket is readable."""
+        at = self._at
+        if self._handle_buffered() or self._at != at:  # even after a mere heartbeat: the socket may have nothing
             return
         try:
             if self._decrypted is None:

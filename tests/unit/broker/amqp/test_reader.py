@@ -134,6 +134,17 @@ def test_drain_events_returns_after_each_non_delivery_method() -> None:
     assert (len(recorder.methods), len(recorder.delivered)) == (2, 1)
 
 
+@pytest.mark.parametrize("rest", [frame(8, 0, b""), message(1, 1, b"body")[:-3]], ids=["heartbeat", "partial_delivery"])
+def test_buffered_frames_do_not_cause_a_blocking_read(rest: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop has not polled the socket then, and a read has no timeout."""
+    recorder = Recorder([frame(1, 1, b"\0\x0a\0\x0areply") + rest])
+    recorder.connection.drain_events(timeout=1)
+    assert recorder.connection.buffered
+    monkeypatch.setattr(recorder.connection.transport, "_quick_recv", lambda size: pytest.fail("it read the socket"))
+    recorder.connection.read_ready()
+    assert not recorder.connection.buffered
+
+
 def test_deliveries_for_other_consumers_go_to_py_amqp() -> None:
     stream = message(1, 1, b"body", consumer=b"pidbox")
     recorder = Recorder([stream])
