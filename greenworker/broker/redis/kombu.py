@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Sequence
@@ -59,6 +60,11 @@ def lossless_channel(channel: type[Any]) -> type[Any]:
             (self._unacked_queues.discard if no_ack else self._unacked_queues.add)(queue)
             return super().basic_consume(queue, no_ack, *args, **options)
 
+        def _on_connection_disconnect(self, connection: Any) -> None:
+            super()._on_connection_disconnect(connection)
+            if self.connection and self.connection.cycle:
+                _forget_closed_sockets(self.connection.cycle, self)
+
         def _brpop_start(self, timeout: float | None = None) -> None:
             queues = self._queue_cycle.consume(len(self.active_queues))
             if not queues:
@@ -105,6 +111,25 @@ def lossless_channel(channel: type[Any]) -> type[Any]:
             return True
 
     return LosslessChannel
+
+
+def _forget_closed_sockets(cycle: Any, channel: Any) -> None:
+    """Remove the closed sockets of ``channel`` from kombu's poller.
+
+    kombu tries that only when redis-py has already dropped the socket. In a green process it then goes on selecting on
+    the descriptor, and once any other socket has that number, takes its input for a reply to this channel.
+    """
+    still_open = set()
+    for key, sock in list(cycle._chan_to_sock.items()):
+        if sock.fileno() >= 0:
+            still_open.add(sock.fileno())
+        elif key[0] is channel:
+            cycle._chan_to_sock.pop(key, None)
+    for descriptor, (owner, _) in list(cycle._fd_to_chan.items()):
+        if owner is channel and descriptor not in still_open:
+            cycle._fd_to_chan.pop(descriptor, None)
+            with contextlib.suppress(KeyError, OSError):  # epoll forgets closed descriptors by itself
+                cycle.poller.unregister(descriptor)
 
 
 class RedisListening(ListeningConnection):

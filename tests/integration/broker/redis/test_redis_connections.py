@@ -23,7 +23,9 @@ from tests.support import speed
 from tests.support.broker.amqp_scenes import number_of
 from tests.support.broker.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.broker.sources import DEADLINE
+from tests.support.greenproc import in_full_each_pool, run_patched
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.servers import amqp_certificates
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ, free_port
@@ -395,3 +397,8 @@ def test_sentinel_failover_moves_to_new_master(tmp_path: Path) -> None:
             consumer.ack_all()
         publisher.close()
         assert Keys(replica.url()).unacked == 0
+
+
+@in_full_each_pool
+def test_sockets_of_closed_channels_are_not_polled(pool: str, redis_url: str) -> None:
+    run_patched(pool, load_program("redis_connections/reused_descriptors"), redis_url)
