@@ -130,7 +130,7 @@ _ROWS = (
         change="Queries yield under eventlet too, and tasks stay out of each other's transactions.",
         loss="Tasks that use one connection share its transaction: give them isolation = process",
         tested=Versions("psycopg[binary]", "3.1", "3.3"),
-        optional_names=("psycopg:Connection.lock", "psycopg.waiting:wait_c"),
+        optional_names=("psycopg:Connection.lock", "psycopg:Connection.wait", "psycopg.waiting:wait_c"),
     ),
     Integration(
         name="psycopg2",
