@@ -75,14 +75,14 @@ def measure(shop, counts):
 
 
 def check_seconds(measured, known, name):
-    """On a busy machine, psycopg's wake-ups move time from its queries to the event loop."""
+    """On a busy machine, the servers take longer than they are asked to."""
     assert measured.keys() == known.keys()
     for part, seconds in known.items():
         assert measured[part] > 0, (name, part)
         speed.at_most(abs(measured[part] / seconds - 1), 0.1, f"relative error of {part} in {name}")
 
 
-def check_parts(rows, port, processes=1):
+def check_parts(rows, port):
     assert not any(row["failed"] for row in rows.values())
     for name, known in KNOWN.items():
         assert None not in [rows[name]["parts"][part] for part in known], rows[name]
@@ -92,8 +92,7 @@ def check_parts(rows, port, processes=1):
     hosts = {host: seconds / row["runs"] for host, seconds in row["hosts"].items()}
     check_seconds(hosts, {f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, "django")
     assert row["queries"] == 2 * row["runs"]
-    first_queries = rows["sqlalchemy"]["queries"] - rows["sqlalchemy"]["runs"]  # each engine asks about the server
-    assert 0 <= first_queries <= 5 * processes
+    assert rows["sqlalchemy"]["queries"] == rows["sqlalchemy"]["runs"]
 
 
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet"], "gevent"))
@@ -123,7 +122,7 @@ def test_parts_in_children_and_commands(shop, port):
     shop.start(worker={"concurrency": 6}, task={"isolation": "process"})
     for name in KNOWN:  # in turn: a child's first run takes some milliseconds more CPU time than ``compute`` allows
         rows = measure(shop, {name: 6})
-    check_parts(rows, port, processes=6)
+    check_parts(rows, port)
     assert {row["parts"]["loop"] for row in rows.values()} == {0}
 
     top = shop.run_with_workers("top", "--timeout", "3s").stdout
@@ -133,8 +132,9 @@ def test_parts_in_children_and_commands(shop, port):
     if not re.search(r"={4,5}~{8,9}\+?\.{6,7}", lines[0]):
         speed.miss(f"the parts are out of proportion: {lines[0]}")
     tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
-    if not (tasks["shop.django"]["limited_by"] and tasks["shop.sqlalchemy"]["limited_by"]):
-        speed.miss("the children have waited so long for a core that no part stands out")
+    verdicts = [tasks[name]["limited_by"] for name in ("shop.django", "shop.sqlalchemy")]
+    if any(not verdict or "not measured" in verdict for verdict in verdicts):
+        speed.miss("the children have waited so long for a core that no measured part stands out")
         return
     assert f"in calls, mostly to 127.0.0.1:{port}" in tasks["shop.django"]["limited_by"]
     assert "missing indexes" in tasks["shop.sqlalchemy"]["limited_by"]

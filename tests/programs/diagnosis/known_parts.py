@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from urllib.parse import urlsplit
 from urllib.request import urlopen
 
@@ -31,12 +32,23 @@ django.setup()
 app = Celery("shop", broker=os.environ["BROKER"])
 
 
+prepared = ContextVar("prepared")
+
+
+def prepare_connection(seconds):
+    """Make the engine's next connection take ``seconds``. A real one takes an unknown time, among 65 at once."""
+    prepared.set((psycopg.connect(os.environ["DATABASE"]), seconds))
+
+
 def connect_slowly():
-    time.sleep(1.0)
-    return psycopg.connect(os.environ["DATABASE"])
+    opened, seconds = prepared.get()
+    time.sleep(seconds)
+    return opened
 
 
 engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=connect_slowly, poolclass=sqlalchemy.NullPool)
+prepare_connection(0.0)
+engine.connect().close()  # the first connection asks about the server, while all others wait
 
 
 def get(host, seconds):
@@ -55,6 +67,7 @@ def with_django():
 
 @app.task(name="shop.sqlalchemy")
 def with_sqlalchemy():
+    prepare_connection(1.0)
     with engine.connect() as opened:
         opened.execute(sqlalchemy.text("SELECT pg_sleep(2)"))
 
