@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
@@ -74,8 +75,14 @@ def with_sqlalchemy():
 
 @app.task(name="shop.threads")
 def with_threads():
+    started = threading.Barrier(4)  # on a busy event loop, the threads start seconds apart
+
+    def get_together(host):
+        started.wait(30)
+        get(host, 2.0)
+
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(get, ["127.0.0.1"] * 4, [2.0] * 4))
+        list(pool.map(get_together, ["127.0.0.1"] * 4))
 
 
 @app.task(name="shop.compute")
