@@ -119,6 +119,8 @@ def _forget_closed_sockets(cycle: Any, channel: Any) -> None:
     kombu tries that only when redis-py has already dropped the socket. In a green process it then goes on selecting on
     the descriptor, and once any other socket has that number, takes its input for a reply to this channel.
     """
+    if not (hasattr(cycle, "_chan_to_sock") and hasattr(cycle, "_fd_to_chan")):  # private, so a later kombu may differ
+        return
     still_open = set()
     for key, sock in list(cycle._chan_to_sock.items()):
         if sock.fileno() >= 0:
