@@ -15,7 +15,7 @@ _ENDINGS = (
 _SECRET_NAME = re.compile(_ENDINGS + "$", re.IGNORECASE)
 _SECRET_LABEL = re.compile(_ENDINGS + r"""(?:['"]: ?|=(?=b?['"]))""", re.IGNORECASE)
 # A string, which may have been cut off, or one character. Celery escapes no backslash, so not every quote ends one.
-_TOKEN = re.compile(r"""(['"])(?:\\+.|.)*?(?:\1(?=[,:)\]}])|\Z)|.""", re.DOTALL)
+_TOKEN = re.compile(r"""'(?:\\+.|.)*?(?:'(?=[,:)\]}])|\Z)|"(?:\\.|[^"])*"?|.""", re.DOTALL)
 _NOTATION = re.compile(r"[()\[\],]")  # a tuple arrives as a list
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from celery.utils.saferepr import saferepr
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from greenworker import App
@@ -31,6 +31,7 @@ def test_only_secrets_are_masked(text, expected):
     assert mask_secrets(text, ["user", "password"]) == expected
 
 
+@example(bounded_repr, "'\\", "", "")
 @given(st.sampled_from([saferepr, bounded_repr]), AWKWARD, AWKWARD, AWKWARD)
 def test_quotes_and_backslashes_reveal_nothing(describe, user, before, after):
     secret = f"{before}s3cret{after}"
