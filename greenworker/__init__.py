@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         Retry,
         SoftTimeLimitExceeded,
     )
+    from greenworker.protocol.timestamps import add_timestamp
     from greenworker.schedules import crontab
 
 __version__ = "0.7.0"
@@ -45,6 +46,7 @@ __all__ = [
     "TaskMiddleware",
     "TaskOutcome",
     "__version__",
+    "add_timestamp",
     "chain",
     "chord",
     "chunks",
@@ -57,6 +59,7 @@ __all__ = [
 
 _LAZY_IMPORTS = {
     "App": "greenworker.app",
+    "add_timestamp": "greenworker.protocol.timestamps",
     "Signature": "greenworker.app",
     "signature": "greenworker.app.signature",
     "chain": "greenworker.app.signature",

@@ -235,6 +235,13 @@ def format_seconds(seconds: float | None) -> str:
     return f"{seconds:.2f}s" if seconds < 10 else format_elapsed(seconds)
 
 
+def format_wait(seconds: float | None, stamped: int, runs: int = 1) -> str:
+    """Format the wait of ``runs``, of which only the ``stamped`` ones include the time in their queue."""
+    if seconds is None or stamped >= runs:
+        return format_seconds(seconds)
+    return f"{format_seconds(seconds)} {'or more' if stamped else 'in worker'}"
+
+
 def format_elapsed(seconds: float) -> str:
     """Format seconds in one or two units: ``3.2s``, ``12m 30s``, ``2h 05m``, ``3d 4h``."""
     if seconds < 60:

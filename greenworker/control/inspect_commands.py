@@ -157,7 +157,8 @@ def task_history(  # noqa: PLR0917 - all but the last have been released as posi
     )
     if exact:
         bodies = [chord_body(each) for each in node.ledger.at(*HELD_STAGES) if each.message.chord]
-        candidates = (*found, *node.history.chord_bodies(search), *bodies)
+        own = [task for task in found if task.id == search]
+        candidates = own or (*node.history.chord_bodies(search), *bodies)
         found = (task for task in dict.fromkeys(candidates) if task and task.id == search)
     if where:
         query = Query(**where)

@@ -19,6 +19,8 @@ from greenworker.execution.request import Request
 from greenworker.green.switch_timer import SwitchTimer
 from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.protocol.costs import BOUNDS, HOST, RUN_KEYS, WAIT_KEYS, CostsByName, costs_since, host_key
+from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.timestamps import MILLISECONDS_HEADER
 from greenworker.protocol.waiting import WAITING_SINCE, parked_since
 
 SNAPSHOT_INTERVAL = 15.0  # seconds
@@ -70,6 +72,8 @@ class TaskCosts(Middleware):
             costs[_COUNTED[kind]] += 1
         costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
         costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
+        if type(request.message.sent_at) is int:
+            costs["stamped"] += 1
         add_run_time(costs, request)
         costs["runs"] += 1  # last, because readers take it as the sign of a change
 
@@ -114,13 +118,23 @@ def wait_of(request: Request) -> float:
     if message.sent_at is None and message.eta is None and not is_parked:
         return waited
     started_at = time.time() - request.runtime
-    if type(message.sent_at) is int and started_at - waited > message.sent_at + 1 > 1:
+    if MILLISECONDS_HEADER in message.headers and wait_error_of(message) == 0:
+        waited = max(waited, started_at - message.headers[MILLISECONDS_HEADER] / 1_000)
+    elif type(message.sent_at) is int and started_at - waited > message.sent_at + 1 > 1:
         waited = started_at - message.sent_at - 1  # a timestamp is rounded down to whole seconds
     if is_parked and (since := parked_since(request.delivery.envelope)) is not None:
         waited = max(waited, started_at - since)
     if message.eta is not None:
         waited = min(waited, max(0.0, started_at - message.eta.timestamp()))
     return waited
+
+
+def wait_error_of(message: TaskMessage) -> int | None:
+    """Return the seconds by which ``wait_of`` may be too short, or None if it leaves out the queue."""
+    if type(message.sent_at) is not int:
+        return None
+    milliseconds = message.headers.get(MILLISECONDS_HEADER)  # a retry may have copied an old one
+    return 0 if type(milliseconds) is int and milliseconds // 1_000 == message.sent_at else 1
 
 
 def add_run_time(costs: defaultdict[str, float], request: Request) -> None:

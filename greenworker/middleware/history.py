@@ -10,19 +10,23 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from itertools import takewhile
 from typing import Any, NamedTuple
 
 from greenworker.app.task import Task
 from greenworker.app.task_keys import label_of, named_keys
+from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Outgoing
+from greenworker.errors import MalformedMessage, NotRegistered, UnsignedMessage
+from greenworker.execution.links import abandoned_by, later_tasks
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.display import bounded_text, safe_str, shorten
-from greenworker.protocol.results import FAILURE, RETRY, SUCCESS
+from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.results import FAILURE, REJECTED, RETRY, REVOKED, SUCCESS
 
 SCHEDULED = "SCHEDULED"  # the state of a task that waits for its ETA
 WAITING = "WAITING"  # the state of a chord's body, once a part has been seen
@@ -80,6 +84,9 @@ class TaskHistory(Middleware):
         self._successes: deque[tuple[Any, ...]] = deque(maxlen=MAX_SUCCESSES)  # the first fields of PastTask
         self._others: dict[str, deque[PastTask]] = {}
         self._bodies: deque[PastTask] = deque(maxlen=MAX_OTHERS)
+        self._never_run: deque[PastTask] = deque(maxlen=MAX_OTHERS)  # apart, because their code has not failed
+        self._failed_chords: deque[str | None] = deque(maxlen=MAX_OTHERS)
+        self.on_never_run: Callable[[PastTask], None] = lambda task: None
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         message = request.message
@@ -90,7 +97,10 @@ class TaskHistory(Middleware):
                 if not is_recorded:
                     self._bodies.append(body)
         if type(outcome) is not Succeeded:
-            self._add(unsuccessful(request, outcome)._replace(keys=self.keys_of(request)))
+            past = unsuccessful(request, outcome)._replace(keys=self.keys_of(request))
+            self._add(past)
+            if message.linked and outcome.result_state in (FAILURE, REVOKED):
+                self._add_followers(message, abandoned_by(message, outcome), past._replace(state=outcome.result_state))
             return
         value = outcome.value
         kind = type(value)
@@ -108,6 +118,39 @@ class TaskHistory(Middleware):
         self._successes.append(
             (message.id, name, queue, SUCCESS, attempt, time.time(), request.runtime, value, keys, message.parent_id)
         )
+
+    def on_refused(
+        self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered
+    ) -> None:
+        headers = delivery.envelope.headers
+        task_id, name = (message.id, message.task) if message else (headers.get("id"), headers.get("task"))
+        if isinstance(exc, UnsignedMessage) or not (isinstance(task_id, str) and isinstance(name, str)):
+            return  # an untrusted sender must not be able to forge a task's end
+        past = PastTask(task_id, name, delivery.queue, REJECTED, 1, time.time(), exception=type(exc).__name__)
+        self._add_never_run(past._replace(error=shorten(safe_str(exc), MAX_ERROR_CHARS)))
+        if message is not None:
+            self._add_followers(message, later_tasks(message.chain or ()), past._replace(state=FAILURE))
+
+    def _add_followers(self, message: TaskMessage, chain: list[TaskMessage], cause: PastTask) -> None:
+        """Record the tasks that will not run because of ``cause``: its ``chain``, and the bodies of their chords."""
+        error = shorten(f"not run, because task {cause.id} ended with {cause.exception}", MAX_ERROR_CHARS)
+        follower = PastTask("", "", "", cause.state, 1, cause.at, parent=cause.id, error=error)
+        for task in chain:
+            self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception))
+        parts = [message, *chain]
+        while parts:
+            part = parts.pop()
+            if part.chord and part.group not in self._failed_chords:
+                self._failed_chords.append(part.group)
+                for task in later_tasks([part.chord]):
+                    parts.append(task)
+                    body = follower._replace(id=task.id, name=task.task, state=FAILURE, exception="ChordError")
+                    self._add_never_run(body)
+
+    def _add_never_run(self, task: PastTask) -> None:
+        task = task._replace(id=bounded_text(task.id, MAX_ERROR_CHARS), name=bounded_text(task.name, MAX_ERROR_CHARS))
+        self._never_run.append(task)
+        self.on_never_run(task)
 
     def keys_of(self, request: Request) -> tuple[str, ...]:
         """Return the keys of a task's limits, such as ``customer=acme``."""
@@ -128,7 +171,7 @@ class TaskHistory(Middleware):
 
     def find(self, search: str = "") -> Iterator[PastTask]:
         """Yield the tasks that match ``search``, in no particular order."""
-        states: list[deque[Any]] = [self._successes, *self._others.copy().values()]
+        states: list[deque[Any]] = [self._successes, *self._others.copy().values(), self._never_run]
         for rows in states:
             yield from (PastTask(*row) for row in rows.copy() if matches(search, row[0], row[1]))
 

@@ -1,6 +1,7 @@
 """The costs of a task name's runs: a flat mapping of numbers, which can be added, subtracted and sent as JSON.
 
-* ``runs``, ``failed``, ``retried`` and ``queries`` are counts.
+* ``runs``, ``failed``, ``retried`` and ``queries`` are counts. So is ``stamped``: the runs whose wait includes
+  their queue.
 * ``seconds`` is the whole run time, and each of PARTS a share of it. A part that is missing is unknown.
 * ``host:NAME`` is the share of ``calls`` that went to one host.
 * ``run:N`` and ``wait:N`` count the runs whose run time or wait fell into bucket N.
@@ -121,6 +122,7 @@ def summary_of(costs: Costs) -> dict[str, Any]:
         "run_p95": run_p95,
         "wait_p50": wait_p50,
         "wait_p95": wait_p95,
+        "stamped": int(costs.get("stamped", 0)),
     }
 
 

@@ -24,10 +24,10 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
-from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_of
-from greenworker.middleware.history import TaskHistory, unsuccessful
+from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_error_of, wait_of
+from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful
 from greenworker.protocol.display import bounded_repr, bounded_text
-from greenworker.protocol.history import PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
+from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
 from greenworker.worker.masking import mask_arguments
 
 logger = logging.getLogger(__name__)
@@ -66,6 +66,8 @@ class HistoryWriter(Middleware):
         self._max_bytes = app.settings.task.history_size
         self._store = history_store(app.settings, create=True)
         self._memory = memory
+        if self.enabled:
+            memory.on_never_run = self._add_never_run
         self._hostname = hostname
         self._process = os.urandom(4).hex()
         self._started_at = time.time()
@@ -103,6 +105,15 @@ class HistoryWriter(Middleware):
         if len(self._pending) == CHUNK_ROWS:
             self._thread.notify()
 
+    def _add_never_run(self, task: PastTask) -> None:
+        is_known = task.name in self._app.tasks
+        lifetime = self._lifetimes.get(task.name) if is_known else self._app.settings.task.history
+        if lifetime and len(self._pending) >= MAX_PENDING:
+            self._drop(1, "its store is slower than the tasks")
+        elif lifetime:
+            fields = {**task._asdict(), "node": self._hostname}
+            self._pending.append((lifetime, [fields.get(name) for name in FIELDS]))
+
     def _row(self, request: Request, outcome: Outcome) -> Sequence[Any]:
         """Return the values of protocol/history.FIELDS."""
         message = request.message
@@ -113,6 +124,8 @@ class HistoryWriter(Middleware):
             parts: defaultdict[str, float] = defaultdict(float)
             add_run_time(parts, request)
             costs = {key: round(value, 5) for key, value in parts.items() if key != "seconds"}
+            if (wait_error := wait_error_of(message)) is not None:
+                costs["wait_error"] = wait_error
         if type(outcome) is Succeeded:
             ending = bounded_text(request.result_repr(outcome.value), MAX_RESULT_CHARS), None, None, None, None
         else:

@@ -31,6 +31,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.shared_task": "",
         "greenworker.crontab": "",
         "greenworker.in_transaction": "",
+        "greenworker.add_timestamp": "",
         "greenworker.django.Backend": "",
     },
     "Tasks": {

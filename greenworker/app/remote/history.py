@@ -16,7 +16,7 @@ from greenworker.protocol.history import Query
 _CELERY_STATES = {"active": "STARTED", "reserved": "RECEIVED", "scheduled": "SCHEDULED"}
 _UNKNOWN = {
     **dict.fromkeys(("attempt", "runtime", "result", "due", "exception", "error", "traceback", "group", "waits_for")),
-    **dict.fromkeys(("parent", "root", "arguments", "waited", "breakdown")),
+    **dict.fromkeys(("parent", "root", "arguments", "waited", "wait_error", "breakdown")),
     "keys": (),
 }
 

@@ -135,5 +135,6 @@ def _period(chunk: bytes) -> PeriodCosts:
 
 def _with_breakdown(entry: dict[str, Any]) -> dict[str, Any]:
     costs = entry.pop("costs")
+    entry["wait_error"] = costs.pop("wait_error", None) if costs else None
     breakdown = breakdown_of({**costs, "seconds": entry["runtime"]}) if costs else None
     return {**entry, "breakdown": breakdown}

@@ -109,6 +109,7 @@ class SqlChannel(_Channel):  # type: ignore[misc]
         self._check_open()
         self._inplace_augment_message(message, exchange, routing_key)
         properties = message["properties"]
+        properties.setdefault("timestamp", int(time.time()))
         publication = Publication(
             pack_head(message),
             message["body"],

@@ -18,7 +18,7 @@ from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, print_stderr, warn
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_seconds
+from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Table, Text
 from greenworker.cli.values import past_time
 from greenworker.errors import EXIT_OK, UsageError
@@ -167,7 +167,7 @@ def _table(entries: Sequence[Mapping[str, Any]]) -> Table:
     for entry in entries:
         table.add_row(
             *(_time(entry["at"]), _state_text(entry), entry["name"], entry["id"], str(entry["attempt"] or "")),
-            *(format_seconds(entry["waited"]), format_seconds(entry["runtime"])),
+            *(format_wait(entry["waited"], entry["wait_error"] is not None), format_seconds(entry["runtime"])),
             entry["arguments"] or " ".join(entry["keys"]),
             _outcome_text(entry),
         )

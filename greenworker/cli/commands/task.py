@@ -73,6 +73,7 @@ FIELDS = (
     "root",
     "arguments",
     "waited",
+    "wait_error",
     "breakdown",
 )
 
@@ -319,7 +320,7 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield "Arguments", one_line(task["arguments"] or "") or None
     yield "Progress", _progress_text(task["progress"])
     yield "Result", task["result"]
-    yield "Time", task["breakdown"] and _time_text(task["waited"], task["breakdown"])
+    yield "Time", task["breakdown"] and _time_text(task["waited"], task["wait_error"], task["breakdown"])
     attempts = [entry for entry in task["history"] if entry["runtime"] is not None]
     yield "Attempts", _lines(attempts[::-1], _attempt_text) if len(attempts) > 1 else None
     yield "Parent", task["parent"]
@@ -332,10 +333,13 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield "", task["traceback"]
 
 
-def _time_text(waited: float, breakdown: Mapping[str, Any]) -> str:
+def _time_text(waited: float, wait_error: int | None, breakdown: Mapping[str, Any]) -> str:
     """Describe where the time of a run went, leaving out the parts that took none."""
     labels = {**PARTS, REST: REST}
-    texts = [f"waited {format_seconds(waited)} to start"]
+    if wait_error is None:
+        texts = [f"waited {format_seconds(waited)} in the worker (unknown in the queue)"]
+    else:
+        texts = [f"waited {'at least ' if wait_error else ''}{format_seconds(waited)} to start"]
     for part, seconds in breakdown["parts"].items():
         if seconds is None:
             texts.append(f"{labels[part]} unknown")

@@ -15,7 +15,7 @@ from greenworker.cli import deployment
 from greenworker.cli.output import escape_control_chars, print_stderr
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
-from greenworker.cli.replies import format_seconds
+from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
@@ -132,7 +132,11 @@ def _table(tasks: Sequence[Mapping[str, Any]], width: int) -> Table:
         column.no_wrap = True
     for task in tasks:
         queries = "?" if task["queries"] is None else f"{task['queries'] / task['runs']:,.1f}"
-        details = [format_seconds(task["wait_p95"]), format_seconds(task["run_p95"]), queries]
+        details = [
+            format_wait(task["wait_p95"], task["stamped"], task["runs"]),
+            format_seconds(task["run_p95"]),
+            queries,
+        ]
         table.add_row(
             task["name"],
             f"{task['rate']:,.1f}/s" if task["rate"] >= 0.1 else f"{task['rate'] * 3600:,.0f}/h",

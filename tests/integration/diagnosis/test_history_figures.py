@@ -1,0 +1,63 @@
+"""The history says which wait it has measured, and has the tasks that ended without a run."""
+
+import time
+
+import pytest
+from celery import chord, signals
+
+import greenworker
+from tests.integration.diagnosis.test_history import runs
+from tests.support.monitoring.diagnosis import Shop
+
+pytestmark = pytest.mark.full
+
+
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq", "sqlite"])
+def test_the_wait_includes_the_queue_or_says_that_it_does_not(open_scene, broker):
+    shop = Shop(open_scene(broker), "celery")
+    plain = shop.scene.celery.send_task("shop.echo", [1]).id
+    before = time.time()
+    signals.before_task_publish.connect(greenworker.add_timestamp)
+    try:
+        stamped = shop.scene.celery.send_task("shop.echo", [2]).id
+    finally:
+        signals.before_task_publish.disconnect(greenworker.add_timestamp)
+    after = time.time()
+    with shop.start(task={"history": "1h"}) as worker:
+        worker.wait_for_line("succeeded", count=2)
+        assert worker.stop() == 0
+    (run,) = (each for each in runs(shop) if each["id"] == stamped)
+    sent_at = run["at"] - run["runtime"] - run["waited"]
+    assert before - 0.01 < sent_at < after + (run["at"] - after) / 2, "it has waited for the worker's start"
+    assert " to start" in shop.run("task", stamped).stdout
+    assert ("waited at least" if broker == "sqlite" else "in the worker") in shop.run("task", plain).stdout
+
+
+@pytest.mark.parametrize("isolation", [{}, {"isolation": "process"}], ids=["default", "children"])
+def test_tasks_that_end_without_a_run_are_in_the_history(open_scene, isolation):
+    scene = open_scene("redis", results="redis")
+    shop = Shop(scene, "celery", scene.results_url)
+
+    def task(name, task_id):
+        return scene.celery.signature(f"shop.{name}", ["text"], immutable=True, task_id=task_id)
+
+    with shop.start(task={"history": "1h", **isolation}) as worker:
+        parts = [task("fail", "part-1"), task("fail", "part-2"), task("echo", "part-3")]
+        results = [
+            chord(parts, task("echo", "body"), app=scene.celery).delay(),
+            (task("fail", "first") | task("echo", "second")).delay(),
+            task("unknown", "unregistered").delay(),
+            task("echo", "expired").apply_async(expires=-1),
+        ]
+        for result in results:
+            assert isinstance(result.get(60, propagate=False), Exception)
+        assert "WAITING" not in shop.run_with_workers("task", "body", "--json").stdout
+        assert worker.stop() == 0
+    others = [each for each in runs(shop) if not each["id"].startswith(("part", "first"))]
+    assert sorted((each["id"], each["state"], each["exception"]) for each in others) == [
+        ("body", "FAILURE", "ChordError"),
+        ("expired", "REVOKED", "TaskRevokedError"),
+        ("second", "FAILURE", "ValueError"),
+        ("unregistered", "REJECTED", "NotRegistered"),
+    ]
+    assert "not run, because task first ended with ValueError" in " ".join(shop.run("history").stdout.split())
