@@ -58,7 +58,7 @@ def check_processes(status: Row) -> Iterator[Finding]:
             text += f", and {each['running'] - 1:,} other task(s) in it must wait" if each["running"] > 1 else ""
             fix, action = ("give it isolation = process", ("stack", by["id"])) if by.get("id") else ("", ())
             yield Finding(PROBLEM, "processes", text, fix, "blocked", name, action)
-        elif each["idle_because"]:
+        elif each["idle_because"] and (status["why"] or each["state"] == "ready"):  # not the others in a reload
             yield Finding(PROBLEM, "processes", f"{name} is not consuming: {each['idle_because']}", "", "idle", name)
         if each["last_end"].startswith("by ") and status["time"] - each["started_at"] < RECENT:  # by a signal
             text = f"The predecessor of {name} was killed {each['last_end']}"

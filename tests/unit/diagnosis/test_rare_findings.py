@@ -1,0 +1,74 @@
+"""The findings that no test with a real deployment asserts. test_advice.py has a loaded worker that must get none."""
+
+import pytest
+
+from greenworker.broker.health import ServerHealth
+from greenworker.cli.findings import check_server, check_workers
+from greenworker.diagnosis.model import Deployment
+from greenworker.diagnosis.rules import check_deployment, check_processes
+
+BREAKER = {"name": "pay", "key": "acme", "limit": 1, "waiting": 3, "error": ""}
+TASK = {"acks_late": True, "isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
+NODE = {
+    "file_limit": 1024,
+    "slots": 4,
+    "open_files": 9,
+    "database_connections": 4,
+    "failures": [],
+    "blocking_drivers": [],
+}
+
+
+def texts(findings):
+    return [f"{each.level}: {each.text}" for each in findings if each.level != "ok"]
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ({"breakers": [BREAKER]}, "problem: The circuit breaker of pay for acme is open; 3 task(s) wait"),
+        ({"breakers": [BREAKER] * 12}, "warning: 2 more are open or recovering; 6 task(s) wait for them"),
+        ({"paused_tasks": [{"pattern": "pay", "waiting": 2}]}, "warning: Task pay is paused; 2 message(s) wait"),
+        ({"max_running": {"pay": 2}}, "warning: Task pay has max_running = 2, set by remote control"),
+        (
+            {"runs": {"pay": {"ended": 8, "failed": 6, "retried": 0}}},
+            "problem: pay failed in 6 of 8 run(s) on this worker in the last minute",
+        ),
+    ],
+)
+def test_deployment(state, expected):
+    assert texts(check_deployment(Deployment(0.0, **state)))[-1] == expected
+
+
+@pytest.mark.parametrize(("revision", "expected"), [(0, "unknown: There is no schema"), (1, "lacks the latest fixes")])
+def test_schema(revision, expected):
+    (text,) = texts(check_server("broker", "url", ServerHealth("PostgreSQL", schema_revision=revision)))
+    assert expected in text
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({"tasks": {"pay": {**TASK, "hangs_at": "pay.py:7"}}}, "A run of pay has hung in the worker, at pay.py:7"),
+        ({"unshared_databases": {"default": "SET"}}, "Each task keeps its connection to database 'default'"),
+    ],
+)
+def test_worker(facts, expected):
+    (text,) = texts(check_workers({"shop@lab": {**NODE, "tasks": {"pay": TASK}, **facts}}, ServerHealth("Redis")))
+    assert expected in text
+
+
+@pytest.mark.parametrize(
+    ("state", "why", "count"), [("starting", "", 0), ("ending", "", 0), ("ready", "", 1), ("starting", "no broker", 1)]
+)
+def test_a_process_that_starts_or_retires_beside_a_consumer_is_no_problem(state, why, count):
+    process = {
+        "name": "a",
+        "state": state,
+        "idle_because": "idle",
+        "blocked_by": None,
+        "blocked_for": 0,
+        "last_end": "",
+    }
+    status = {"why": why, "queues_fault": "", "results_fault": "", "totals": {"results_waiting": 0}}
+    assert len(texts(check_processes({**status, "processes": [process]}))) == count
