@@ -64,7 +64,9 @@ class PostgresSession(Session):
     def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
         if self._offset is None or not isinstance(function, ShortQuery) or self._must_begin(connection):
             return super()._call_blocking(connection, function)
-        if not self._thread_lock.acquire(blocking=False):
+        # After ``execute`` has refused a COPY, the server is still in it. Only a synchronous query ends that.
+        is_in_copy = connection.get_transaction_status() == extensions.TRANSACTION_STATUS_ACTIVE
+        if is_in_copy or not self._thread_lock.acquire(blocking=False):
             return super()._call_blocking(connection, function)
         try:
             return self._finish(connection, AsyncQuery(connection, self._offset, self._waits, function))

@@ -73,6 +73,18 @@ def copy_and_large_objects():
     large.unlink()
 
 
+def refused_copy():
+    connection = psycopg2.connect(URL)
+    connection.autocommit = True
+    cursor = connection.cursor()
+    cursor.execute("CREATE TEMPORARY TABLE numbers AS SELECT 1 AS n")
+    for statement in "COPY numbers TO STDOUT", b"SELECT 1; copy numbers from stdin":
+        raises(psycopg2.ProgrammingError, partial(cursor.execute, statement))
+        for _ in range(2):
+            cursor.execute("SELECT n FROM numbers")
+            assert cursor.fetchall() == [(1,)]
+
+
 def factories_and_errors():
     connection = psycopg2.connect(URL, connection_factory=extras.RealDictConnection)
     assert isinstance(connection, extras.RealDictConnection)
