@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from typing import Any
 
@@ -43,9 +44,12 @@ def install_django() -> None:
 
 
 def install_sqlalchemy() -> None:
+    methods = ["execute", "exec_driver_sql", "scalar"]
+    if sys.modules["sqlalchemy"].__version__.startswith("1."):
+        methods = ["_execute_context"]  # there the public ones call each other, and the ORM of 1.4 calls none of them
     install_hooks(
         "sqlalchemy.engine",
-        *(MethodHook("Connection", method, _query) for method in ("execute", "exec_driver_sql", "scalar")),
+        *(MethodHook("Connection", method, _query) for method in methods),
         MethodHook("Transaction", "commit", _commit),
         MethodHook("Engine", "raw_connection", _connect),
     )

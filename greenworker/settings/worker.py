@@ -128,7 +128,7 @@ class WorkerSettings:
         "Watch the tasks' HTTP and SMTP calls, and the errors that they log. concurrency = auto uses this to notice "
         "an overloaded service, and greenworker inspect services shows it. With no, the worker does not notice a "
         "refused call if the task catches the error, and does not limit how many tasks use a mail server at once. "
-        "Requires the gevent or eventlet pool. See docs/explanation/concurrency.md.",
+        "The threads and solo pools only time the calls. See docs/explanation/concurrency.md.",
     )
     time_breakdown: bool = setting(
         True,

@@ -149,7 +149,7 @@ class ChildWorker:
 
         if uses_django():
             registry.install("django_cache")
-        if backend.green and settings.worker.observe_calls:
+        if settings.worker.observe_calls and (backend.green or settings.worker.time_breakdown):
             registry.observe_calls()
         if settings.worker.time_breakdown:
             registry.time_queries()

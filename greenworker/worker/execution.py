@@ -191,9 +191,10 @@ class Execution:
     def prepare_project(self) -> None:
         """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
         # These two also if only children run tasks: they tell which parts of a run's time are known.
-        if self._worker.capabilities.green and self._worker.settings.worker.observe_calls:
+        settings = self._worker.settings.worker
+        if settings.observe_calls and (self._worker.capabilities.green or settings.time_breakdown):
             registry.observe_calls()
-        if self._worker.settings.worker.time_breakdown:
+        if settings.time_breakdown:
             registry.time_queries()
         if self._worker.isolation.in_worker:
             _prepare_project(self._worker, self.start_context)

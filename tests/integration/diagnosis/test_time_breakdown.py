@@ -13,6 +13,7 @@ import pytest
 
 from greenworker.protocol.costs import describe_tasks
 from tests.support import speed
+from tests.support.celery_compat.celery_versions import install
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -146,3 +147,24 @@ def test_without_breakdown_the_parts_are_unknown(shop):
     row = measure(shop, {"compute": 1})["compute"]
     assert [part for part, seconds in row["parts"].items() if seconds is not None] == ["other"]
     assert row["run_p50"] == pytest.approx(row["seconds"], rel=0.1)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_calls_are_timed_in_the_threads_pool(shop, port, isolation):
+    shop.start(worker={"pool": "threads"}, task={"isolation": isolation})
+    row = measure(shop, {"django": 1})["django"]
+    check_seconds(row["hosts"], {f"127.0.0.1:{port}": 1.2, f"localhost:{port}": 0.8}, "django")
+    assert row["parts"]["calls"] == pytest.approx(sum(row["hosts"].values()), rel=0.01)
+
+
+@pytest.mark.packages
+@pytest.mark.parametrize("version", ["1.3", "1.4"])
+def test_queries_of_old_sqlalchemy_are_counted(shop, version):
+    packages = install(f"sqlalchemy-{version}", ["--no-deps", f"sqlalchemy=={version}.*"])
+    (shop.scene.folder / "sqlalchemy").symlink_to(packages / "sqlalchemy")
+    (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/counted_queries"))
+    worker = shop.start(worker={"concurrency": 100})
+    row = measure(shop, {"four": 30})["four"]
+    assert (row["failed"], row["queries"]) == (0, 120)
+    assert "Cannot a" not in worker.output  # adapt, or ask
