@@ -6,9 +6,11 @@ Flags that do correspond to settings, such as ``--time-limit``, are declared in 
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from greenworker.errors import UsageError
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.worker import NO_PREFORK_POOL
 
@@ -66,6 +68,27 @@ def _add_process_flags(group: argparse._ArgumentGroup, shown: bool) -> None:
     add("--loader", metavar="CLASS", help="Celery loader class, for a Celery project.")
     add("--skip-checks", action="store_true", help="Skip Django's system checks in a Celery project.")
     add("-D", "--detach", action="store_true", help="Run in the background. Use with --pidfile and --logfile.")
+
+
+def add_global_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that Celery takes with every command, and that are not settings."""
+    parser.add_argument("--workdir", metavar="DIR", help="Change to this directory after finding the settings files.")
+    parser.add_argument("--loader", help=argparse.SUPPRESS)
+    parser.add_argument("--skip-checks", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("-q", "--quiet", action="store_true", help=argparse.SUPPRESS)
+
+
+def apply_global_options(namespace: argparse.Namespace) -> None:
+    """Apply ``--workdir``, ``--loader`` and ``--skip-checks``, or raise UsageError."""
+    if namespace.skip_checks:
+        os.environ["CELERY_SKIP_CHECKS"] = "true"
+    if namespace.loader:
+        os.environ["CELERY_LOADER"] = namespace.loader
+    if namespace.workdir is not None:
+        try:
+            os.chdir(namespace.workdir)
+        except OSError as exc:
+            raise UsageError(f"--workdir: expected a directory, got {namespace.workdir!r}: {exc.strerror}") from None
 
 
 def ignored_flags(namespace: argparse.Namespace) -> Mapping[str, str]:

@@ -13,10 +13,11 @@ import greenworker
 from greenworker.base.platforms import IS_LINUX, NEEDS_LINUX
 from greenworker.base.spelling import close_matches
 from greenworker.broker.schema_changes import SchemaChanges
+from greenworker.cli.celery_flags import add_global_options, apply_global_options
 from greenworker.cli.order import command_first
 from greenworker.cli.output import print_stderr, run_and_flush
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, EXIT_USAGE, GreenworkerError, SettingsError
-from greenworker.settings.command_line import parse_arguments
+from greenworker.settings.command_line import make_config_files_absolute, parse_arguments
 
 if TYPE_CHECKING:
     from greenworker.green.patching import PatchFinding
@@ -43,6 +44,7 @@ COMMANDS = {
     "check-config": "greenworker.cli.commands.check_config",
     "print-config": "greenworker.cli.commands.print_config",
 }
+SERVICES = ("worker", "beat")  # they apply the global options themselves, after noting how to restart
 MAY_CHANGE_SCHEMA = ("worker", "call", "control", "migrate", "beat")
 # Celery's commands that have no counterpart here, and work beside greenworker's workers.
 CELERY_COMMANDS = ("amqp", "flower", "graph", "list", "logtool", "report", "result", "shell", "upgrade")
@@ -80,7 +82,9 @@ def _run(arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> i
 
 def _unknown_command(name: str, arguments: Sequence[str]) -> str:
     if name.startswith("-"):
-        return "the command comes first: greenworker COMMAND [OPTIONS]; only -A, -b and -C can precede it"
+        return (
+            "the command comes first: greenworker COMMAND [OPTIONS]; only -C and Celery's global options can precede it"
+        )
     if name in CELERY_COMMANDS:
         return f"{name!r} is a command of Celery; keep running it as: celery -A APP {name}"
     if name == "multi":
@@ -115,6 +119,10 @@ def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFi
     namespace.patch_findings = findings
     only_looks = name not in MAY_CHANGE_SCHEMA or getattr(namespace, "list", False)
     try:
+        if name not in SERVICES:
+            if namespace.workdir is not None:
+                make_config_files_absolute(namespace)
+            apply_global_options(namespace)
         with SchemaChanges.allowed_if(not only_looks):
             return int(command.run(namespace))
     except SettingsError as exc:
@@ -129,6 +137,8 @@ def configure(command: ModuleType, parser: argparse.ArgumentParser) -> None:
     """Give ``parser`` the help and the arguments of ``command``."""
     parser.description, parser.epilog = getattr(command, "DESCRIPTION", None), getattr(command, "EPILOG", None)
     command.configure(parser)
+    if parser.get_default("skip_checks") is None:  # those with the flags of Celery's worker or beat have them
+        add_global_options(parser)
 
 
 def parse(name: str, command: ModuleType, arguments: Sequence[str]) -> argparse.Namespace:

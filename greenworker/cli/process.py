@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from greenworker.base.records import record
+from greenworker.cli.celery_flags import apply_global_options
 from greenworker.errors import UsageError
 from greenworker.green.base import Backend
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, block_signals
@@ -129,17 +130,9 @@ def prepare(namespace: argparse.Namespace) -> None:
 
     Call this after reading the settings, because their files may be readable only by root.
     """
-    if namespace.skip_checks:
-        os.environ["CELERY_SKIP_CHECKS"] = "true"
-    if namespace.loader:
-        os.environ["CELERY_LOADER"] = namespace.loader
+    apply_global_options(namespace)
     if namespace.umask is not None:
         os.umask(_octal(namespace.umask))
-    if namespace.workdir is not None:
-        try:
-            os.chdir(namespace.workdir)
-        except OSError as exc:
-            raise UsageError(f"--workdir: expected a directory, got {namespace.workdir!r}: {exc.strerror}") from None
     if namespace.uid is not None or namespace.gid is not None:
         _switch_user(namespace.uid, namespace.gid)
 

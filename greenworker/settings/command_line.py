@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
+import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from greenworker.base.records import record
@@ -203,6 +205,13 @@ def refuse_flags_for_several_workers(settings: Settings) -> None:
 def config_files(namespace: argparse.Namespace) -> tuple[str, ...]:
     """Return the files named with ``-C/--config``, in order."""
     return tuple(getattr(namespace, _CONFIG_DESTINATION, ()))
+
+
+def make_config_files_absolute(namespace: argparse.Namespace) -> None:
+    """Let the names of the settings files survive a change of the working directory."""
+    setattr(namespace, _CONFIG_DESTINATION, [str(Path(name).absolute()) for name in config_files(namespace)])
+    if os.environ.get(CONFIG_VARIABLE):
+        os.environ[CONFIG_VARIABLE] = str(Path(os.environ[CONFIG_VARIABLE]).absolute())
 
 
 def settings_warnings(settings: Settings) -> tuple[str, ...]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import importlib
 from pathlib import Path
 
 import pytest
 
 from greenworker.cli import main
 from greenworker.cli.commands import events
+from tests.support.worker import run
 
 
 @pytest.mark.parametrize(
@@ -52,3 +54,28 @@ def test_events_accepts_dump() -> None:
 def test_call_refuses_arguments_given_both_ways(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["call", "shop.add", "1", "--args", "[2]"]) == 64
     assert "either in --args or after its name" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", main.COMMANDS)
+def test_every_command_takes_the_global_options(name: str) -> None:
+    parser = main.Parser()
+    main.configure(importlib.import_module(main.COMMANDS[name]), parser)
+    options = "-A proj -b redis:// --result-backend redis:// --loader app --workdir /srv -q --no-color --skip-checks"
+    namespace, unknown = parser.parse_known_args([*options.split(), "1"])
+    assert namespace.workdir == "/srv"
+    assert unknown in ([], ["1"])
+
+
+@pytest.mark.full
+def test_workdir_finds_the_app_but_not_the_settings_file(tmp_path: Path) -> None:
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src/proj.py").write_text("import celery\napp = celery.Celery(task_default_queue='orders')")
+    (tmp_path / "shop.ini").write_text("[worker]\napp = proj")
+    for command in "print-config", "check-config":
+        done = run(tmp_path, "--workdir", "src", "-C", "shop.ini", command, "--import")
+        assert "orders" in done.stdout, done.stderr
+
+
+def test_a_missing_workdir_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["--workdir", str(tmp_path / "missing"), "print-config"]) == 64
+    assert "--workdir: expected a directory" in capsys.readouterr().err
