@@ -13,7 +13,7 @@ With ``--processes``, each would then work on its own stretch of a backlog. So t
 in ORDER_HORIZON, and tasks start nearly in the order of their queue, as in prefork.
 
 A multiplier of 1 with late acks is Celery's recipe for long tasks. With ``concurrency = auto``, the count then covers
-only the tasks that may run at present.
+only the tasks that may run at present. So it does with ``disable_prefetch``.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class Pacer:
 
     def _min_ahead(self, slots: int) -> int:
         if self._is_cautious:
-            return MIN_KEPT
+            return MIN_KEPT if self._looks_ahead else 1
         at_least = MIN_AHEAD if self._looks_ahead else 1
         return max(at_least, slots // FILL_ROUNDS)
 
@@ -173,7 +173,7 @@ class Pacing:
         self._pacer: Pacer | None = None
         self._look_ahead: LookAhead | None = None
         self._limits: dict[str, int] = {}  # of the queues, as the source has them
-        self._is_strict = False  # it follows the recipe for long tasks
+        self._is_strict = False  # it follows the recipe for long tasks, or ``disable_prefetch``
         self._capacity: int | None = None  # see Load
         self._floor = 0  # the least capacity
         self._needs_review = parts.services.fair is not None
@@ -200,12 +200,12 @@ class Pacing:
             if self._keeps_order():
                 self._pacer = OrderedPacer(parts.pool.size, 0.0 if can_release else ORDERED_SHRINK_DELAY)
             else:
-                is_cautious = is_auto and not (can_release or self._disabled)
+                is_cautious = is_auto and not can_release
                 self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
-            self._is_strict = is_auto and not self._disabled and self.has_recipe_for_long_tasks()
+            self._is_strict = is_auto and (self._disabled or self.has_recipe_for_long_tasks())
             if self._is_strict:
                 self._floor = baseline_of(parts.settings).concurrency
-                self._pacer.count = self._floor
+                self._pacer.count = min(self._pacer.count, self._floor) if self._disabled else self._floor
             self._prefetch.paced = self._pacer.count
         if may_change and not self._disabled:
             self._look_ahead = LookAhead(
@@ -263,7 +263,7 @@ class Pacing:
         pool = self._parts.pool
         if self._waiting():
             return 0
-        free = pool.size - self._in_hand()
+        free = min(pool.size, self._capacity or pool.size) - self._in_hand()
         # Take no more than are running, because the new ones may turn out to wait for a child or for the CPU.
         at_most = max(1, pool.busy)
         return max(0, min(free, at_most))
@@ -271,7 +271,9 @@ class Pacing:
     def _update_capacity(self, source: Source) -> None:
         scheduler = self._parts.services.scheduler
         is_full = source.unsettled >= self._prefetch.target() - self._prefetch.headroom
-        self._capacity = max(self._floor, scheduler.capacity(is_prefetch_full=is_full))
+        if self._disabled:
+            is_full = not self.room()
+        self._capacity = max(self._floor, scheduler.capacity(is_prefetch_full=is_full, for_any_name=self._disabled))
         if any(row.running and row.awaits_results for row in scheduler.backlogs()):
             self._capacity = None  # their subtasks may be behind the backlog
 

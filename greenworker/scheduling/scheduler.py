@@ -260,10 +260,11 @@ class Scheduler:
             others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
             return [*rows.values(), *others]
 
-    def capacity(self, *, is_prefetch_full: bool) -> int:
+    def capacity(self, *, is_prefetch_full: bool, for_any_name: bool = False) -> int:
         """Return how many tasks may run at present, of the names that are here, but at most twice those that are.
 
         The backlog of a worker that takes no more than that is on the broker, so this does the gates' periodic work.
+        With ``for_any_name``, the number holds whichever of those names the next messages have.
         """
         with self._lock:
             now = self._now()
@@ -272,11 +273,15 @@ class Scheduler:
                 for gate in self._gates:
                     gate.check(now)
             capacity = 0
+            least_room = self._pool.size
             for name, stats in self.statistics.by_name.items():
                 here = stats.task.running + stats.waiting
                 if here:
                     rooms = [gate.room(stats, now) for gate in self._gates if gate.names is None or name in gate.names]
                     capacity += min(2 * here, stats.task.running + max(0, min(rooms)))
+                    least_room = min(least_room, *rooms)
+            if for_any_name:
+                return min(capacity, self._pool.busy + max(0, least_room))
             return capacity
 
     def rate_backlogs(self) -> dict[tuple[str, str], int]:
