@@ -46,7 +46,7 @@ from greenworker.integrations.django.database_pool import (
     in_logging_handler,
     warn_from_thread,
 )
-from greenworker.integrations.django.database_servers import Headroom, kept_connections
+from greenworker.integrations.django.database_servers import DjangoHeadroom, kept_connections
 from greenworker.integrations.django.limited_connections import BY_SETTING, LimitedConnection, UnsharedConnection
 from greenworker.settings.baseline import Baseline
 from greenworker.settings.kinds import ALWAYS
@@ -169,7 +169,7 @@ def share_connections(
     limits = database_limits(size, baseline, is_explicit=is_explicit)
     pool = DatabasePool(backend, lambda: limits.usual(size - children()), limits.overflow, timeout)
     log = db.connections.greenworker_touch_log = TouchLog(pool)
-    headroom = Headroom(pool, limits.ceiling)
+    headroom = DjangoHeadroom(pool, limits.ceiling)
     main_thread = threading.get_ident()
     if share == ALWAYS:
         _send_once_per_session()

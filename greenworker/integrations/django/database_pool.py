@@ -237,7 +237,7 @@ class DatabasePool:
             borrower.waiters.append(waiter := Waiter(rank, now, permit))
             self._update(borrower)
         try:
-            with _time_limits_paused(borrower):
+            with time_limits_paused(None if borrower.permits else borrower.key):  # not while it waits for its threads
                 self._wait(waiter)
         except BaseException:
             with self._lock:
@@ -502,11 +502,11 @@ class DatabasePool:
 
 
 @contextmanager
-def _time_limits_paused(borrower: Borrower) -> Iterator[None]:
-    """Pause the time limits of a task that waits to be admitted. They do run while it waits for its own threads."""
-    request = getattr(borrower.key, "subject", None)
+def time_limits_paused(run: object) -> Iterator[None]:
+    """Pause the time limits of a task that waits to be admitted."""
+    request = getattr(run, "subject", None)
     limits = getattr(request, "limits", None)
-    if borrower.permits or not isinstance(limits, TimeLimits):
+    if not isinstance(limits, TimeLimits):
         yield
         return
     limits.pause()

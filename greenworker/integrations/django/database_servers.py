@@ -10,6 +10,7 @@ import contextvars
 import logging
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from contextlib import closing
 from typing import Any
@@ -53,6 +54,10 @@ def is_behind_pooler(connection: Any) -> bool:
     return bool(process_id != connection.info.backend_pid)
 
 
+def spare_connections(connection: Any) -> int:
+    return int(_value_of(connection, SPARE_CONNECTIONS))
+
+
 def _value_of(connection: Any, query: str) -> Any:
     with connection.cursor() as cursor:
         cursor.execute(query)
@@ -73,13 +78,10 @@ def _sleep_and_measure_loop(seconds: float) -> float:
     return (busy_time() - busy_before) / (time.monotonic() - began)
 
 
-class Headroom:
-    """Raises the limit of ``pool`` up to ``ceiling`` while tasks fill it.
+class Headroom(ABC):
+    """Raises the limit of ``pool`` up to ``ceiling`` while tasks fill it. That is a DatabasePool or an EngineLimit."""
 
-    If they only borrow connections and the event loop is saturated, they wait for the loop, and more would not help.
-    """
-
-    def __init__(self, pool: DatabasePool, ceiling: int) -> None:
+    def __init__(self, pool: Any, ceiling: int) -> None:
         self._pool = pool
         self._ceiling = ceiling
         self._is_watching = False
@@ -87,24 +89,31 @@ class Headroom:
         self._has_room = False  # the last answer allowed more than was taken
         self._has_warned = False
 
-    def on_borrowed(self) -> None:
-        """Note that a task has got a permit. Any thread may call this."""
-        if self._is_watching or self._ceiling <= self._pool.limit or not self._is_nearly_full():
+    @abstractmethod
+    def _is_needed(self, loop_share: float) -> bool:
+        """Return whether the tasks have use for a raised limit."""
+
+    @abstractmethod
+    def _ask(self) -> list[tuple[int, int]]:
+        """Return the pool's open and allowed connections on each server, or nothing if it is too early to ask."""
+
+    def watch(self) -> None:
+        """Keep adjusting the limit, until the tasks no longer need that."""
+        if self._is_watching:
             return
         self._is_watching = True
         thread = threading.Thread(target=self._watch, name="database headroom", daemon=True)
         contextvars.Context().run(thread.start)  # or it would count as a thread of the calling task
 
     def _is_nearly_full(self) -> bool:
-        return self._pool.free_permits() < STEP
+        return bool(self._pool.free_permits() < STEP)
 
     def _watch(self) -> None:
         deadline = time.monotonic() + KEEP_RAISED
         try:
             while time.monotonic() < deadline:
                 loop_share = _sleep_and_measure_loop(GROWTH_INTERVAL)
-                is_in_use = 2 * self._pool.acquired_permits() >= self._pool.limit
-                if kept_connections(self._pool) or (is_in_use and loop_share < SATURATED):
+                if self._is_needed(loop_share):
                     deadline = time.monotonic() + KEEP_RAISED
                     self._adjust()
         finally:
@@ -119,18 +128,42 @@ class Headroom:
             return
         if time.monotonic() < self._ask_at and not (wants_more and self._has_room):
             return
-        servers = {server: holder for holder, server in pool.holders().items()}
-        is_known = any(server in pool.is_pooler for server in servers)
-        if not (servers and (is_known or pool.raised_limit)):
-            return  # the first connections are still being opened, or this is not PostgreSQL
+        answers = self._ask()
+        if not answers:
+            return
         allowed = wanted = self._ceiling
-        for server, connection in servers.items():
-            opened = pool.open_sessions(server)
-            allowed = min(allowed, self._allowed(server, connection, opened))
+        for opened, allowed_there in answers:
+            allowed = min(allowed, allowed_there)
             wanted = min(wanted, max(pool.limit, opened + STEP))
         self._has_room = allowed > wanted
         self._ask_at = time.monotonic() + CHECK_INTERVAL
         pool.raise_limit(min(allowed, wanted))
+
+
+class DjangoHeadroom(Headroom):
+    """If tasks only borrow connections and the event loop is saturated, they wait for the loop: more would not help."""
+
+    _pool: DatabasePool
+
+    def on_borrowed(self) -> None:
+        """Note that a task has got a permit. Any thread may call this."""
+        if not self._is_watching and self._ceiling > self._pool.limit and self._is_nearly_full():
+            self.watch()
+
+    def _is_needed(self, loop_share: float) -> bool:
+        is_in_use = 2 * self._pool.acquired_permits() >= self._pool.limit
+        return bool(kept_connections(self._pool)) or (is_in_use and loop_share < SATURATED)
+
+    def _ask(self) -> list[tuple[int, int]]:
+        pool = self._pool
+        servers = {server: holder for holder, server in pool.holders().items()}
+        if not (pool.raised_limit or any(server in pool.is_pooler for server in servers)):
+            return []  # the first connections are still being opened, or this is not PostgreSQL
+        answers = []
+        for server, connection in servers.items():
+            opened = pool.open_sessions(server)
+            answers.append((opened, self._allowed(server, connection, opened)))
+        return answers
 
     def _allowed(self, server: Hashable, connection: Any, opened: int) -> int:
         """Return how many sessions this process may have on ``server``, where it has ``opened``, or 0 if unknown."""
@@ -139,7 +172,7 @@ class Headroom:
         try:
             # On a connection of its own: a task's may be in a transaction, where even a query changes things.
             with closing(connection.open_unshared(connect_timeout=CONNECT_TIMEOUT)) as own:
-                return opened + idle_in_own_pool(connection) + int(_value_of(own, SPARE_CONNECTIONS))
+                return opened + idle_in_own_pool(connection) + spare_connections(own)
         except Exception as exc:  # a third-party backend may raise anything
             if not self._has_warned:
                 self._has_warned = True

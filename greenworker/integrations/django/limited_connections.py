@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from greenworker.base.stopwatch import timed_connection_wait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
 from greenworker.integrations.django.database_pool import DatabasePool, Permit, in_logging_handler
-from greenworker.integrations.django.database_servers import Headroom, is_behind_pooler
+from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler
 
 if TYPE_CHECKING:
     DatabaseWrapper = Any
@@ -37,7 +37,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     """The base of the mixins for a Django backend's DatabaseWrapper."""
 
     shared_pool: DatabasePool
-    headroom: Headroom
+    headroom: DjangoHeadroom
     celery_processes: int
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from greenworker.green.aio.turns import Turns
 from greenworker.green.task_runs import green_run
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.pools import PoolState, with_reported_wait, with_waiting
 from greenworker.integrations.sqlalchemy.checkouts import Checkouts
+from greenworker.integrations.sqlalchemy.growth import growth
 
 ANY_LOOP_DRIVERS = ("psycopg", "aiosqlite")  # their connections are not bound to an event loop
 
@@ -29,11 +31,21 @@ def install(threads: Any) -> None:
     def is_exhausted(pool: Any) -> bool:
         return bool(0 <= getattr(pool, "_max_overflow", -1) <= pool.overflow() and not pool.checkedin())
 
+    def is_in_use(pool: Any) -> bool:
+        return growth.nested_waiters > 0 or Checkouts.is_in_use(pool)
+
     checkouts = Checkouts(with_reported_wait(queue_pool.connect, is_exhausted), is_exhausted)
     queue_pool.connect = with_waiting(
-        checkouts.connect, lambda error: isinstance(error, timeout_error), describe, is_in_use=checkouts.is_in_use
+        checkouts.connect, lambda error: isinstance(error, timeout_error), describe, is_in_use=is_in_use
     )
     _take_turns_with_async_engines(sqlalchemy, threads.can_wait)
+
+    def connect_with_permit(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if growth.applies_to(engine) and threads.can_wait():
+            return growth.connect(engine, partial(original, engine, *args, **kwargs))
+        return original(engine, *args, **kwargs)
+
+    install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect_with_permit))
 
 
 def _take_turns_with_async_engines(sqlalchemy: Any, can_wait: Callable[[], bool]) -> None:

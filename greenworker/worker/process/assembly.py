@@ -13,8 +13,9 @@ from typing import cast
 
 from greenworker.app.app import App
 from greenworker.base.gc_threshold import restore_gc_threshold
+from greenworker.green.patching import call_when_imported
 from greenworker.integrations.django.release import uses_django
-from greenworker.integrations.registry import registry
+from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.integrations.sqlalchemy.global_sessions import watch_global_sessions
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import Handover
@@ -61,7 +62,16 @@ def build_worker(
         restore_gc_threshold()
     if controller.baseline.is_patched:
         watch_global_sessions(_let_drivers_block)
+    if controller.baseline.is_prefork:
+        call_when_imported("sqlalchemy", partial(_limit_engines, controller))
     return controller
+
+
+def _limit_engines(controller: WorkController) -> None:
+    if registry.states.get("sqlalchemy") == ACTIVE:
+        from greenworker.integrations.sqlalchemy.growth import growth  # lazy: only SQLAlchemy's users need it
+
+        growth.start(controller.baseline.tasks_at_once, controller.settings.worker.slots.maximum)
 
 
 def _let_drivers_block() -> None:

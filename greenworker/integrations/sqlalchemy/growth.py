@@ -1,0 +1,235 @@
+"""Lets SQLAlchemy's engines open more PostgreSQL connections than prefork would only while the server has room.
+
+Rules:
+
+* An engine serves as many tasks at once as Celery would run. More need the server's word (``database_servers``).
+* Tasks' first, second and further connections, of any engines, have separate limits. So a task waits only for those
+  that hold more than it does, and they cannot all wait for each other.
+* No wait here fails. The holders may be waiting for a waiter's lock, so a stall lets one more pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Any
+
+from greenworker.base.current import CurrentRun
+from greenworker.green.task_runs import at_run_end, green_run, reported_wait
+from greenworker.integrations.django.database_limits import OVERFLOW_DIVISOR
+from greenworker.integrations.django.database_pool import (
+    RETRY_DELAY,
+    STALL_TIMEOUT,
+    WAIT_TIMEOUT,
+    time_limits_paused,
+    warn_from_thread,
+)
+from greenworker.integrations.django.database_servers import STEP, Headroom, is_behind_pooler, spare_connections
+from greenworker.integrations.django.limited_connections import TOO_MANY_CONNECTIONS
+from greenworker.integrations.sqlalchemy.checkouts import Checkouts
+
+logger = logging.getLogger(__name__)
+
+DRIVERS = ("psycopg", "psycopg2")
+RELEASE = "greenworker_release"  # a key in the ``record_info`` of a connection
+
+
+class EngineLimit(Headroom):
+    """Permits for one engine's connections, for the tasks that hold equally many already."""
+
+    def __init__(self, engine: Any, baseline: int, ceiling: int, *, is_nested: bool) -> None:
+        super().__init__(self, ceiling)
+        self.raised_limit = 0
+        self.is_lifted = False  # the server's room cannot be known, so only the pool's size counts
+        self.connected: set[threading.Event] = set()  # the permits that have got their connection
+        self._engine = engine
+        self._baseline = baseline
+        self._is_nested = is_nested
+        self._granted: set[threading.Event] = set()
+        self._waiters: deque[threading.Event] = deque()
+        self._granted_at = 0.0  # monotonic
+
+    @property
+    def limit(self) -> int:
+        return max(self._baseline, self.raised_limit)
+
+    def free_permits(self) -> int:
+        return self.limit - len(self.connected)  # more would not help those that wait for the pool itself
+
+    def raise_limit(self, limit: int) -> None:
+        self.raised_limit = limit
+        self._grant()
+
+    def request(self, permit: threading.Event) -> None:
+        """Set ``permit`` now, or once it is its turn."""
+        self._waiters.append(permit)
+        self._grant()
+
+    def wait(self, permit: threading.Event) -> None:
+        self.watch()
+        while not permit.wait(STALL_TIMEOUT):
+            has_overflow = self._is_nested or len(self._granted) < self.limit + max(1, self.limit // OVERFLOW_DIVISOR)
+            timeout = STALL_TIMEOUT if has_overflow else WAIT_TIMEOUT
+            if self._waiters and time.monotonic() - self._granted_at >= timeout:
+                self._grant_next()
+            if self.raised_limit and not (self._has_warned or self._has_room):
+                self._has_warned = True
+                warn_from_thread(
+                    "Tasks wait for SQLAlchemy's connections to database %r, because more than %d would not leave a "
+                    "quarter of the server's free. Raise its max_connections, or --min-concurrency",
+                    self._engine.url.database,
+                    self.limit,
+                )
+
+    def release(self, permit: threading.Event) -> None:
+        if not permit.is_set():
+            self._waiters.remove(permit)
+            permit.set()  # for a thread that has outlived its task
+        self._granted.discard(permit)
+        self.connected.discard(permit)
+        self._grant()
+
+    def _grant(self) -> None:
+        while self._waiters and (self.is_lifted or len(self._granted) < self.limit):
+            self._grant_next()
+
+    def _grant_next(self) -> None:
+        permit = self._waiters.popleft()
+        self._granted.add(permit)
+        self._granted_at = time.monotonic()
+        permit.set()
+
+    def _is_needed(self, loop_share: float) -> bool:
+        return not self.is_lifted and 2 * len(self._granted) >= self.limit
+
+    def _ask(self) -> list[tuple[int, int]]:
+        spare = self._spare_connections()
+        if not self._is_nested:
+            spare -= growth.nested_waiters  # or first connections would take all the room, only to wait for second ones
+        opened = len(self.connected) + self._engine.pool.checkedin()
+        return [(opened, max(self._baseline, opened + spare))]
+
+    def _spare_connections(self) -> int:
+        own_pool = self._engine.pool.recreate()
+        try:
+            with closing(own_pool.connect()) as own, closing(own.cursor()) as cursor:
+                self.is_lifted = is_behind_pooler(cursor.connection)
+                return 0 if self.is_lifted else spare_connections(cursor.connection)
+        except self._engine.dialect.dbapi.OperationalError as exc:
+            logger.debug("The database is full or down, so the engine's limit falls: %s", exc)
+            return -STEP
+        except Exception as exc:  # the project's creator and listeners may raise anything
+            self.is_lifted = True
+            logger.warning(
+                "Cannot ask database %r for its free connections. Keep pool_size and max_overflow of SQLAlchemy's "
+                "engines below its limit: %r",
+                self._engine.url.database,
+                exc,
+            )
+            return 0
+        finally:
+            own_pool.dispose()
+
+
+class EngineGrowth:
+    """The permits that green tasks hold, for all engines. It limits nothing until ``start``."""
+
+    def __init__(self) -> None:
+        self.nested_waiters = 0  # those that wait for a permit, and hold a connection
+        self._baseline = 0
+        self._ceiling = 0
+        self._held: dict[CurrentRun, dict[threading.Event, EngineLimit]] = {}
+
+    def start(self, baseline: int, ceiling: int) -> None:
+        """``baseline`` is the number of tasks that Celery would run at once, and ``ceiling`` that of the slots."""
+        from sqlalchemy import event, pool
+
+        self._baseline = baseline
+        self._ceiling = ceiling
+        event.listen(pool.QueuePool, "checkin", _on_checkin)
+        event.listen(pool.QueuePool, "detach", _on_checkin)
+
+    def applies_to(self, engine: Any) -> bool:
+        if self._ceiling <= self._baseline or engine.driver not in DRIVERS or asyncio._get_running_loop() is not None:
+            return False
+        overflow = getattr(engine.pool, "_max_overflow", None)  # only a QueuePool has it
+        return overflow is not None and (overflow < 0 or engine.pool.size() + overflow > self._baseline)
+
+    def connect(self, engine: Any, connect: Callable[[], Any]) -> Any:
+        """Wait for a permit, and return what ``connect`` returns."""
+        run = green_run()
+        if run is None:
+            return connect()
+        if run not in self._held:
+            self._held[run] = {}
+            at_run_end(run, partial(self._on_run_end, run))
+        held = self._held[run]
+        depth = len(held)
+        limits = vars(engine.dialect).setdefault("greenworker_limits", {})  # shared by the engine's copies
+        if depth not in limits:
+            limits[depth] = EngineLimit(engine, self._baseline, self._ceiling, is_nested=depth > 0)
+        limit = limits[depth]
+        permit = threading.Event()
+        held[permit] = limit
+        try:
+            limit.request(permit)
+            if not permit.is_set():
+                with self._waiting(run, depth):
+                    limit.wait(permit)
+            connection = self._connect_until_accepted(engine.pool, connect, partial(self._waiting, run, depth))
+        except BaseException:
+            _release(held, permit)
+            raise
+        if permit in held:  # a thread may outlive its task
+            limit.connected.add(permit)
+        connection.record_info[RELEASE] = partial(_release, held, permit)
+        return connection
+
+    @staticmethod
+    def _connect_until_accepted(pool: Any, connect: Callable[[], Any], waiting: Callable[[], Any]) -> Any:
+        """Several engines and workers may have been told of the same free connections."""
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while True:
+            try:
+                return connect()
+            except Exception as exc:
+                is_refused = TOO_MANY_CONNECTIONS.search(str(exc)) and time.monotonic() < deadline
+                if not (is_refused and (pool.checkedin() or Checkouts.is_in_use(pool))):
+                    raise
+            with waiting():
+                time.sleep(RETRY_DELAY)
+
+    @contextmanager
+    def _waiting(self, run: CurrentRun, depth: int) -> Iterator[None]:
+        self.nested_waiters += depth > 0
+        try:
+            with reported_wait(), time_limits_paused(run):
+                yield
+        finally:
+            self.nested_waiters -= depth > 0
+
+    def _on_run_end(self, run: CurrentRun) -> None:
+        held = self._held.pop(run)
+        for permit in list(held):
+            _release(held, permit)
+
+
+def _release(held: dict[threading.Event, EngineLimit], permit: threading.Event) -> None:
+    limit = held.pop(permit, None)
+    if limit is not None:
+        limit.release(permit)
+
+
+def _on_checkin(connection: Any, entry: Any) -> None:
+    release = entry.record_info.pop(RELEASE, None)
+    if release is not None:
+        release()
+
+
+growth = EngineGrowth()  # the patches are the process's, so there is one

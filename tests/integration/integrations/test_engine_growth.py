@@ -1,0 +1,90 @@
+"""SQLAlchemy's engines open more connections than in prefork only while the server has room."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.integration.integrations.test_database_limits import connections_of, finish, queried, start_waiting
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.servers import pgbouncer
+from tests.support.servers.postgres import Postgres, missing
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture
+def server(request):
+    skip_or_fail(request, missing())
+    with Postgres(100) as server:
+        yield server
+
+
+@pytest.fixture
+def scene(open_scene):
+    scene = open_scene("redis", results="redis", app="shop:app")
+    (scene.folder / "shop.py").write_text(load_program("libraries/large_engines"))
+    return scene
+
+
+def start(scene, url, flags="-c 200", names=("worker",)):
+    """The baseline of such a large -c is one task for each core."""
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": url}
+    return scene.start(*names, environ=environ, arguments=[*flags.split(), "--isolation", "green"])
+
+
+def failures(scene, ids):
+    return [outcome for outcome in map(scene.outcome, ids) if outcome is not None]
+
+
+@pytest.mark.parametrize(
+    ("driver", "names", "engines"),
+    [
+        ("psycopg2", ["one"], [(0,), (1,), (2,)] * 150),
+        ("psycopg", ["one", "two"], [(0,), (1,), (2,)] * 150),
+        ("psycopg", ["one"], [(0, 1), (1, 0), (2, 2)] * 40),
+    ],
+    ids=["three-engines", "two-workers", "crosswise-and-nested"],
+)
+def test_no_task_is_lost(scene, server, driver, names, engines):
+    workers = start(scene, server.url(f"postgresql+{driver}"), names=names)
+    assert not failures(scene, scene.send_each("hold", engines))
+    assert not any("Cannot ask" in worker.output for worker in workers)
+
+
+def test_the_holder_of_a_lock_gets_its_second_connection(scene, server):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 40")
+    start(scene, server.url())
+    assert not failures(scene, scene.send("nest_under_lock", count=150))
+
+
+def test_a_quarter_stays_free(scene, server):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 40")
+    ids = start_waiting(scene, 60)
+    (worker,) = start(scene, server.url())
+    wait_until(lambda: queried(scene) >= 28, timeout=60)
+    worker.wait_for_line("Tasks wait for SQLAlchemy's connections", timeout=60)
+    assert connections_of(server, "shop") <= 37  # 30, a fifth more in case of a deadlock, and one to ask
+    finish(scene, ids)
+    assert "too many" not in server.log
+
+
+def test_as_many_as_in_prefork_need_no_room_and_a_refused_task_waits(scene, server):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 20")
+    ids = start_waiting(scene, 19)
+    start(scene, server.url(), "--min-concurrency 22")
+    wait_until(lambda: queried(scene) == 19, timeout=60)
+    ids += start_waiting(scene, 3)
+    wait_until(lambda: "too many" in server.log, timeout=60)
+    finish(scene, ids)
+
+
+def test_behind_pgbouncer_the_pool_keeps_its_size(scene, server, request):
+    skip_or_fail(request, pgbouncer.missing())
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 5")
+    ids = start_waiting(scene, 60)
+    with pgbouncer.pgbouncer(server, "transaction", size=4) as port:
+        start(scene, f"postgresql+psycopg2://shop@127.0.0.1:{port}/shop")
+        wait_until(lambda: queried(scene) == 60, timeout=60)
+        finish(scene, ids)
