@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, NoReturn
 
 from greenworker.base import units
@@ -62,13 +62,21 @@ def positive_int(maximum: int) -> Callable[[str], int]:
     return convert
 
 
+def format_time(moment: float, zone: tzinfo | None = None) -> str:
+    """Format a Unix time as one word that ``past_time`` and ``call --eta`` accept, by default in the local zone.
+
+    It has the offset because Django changes the local zone, and an abbreviation such as CST is ambiguous.
+    """
+    return datetime.fromtimestamp(moment, UTC).astimezone(zone).isoformat(timespec="seconds")
+
+
 def past_time(text: str) -> datetime:
-    """Convert a duration ago, or a local time (an argparse converter)."""
+    """Convert a duration ago, or a time, which is in the host's zone unless it has an offset (an argparse converter)."""
     try:
         return datetime.now(UTC) - timedelta(seconds=units.parse_duration(text))
     except (ValueError, OverflowError):
         try:
             return datetime.fromisoformat(text).astimezone(UTC)
         except (ValueError, OverflowError):
-            expected = "a duration such as 2h, or a local time such as 2031-01-31T14:00"
+            expected = "a duration such as 2h, or a time such as 2031-01-31T14:00+01:00"
             raise argparse.ArgumentTypeError(f"expected {expected}, got {text!r}") from None

@@ -27,6 +27,7 @@ from greenworker.cli.detach import (
 from greenworker.cli.output import one_line, warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import app_name, load_project, with_app_config_file
+from greenworker.cli.values import format_time
 from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.schedules import PolledSchedule, time_zone
@@ -187,7 +188,7 @@ def _rows(
     zone = time_zone(app.settings.beat.timezone)
 
     def shown(when: datetime | None) -> str:
-        return "never" if when is None else when.astimezone(zone).strftime("%Y-%m-%d %H:%M:%S %Z")
+        return "never" if when is None else format_time(when.timestamp(), zone)
 
     rows: list[tuple[str, ...]] = []
     for task in tasks:

@@ -9,7 +9,6 @@ import threading
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Any
 
 from greenworker.app.remote.events import Events
@@ -18,7 +17,7 @@ from greenworker.cli.output import one_line
 from greenworker.cli.project import SHOWN, client_app
 from greenworker.cli.replies import format_elapsed
 from greenworker.cli.terminal import Console, Group, Renderable, Table, Text
-from greenworker.cli.values import positive_int
+from greenworker.cli.values import format_time, positive_int
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
@@ -251,7 +250,7 @@ def number(value: Any) -> float:
 def format_event(event: Mapping[str, Any]) -> str:
     """Format an event as one line: time, type, task, exception, id and node."""
     try:
-        at = datetime.fromtimestamp(float(event["timestamp"])).strftime("%H:%M:%S")
+        at = format_time(float(event["timestamp"]))
     except (KeyError, TypeError, ValueError, OverflowError, OSError):  # missing or invalid timestamp
         at = "??:??:??"
     words = [event.get(key) for key in ("name", "exception", "uuid", "hostname")]

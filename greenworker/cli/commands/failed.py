@@ -61,7 +61,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--since",
         metavar="TIME",
         type=past_time,
-        help="select failures of the last 30m, 2h, ..., or since 2031-01-31T14:00",
+        help="select failures of the last 30m, 2h, ..., or since 2031-01-31T14:00Z",
     )
     parser.add_argument("--match", metavar="TEXT", help="select by part of the arguments")
     dead.add_flags(parser, reason="select by part of the error message", asking="retry, drop")

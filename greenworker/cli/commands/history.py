@@ -20,7 +20,7 @@ from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Table, Text
-from greenworker.cli.values import past_time
+from greenworker.cli.values import format_time, past_time
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.protocol.history import RUNS, Query
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
@@ -29,7 +29,7 @@ from greenworker.settings.command_line import WORDS
 SUMMARY = "Search the runs that have finished."
 EXIT_NOT_FOUND = 1
 MAX_LIMIT = 100_000
-MIN_WIDTH_FOR_COLUMNS = 170  # of the terminal; in a narrower one, each run takes two lines
+MIN_WIDTH_FOR_COLUMNS = 176  # of the terminal; in a narrower one, each run takes two lines
 # The name of each state on the command line, and its style
 STATES = {
     SUCCESS: ("succeeded", "green"),
@@ -44,7 +44,8 @@ STATES = {
 DESCRIPTION = """\
 List the latest runs that match all of the given filters, one for each attempt, oldest first. This reads the history
 that workers keep with [task] history. If that has no match, it asks the workers, which remember their latest runs
-without their arguments. "greenworker task ID" shows the details of one task."""
+without their arguments. "greenworker task ID" shows the details of one task. A TIME without an offset is in the
+host's time zone, whatever the project sets."""
 
 EPILOG = """\
 exit codes:
@@ -69,7 +70,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--task", metavar="PATTERN", default="", help="select by task name; * matches any text")
     parser.add_argument("--state", type=_state, help=f"select by outcome: {_state_names()}")
     parser.add_argument(
-        "--since", metavar="TIME", type=past_time, help="select runs of the last 2h, ..., or since 2031-01-31T14:00"
+        "--since", metavar="TIME", type=past_time, help="select runs of the last 2h, ..., or since 2031-01-31T14:00Z"
     )
     parser.add_argument("--until", metavar="TIME", type=past_time, help="select runs that had ended by then")
     parser.add_argument(
@@ -115,7 +116,7 @@ def run(namespace: argparse.Namespace) -> int:
     if oldest is None:
         print_stderr("No history is stored, so only the workers' latest runs were searched. Set [task] history = 24h.")
     elif not found:
-        print_stderr(f"No run matches. The history goes back to {_time(oldest)}.")
+        print_stderr(f"No run matches. The history goes back to {format_time(oldest)}.")
     if len(found) == namespace.limit:
         print_stderr(f"Listed the latest {namespace.limit:,}; see --limit.")
     return EXIT_OK if found else EXIT_NOT_FOUND
@@ -133,7 +134,7 @@ def _query(namespace: argparse.Namespace) -> Query:
         state=namespace.state or "",
         search=namespace.search,
         since=namespace.since and namespace.since.timestamp(),
-        until=namespace.until and namespace.until.timestamp(),
+        until=namespace.until and _end_of_second(namespace.until),
     )
 
 
@@ -150,7 +151,9 @@ def _print(entries: Sequence[Mapping[str, Any]]) -> None:
         console.print(_table(entries))
         return
     for entry in entries:
-        console.print(Text("  ").join([Text(_time(entry["at"])), _state_text(entry), Text(entry["name"], "bold")]))
+        console.print(
+            Text("  ").join([Text(format_time(entry["at"])), _state_text(entry), Text(entry["name"], "bold")])
+        )
         took = "" if entry["runtime"] is None else f"took {format_seconds(entry['runtime'])}"
         facts = [entry["id"], f"attempt {entry['attempt']}", took, *entry["keys"]]
         for line in "  ".join(filter(None, facts)), entry["arguments"], _outcome_text(entry):
@@ -166,7 +169,7 @@ def _table(entries: Sequence[Mapping[str, Any]]) -> Table:
         column.justify = "right"
     for entry in entries:
         table.add_row(
-            *(_time(entry["at"]), _state_text(entry), entry["name"], entry["id"], str(entry["attempt"] or "")),
+            *(format_time(entry["at"]), _state_text(entry), entry["name"], entry["id"], str(entry["attempt"] or "")),
             *(format_wait(entry["waited"], entry["wait_error"] is not None), format_seconds(entry["runtime"])),
             entry["arguments"] or " ".join(entry["keys"]),
             _outcome_text(entry),
@@ -174,8 +177,9 @@ def _table(entries: Sequence[Mapping[str, Any]]) -> Table:
     return table
 
 
-def _time(moment: float) -> str:
-    return f"{datetime.fromtimestamp(moment):%Y-%m-%d %H:%M:%S}"
+def _end_of_second(moment: datetime) -> float:
+    """Times are printed without their fraction, and ``--until`` must include the run whose time it was given."""
+    return moment.replace(microsecond=moment.microsecond or 999_999).timestamp()
 
 
 def _state_text(entry: Mapping[str, Any]) -> Text:

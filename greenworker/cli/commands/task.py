@@ -26,6 +26,7 @@ from greenworker.cli.project import chord_progress, client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_elapsed, format_seconds
 from greenworker.cli.terminal import Console
+from greenworker.cli.values import format_time
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, GreenworkerError, ResultsError, UsageError
 from greenworker.limits.store import paused_queue
@@ -298,7 +299,7 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
     if namespace.json:
         print_json(task)
     elif not in_full:
-        parts = [f"{datetime.now():%H:%M:%S}", _summary(task), _progress_text(task["progress"])]
+        parts = [format_time(time.time()), _summary(task), _progress_text(task["progress"])]
         print(one_line("  ".join(filter(None, parts))))
     else:
         for label, text in _rows(task):
@@ -357,7 +358,7 @@ def _lines(entries: Sequence[Mapping[str, Any]], describe: Callable[[Mapping[str
 
 
 def _attempt_text(entry: Mapping[str, Any]) -> str:
-    ended = f"{datetime.fromtimestamp(entry['at']):%Y-%m-%d %H:%M:%S}"
+    ended = format_time(entry["at"])
     took = f"{entry['state']} after {format_seconds(entry['runtime'])} on {entry['node']}"
     return f"{entry['attempt']}  {ended}  {took}  {entry['exception'] or ''}".rstrip()
 
@@ -392,7 +393,7 @@ def _summary(task: Mapping[str, Any]) -> str:
         return f"{state}: it is the body of chord {chord['group']}{missing}"
     if (due := task["due"]) is not None:
         when = f"in {format_elapsed(due - now)}" if due > now else f"{format_elapsed(now - due)} ago"
-        return f"{state}: due {when}, at {datetime.fromtimestamp(due).astimezone():%Y-%m-%d %H:%M:%S %Z}"
+        return f"{state}: due {when}, at {format_time(due)}"
     if task["at"] is None or task["limit"]:
         detail = _why_parked(task) or (task["workflow"] and progress(task["workflow"]))
         return f"{state}: {detail}" if detail else str(state)

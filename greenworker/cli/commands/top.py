@@ -17,6 +17,7 @@ from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
+from greenworker.cli.values import format_time
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
 from greenworker.settings.secrets import mask
@@ -113,7 +114,7 @@ def _screen(report: Mapping[str, Any], is_total: bool, width: int, rows: int | N
     tasks = escape_control_chars(report["tasks"])
     runs = sum(task["runs"] for task in tasks)
     when = "since their start" if is_total else "in about the last minute"
-    title = f"{time.strftime('%H:%M:%S')}  {runs:,} run(s) on {len(report['nodes'])} node(s) {when}"
+    title = f"{format_time(time.time())}  {runs:,} run(s) on {len(report['nodes'])} node(s) {when}"
     if not tasks:
         return Group(title)
     legend = Text("  ").join(Text(f"{mark} {LABELS[part]}", style) for part, (mark, style) in STYLES.items())

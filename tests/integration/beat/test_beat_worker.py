@@ -40,8 +40,8 @@ def test_worker_sends_and_runs_schedules_from_ini_file_and_code(tmp_path: Path) 
     assert titles == ["NAME", "TASK", "SCHEDULE", "LAST", "NEXT"]
     shown = {row[0]: row[1:] for row in rows}
     assert shown["nightly"][:3] == ["shop.note", "At 03:00 every day", "never"]
-    assert re.fullmatch(r"\d{4}-\d\d-\d\d 03:00:00 CES?T", shown["nightly"][3])
-    assert re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d CES?T", shown["file"][2])
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT03:00:00\+0[12]:00", shown["nightly"][3])
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\+0[12]:00", shown["file"][2])
     assert "Two periodic tasks are named 'file'" in listed.stderr
 
 

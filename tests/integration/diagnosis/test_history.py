@@ -104,6 +104,20 @@ def test_commands(open_scene):
 
 
 @pytest.mark.full
+def test_printed_time_selects_its_run_when_the_project_changes_the_zone(open_scene):
+    shop = open_shop(open_scene("redis"), "celery")
+    shop.environ["TZ"] = "Asia/Tokyo"
+    with (shop.scene.folder / "shop.py").open("a") as source:
+        source.write("os.environ['TZ'] = 'America/Phoenix'; time.tzset()")  # as Django does
+    with shop.start(task={"history": "1h"}):
+        task_id = shop.send("ping")
+        shop.wait_for(task_id, "SUCCESS")
+    printed = re.search(r"(\S+) +succeeded", shop.run("history").stdout)[1]
+    assert printed.endswith("-07:00") and printed in shop.run("task", task_id).stdout
+    assert [run["id"] for run in runs(shop, "--since", printed, "--until", printed)] == [task_id]
+
+
+@pytest.mark.full
 def test_without_history_only_the_keys_are_remembered(open_scene):
     scene = open_scene("redis")
     shop = open_shop(scene, "celery")

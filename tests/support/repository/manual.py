@@ -45,7 +45,7 @@ URLS = {
 }
 VARYING = {
     r"\x1b\[[\d;?]*[a-zA-Z]|\r": "",
-    r"\b\d{4}-\d\d-\d\d([ T]\d\d:\d\d:\d\d([.,]\d+)?(Z|\+00:00| CES?T)?)?\b": "TIME",
+    r"\b\d{4}-\d\d-\d\d([ T]\d\d:\d\d:\d\d([.,]\d+)?(Z|[+-]\d\d:\d\d)?)?\b": "TIME",
     r"\b[0-9a-f]{8}((-[0-9a-f]{4}){3}-[0-9a-f]{12})?\b": "ID",
     r"\b\d+\.\d+|\b\d+(?= ?(s|ms|MiB)\b)": "AMOUNT",
     r"\bprocess \d+": "process ID",
