@@ -41,9 +41,10 @@ class PeriodCosts(NamedTuple):
 
     process: str  # a random id
     node: str
-    started_at: float  # the process
+    started_at: float  # when the process was first allowed to take tasks
     start: int  # of the period
     tasks: CostsByName
+    is_replacement: bool = False  # for a process that was recycled or has crashed; older versions do not store it
 
 
 def term(text: str) -> bytes:

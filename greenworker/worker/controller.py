@@ -412,6 +412,8 @@ class WorkController:
     def on_activate(self, predecessors: list[int]) -> None:
         """End the standby, because the whole generation is ready."""
         self.handover.activate(predecessors)
+        if self.execution.history_writer is not None:
+            self.execution.history_writer.activate()
         self._consume_when_allowed()
         self.call_soon(self._report_active)
 

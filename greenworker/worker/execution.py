@@ -284,7 +284,7 @@ class Execution:
             return None
         from greenworker.worker.history_writer import HistoryWriter  # it is off by default
 
-        return HistoryWriter(self.app, self.history, self.costs, self._worker.hostname)
+        return HistoryWriter(self.app, self.history, self.costs, self._worker.hostname, self._worker.handover)
 
     def _make_settler(self, dead_letters: DeadLetters) -> Settler:
         worker, engine = self._worker, self._worker.engine

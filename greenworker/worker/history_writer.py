@@ -28,6 +28,7 @@ from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait
 from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
+from greenworker.service.handover import Handover
 from greenworker.worker.masking import mask_arguments
 
 logger = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ class Period:
 class HistoryWriter(Middleware):
     """``dropped`` counts the runs that could not be stored."""
 
-    def __init__(self, app: App, memory: TaskHistory, costs: TaskCosts, hostname: str) -> None:
+    def __init__(self, app: App, memory: TaskHistory, costs: TaskCosts, hostname: str, handover: Handover) -> None:
         self.dropped = 0
         self._app = app
         self._lifetimes = {task.name: seconds for task in app.tasks.values() if (seconds := history_for(app, task))}
@@ -70,7 +71,8 @@ class HistoryWriter(Middleware):
             memory.on_never_run = self._add_never_run
         self._hostname = hostname
         self._process = os.urandom(4).hex()
-        self._started_at = time.time()
+        self._started_at = None if handover.is_standby else time.time()
+        self._is_replacement = bool(handover.name) and not handover.is_standby
         self._periods = [Period(length, costs) for length in SPANS]
         self._pending: deque[tuple[float, Sequence[Any]]] = deque()  # with each row's lifetime
         self._thread = LoopThread("history", self._serve)
@@ -83,6 +85,10 @@ class HistoryWriter(Middleware):
     def start(self) -> None:
         if self.enabled:
             self._thread.start()
+
+    def activate(self) -> None:
+        """Note the end of the standby. No period is stored before it, so a reload that fails is no deploy."""
+        self._started_at = self._started_at or time.time()
 
     def stop(self) -> None:
         """Store what is pending, for up to STOP_TIMEOUT."""
@@ -166,13 +172,16 @@ class HistoryWriter(Middleware):
 
     def _write_period(self, period: Period, *, is_last: bool) -> None:
         start = period.start_of(time.time())
+        if self._started_at is None:
+            period.start = start
+            return
         if start == period.start and not is_last:
             return
         tasks = period.costs.take()
-        value = PeriodCosts(self._process, self._hostname, self._started_at, period.start, tasks)._asdict()
+        value = PeriodCosts(self._process, self._hostname, self._started_at, period.start, tasks, self._is_replacement)
         if tasks or period.is_first:
             lifetime = SPANS[period.length] + period.length
-            self._add(PERIODS, Chunk(term(str(period.length)), pack(value), lifetime), 0)
+            self._add(PERIODS, Chunk(term(str(period.length)), pack(value._asdict()), lifetime), 0)
         period.start = start
         period.is_first = False
 

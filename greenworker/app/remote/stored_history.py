@@ -16,6 +16,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, TypeVar
 
+from greenworker.app.remote.deploys import Deploys, compare
 from greenworker.base.threads import Pacer
 from greenworker.broker.history import HistoryStore
 from greenworker.protocol.costs import add_costs, breakdown_of, describe_tasks, summary_of
@@ -52,18 +53,19 @@ class HistoryReader:
                 enough_at = found[-1]["at"]
         return list(map(_with_breakdown, heapq.nlargest(limit, found, key=itemgetter("at"))))
 
-    def trends(self, interval: int, task: str) -> dict[str, Any]:
+    def trends(self, interval: int, task: str, deploy_since: float | None = None) -> dict[str, Any]:
         """Return each task name's costs over a span, the workers' starts, and a point for each ``interval``.
 
         The points are of ``task``, or of all task names. The last one ends with the last full minute.
+        The ``changes`` are those of the first deploy since ``deploy_since``, or by default of the latest.
         """
         end = time.time() // SHORT_PERIOD * SHORT_PERIOD
         since = (end - SPANS[interval]) // interval * interval + interval
         by_name: defaultdict[str, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
         by_time: defaultdict[int, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
-        starts = set()
+        deploys = Deploys()
         for start, period in self._periods(interval, since):
-            starts.add((period.started_at, period.node))
+            deploys.add(period)
             point = by_time[start]
             for name, costs in period.tasks.items():
                 add_costs(by_name[name], costs)
@@ -74,7 +76,8 @@ class HistoryReader:
             "interval": interval,
             "tasks": describe_tasks(by_name),
             "points": [{"time": at, "seconds": min(interval, end - at), **summary_of(by_time[at])} for at in times],
-            "starts": [{"time": at, "node": node} for at, node in sorted(starts)[-MAX_STARTS:] if at >= since],
+            "starts": [{"time": at, "node": node} for at, node, _ in deploys.starts()[-MAX_STARTS:] if at >= since],
+            **_changes(deploys, since, deploy_since),
         }
 
     def notes(self) -> list[str]:
@@ -121,6 +124,16 @@ class HistoryReader:
                 yield stored_at, value
 
 
+def _changes(deploys: Deploys, since: float, deploy_since: float | None) -> dict[str, Any]:
+    by_deploy = deploys.costs()
+    times = [at for at in by_deploy if at >= since][-MAX_STARTS:]
+    if deploy_since is None:
+        chosen = max(times, default=None)
+    else:
+        chosen = min((at for at in times if at >= deploy_since), default=None)
+    return {"deploys": times, "deploy": chosen, "changes": [] if chosen is None else compare(by_deploy, chosen)}
+
+
 def _matching_entries(query: Query, chunk: bytes) -> list[dict[str, Any]]:
     if not query.may_match(chunk):
         return []
@@ -130,7 +143,7 @@ def _matching_entries(query: Query, chunk: bytes) -> list[dict[str, Any]]:
 
 def _period(chunk: bytes) -> PeriodCosts:
     fields = json.loads(chunk)
-    return PeriodCosts(*(fields[name] for name in PeriodCosts._fields))
+    return PeriodCosts(**{name: fields[name] for name in PeriodCosts._fields if name in fields})
 
 
 def _with_breakdown(entry: dict[str, Any]) -> dict[str, Any]:

@@ -5,25 +5,32 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.history import ask_costs
+from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.app.remote.survey import ask_nodes, reply_timeout
+from greenworker.app.services import history_store
 from greenworker.broker.schema_changes import NoSchemaError
 from greenworker.cli import deployment
-from greenworker.cli.output import escape_control_chars, print_stderr
+from greenworker.cli.output import escape_control_chars, print_stderr, warn
 from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
-from greenworker.cli.values import format_time
+from greenworker.cli.values import format_time, past_time
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
+from greenworker.protocol.history import LONG_PERIOD
 from greenworker.settings.secrets import mask
 
 SUMMARY = "Show which tasks take the most time, and where it goes."
 EXIT_NO_WORKERS = 1
+EXIT_NO_DEPLOY = 1
+MAX_LISTED_DEPLOYS = 10
+NOTABLE = 0.05  # the share of a run from which a part is compared
 REFRESH_INTERVAL = 1.0  # seconds, besides the timeout for which it waits for the nodes
 BAR_WIDTH = 20
 MIN_WIDTH_FOR_SHARES = 150  # columns of the terminal
@@ -44,12 +51,15 @@ LABELS = {**PARTS, REST: REST}
 DESCRIPTION = """\
 Show each task name's rate, errors, wait and run time during about the last minute, on all greenworker nodes. The bar
 splits its run time into CPU time, database queries, outgoing calls, waiting for a connection, the event loop or a core,
-and the rest. The task name with the most run time in all comes first. In a terminal, this refreshes until Ctrl-C."""
+and the rest. The task name with the most run time in all comes first. In a terminal, this refreshes until Ctrl-C.
+
+With --since, compare an average run before and after a deploy of the last day, which needs [task] history. The task
+name whose runs have gained or lost the most time in all comes first."""
 
 EPILOG = """\
 exit codes:
    0  success
-   1  no greenworker node replied
+   1  no greenworker node replied, or --since found no deploy
   64  usage error
   69  broker unavailable
   78  invalid settings
@@ -57,11 +67,19 @@ exit codes:
 examples:
   greenworker top -A shop.tasks
   greenworker top -C shop.ini --total --json
+  greenworker top -C shop.ini --since 2h
 """
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--total", action="store_true", help="cover all runs since each node's start")
+    span = parser.add_mutually_exclusive_group()
+    span.add_argument(
+        "--since",
+        metavar="TIME",
+        type=past_time,
+        help="show what changed with the first deploy in the last 2h, ..., or since 2031-01-31T14:00Z",
+    )
+    span.add_argument("--total", action="store_true", help="cover all runs since each node's start")
     parser.add_argument("--once", action="store_true", help="print once, as when the output is no terminal")
     deployment.add_flags(parser)
 
@@ -69,7 +87,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Print the table once, or keep it on the screen."""
     try:
-        return _show(namespace)
+        return _show_changes(namespace) if namespace.since else _show(namespace)
     except NoSchemaError as exc:
         print_stderr(f"greenworker top: {exc}")
         return EXIT_NO_WORKERS
@@ -98,6 +116,69 @@ def _show(namespace: argparse.Namespace) -> int:
             except KeyboardInterrupt:  # the way to leave
                 pass
     return EXIT_OK
+
+
+def _show_changes(namespace: argparse.Namespace) -> int:
+    app = client_app("top", namespace, always_import=True)  # its result backend may hold the history
+    since = namespace.since.timestamp()
+    with closing(history_store(app.settings)) as store:
+        reader = HistoryReader(store)
+        trends = reader.trends(LONG_PERIOD, "", since)
+    for note in reader.notes():
+        warn("top", note)
+    deploy = trends["deploy"]
+    if namespace.json:
+        print_json({key: trends[key] for key in ("deploy", "deploys", "changes")})
+    elif deploy is not None:
+        title = f"An average run before and after the deploy of {format_time(deploy)}"
+        changes = escape_control_chars(trends["changes"])
+        Console().print(Group(title, _changes_table(changes) if changes else "None of its runs is stored yet."))
+    if deploy is None:
+        print_stderr(f"No deploy since {format_time(since)} is stored. That needs [task] history, and up to a minute.")
+    if others := [format_time(at) for at in trends["deploys"] if at != deploy]:
+        print_stderr(f"The latest other deploys, for --since: {' '.join(others[-MAX_LISTED_DEPLOYS:])}")
+    return EXIT_NO_DEPLOY if deploy is None else EXIT_OK
+
+
+def _changes_table(changes: Sequence[Mapping[str, Any]]) -> Table:
+    table = Table("Task", "Before", "After", "Change", "In all")
+    for column in table.columns[1:]:
+        column.justify = "right"
+        column.no_wrap = True
+    for task in changes:
+        before, after = task["before"], task["after"]
+        name = Text(task["name"], "bold")
+        if before is None:
+            table.add_row(name, "no runs", format_seconds(after["average"]), "", "")
+            continue
+        table.add_row(name, *_compared(before["average"], after["average"]), _signed(task["total_change"]))
+        least = NOTABLE * max(before["average"], after["average"])
+        for part, label in LABELS.items():
+            old, new = _per_run(before, part), _per_run(after, part)
+            if max(old or 0.0, new or 0.0) > least:
+                table.add_row(f"  {label}", *_compared(old, new), "")
+        if before["queries"] or after["queries"]:
+            table.add_row("  queries", _queries(before), _queries(after), "", "")
+        table.add_row("  runs", f"{before['runs']:,}", f"{after['runs']:,}", "", "")
+    return table
+
+
+def _per_run(task: Mapping[str, Any], part: str) -> float | None:
+    seconds = task["parts"][part]
+    return None if seconds is None else float(seconds / task["runs"])
+
+
+def _compared(old: float | None, new: float | None) -> list[str]:
+    change = "" if old is None or new is None else _signed(new - old)
+    return [format_seconds(old) or "unknown", format_seconds(new) or "unknown", change]
+
+
+def _signed(seconds: float) -> str:
+    return ("-" if seconds < 0 else "+") + format_seconds(abs(seconds))
+
+
+def _queries(task: Mapping[str, Any]) -> str:
+    return "?" if task["queries"] is None else f"{task['queries'] / task['runs']:,.1f}"
 
 
 def _ask(control: Control, namespace: argparse.Namespace) -> dict[str, Any]:
@@ -132,12 +213,8 @@ def _table(tasks: Sequence[Mapping[str, Any]], width: int) -> Table:
         column.justify = "left" if column.header == "Time goes to" else "right"
         column.no_wrap = True
     for task in tasks:
-        queries = "?" if task["queries"] is None else f"{task['queries'] / task['runs']:,.1f}"
-        details = [
-            format_wait(task["wait_p95"], task["stamped"], task["runs"]),
-            format_seconds(task["run_p95"]),
-            queries,
-        ]
+        wait = format_wait(task["wait_p95"], task["stamped"], task["runs"])
+        details = [wait, format_seconds(task["run_p95"]), _queries(task)]
         table.add_row(
             task["name"],
             f"{task['rate']:,.1f}/s" if task["rate"] >= 0.1 else f"{task['rate'] * 3600:,.0f}/h",

@@ -190,8 +190,9 @@ class HttpRoutes:
 
     async def _performance(self, request: HttpRequest, trusted: bool) -> Any:
         interval = LONG_PERIOD if request.query.get("span") == "day" else SHORT_PERIOD
+        chosen = _times(request, "deploy")
         try:
-            return await self._ask_one("performance", interval=interval, task=request.query.get("task", ""))
+            return await self._ask_one("performance", interval=interval, task=request.query.get("task", ""), **chosen)
         except BadRequestError as exc:
             raise BadRequestError(exc.status, f"it cannot be read: {reason_for(trusted, str(exc))}") from None
 
@@ -456,6 +457,15 @@ def _number(text: str, maximum: int, name: str = "limit") -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text):
         raise BadRequestError(HTTPStatus.BAD_REQUEST, f"{name}: expected an integer up to {maximum}, got {text:.50}")
     return min(int(text), maximum)
+
+
+def _times(request: HttpRequest, *names: str) -> dict[str, float]:
+    """Return those of the named Unix times that the query has."""
+    given = {name: request.query[name] for name in names if request.query.get(name)}
+    for name, text in given.items():
+        if not re.fullmatch(r"[0-9]{1,11}(\.[0-9]{1,9})?", text):
+            raise BadRequestError(HTTPStatus.BAD_REQUEST, f"{name}: expected a Unix time, got {text:.50}")
+    return {name: float(text) for name, text in given.items()}
 
 
 def _field(request: HttpRequest, name: str, kind: type, default: Any = None) -> Any:

@@ -62,13 +62,14 @@ class HistoryQueries:
             notes += reader.notes()
             return found, store.oldest(RUNS)
 
-    def performance(self, interval: int, task: str) -> dict[str, Any]:
+    def performance(self, interval: int, task: str, deploy: float | None = None) -> dict[str, Any]:
         """Return ``HistoryReader.trends``. Until there are any, return the costs since each node's start."""
         if self._is_stored:
             with closing(history_store(self._app.settings)) as store:
                 reader = HistoryReader(store, READ_TIMEOUT)
-                trends = reader.trends(interval, task)
+                trends = reader.trends(interval, task, deploy)
             if trends["tasks"]:
+                del trends["changes"][MAX_SERIES:]
                 return {**trends, "tasks": trends["tasks"][:MAX_SERIES], "is_stored": True, "notes": reader.notes()}
         with self._app.control.connected() as control:
             replies = ask_costs(control, self._nodes(control), recent=False, timeout=KNOWN_NODE_TIMEOUT)
