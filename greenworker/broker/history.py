@@ -9,6 +9,7 @@ Rules:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
@@ -30,7 +31,9 @@ class HistoryStore(Protocol):
     def add(self, series: str, chunk: Chunk, max_bytes: int, share: float) -> None:
         """Store a chunk. The history may take ``max_bytes``, or less on a small server, and a series its share."""
 
-    def read(self, series: str, terms: Sequence[bytes], since: float) -> Iterator[tuple[float, bytes | None]]:
+    def read(
+        self, series: str, terms: Sequence[bytes], since: float, until: float = math.inf
+    ) -> Iterator[tuple[float, bytes | None]]:
         """Yield the Unix time and the data of the chunks that have all ``terms``, latest first.
 
         At short intervals, also yield how far back the search has come, without data.

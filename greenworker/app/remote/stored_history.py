@@ -25,6 +25,7 @@ from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SP
 logger = logging.getLogger(__name__)
 
 CLOCK_SLACK = 10.0  # seconds by which a worker's clock may be ahead of the store's
+MAX_DELAY = 120.0  # seconds until a run is stored, unless its worker is blocked; usually five
 MAX_STARTS = 500
 
 Decoded = TypeVar("Decoded")
@@ -43,7 +44,10 @@ class HistoryReader:
         """Return the latest ``limit`` entries that match, latest first."""
         found: list[dict[str, Any]] = []
         enough_at = -math.inf  # once there are enough, an entry in a chunk from before this time is too old
-        chunks = self._read(RUNS, query.terms(), query.since or 0.0, partial(_matching_entries, query))
+        until = math.inf
+        if query.until is not None and self._deadline < math.inf:  # there may be no time to read all later chunks
+            until = query.until + MAX_DELAY
+        chunks = self._read(RUNS, query.terms(), query.since or 0.0, partial(_matching_entries, query), until)
         for stored_at, matching in chunks:
             if stored_at < enough_at:
                 break
@@ -106,11 +110,16 @@ class HistoryReader:
                     yield start, period
 
     def _read(
-        self, series: str, terms: Sequence[bytes], since: float, decode: Callable[[bytes], Decoded]
+        self,
+        series: str,
+        terms: Sequence[bytes],
+        since: float,
+        decode: Callable[[bytes], Decoded],
+        until: float = math.inf,
     ) -> Iterator[tuple[float, Decoded | None]]:
         """Like ``HistoryStore.read``, but pass each chunk's JSON through ``decode``."""
         pacer = Pacer()
-        for stored_at, data in self._store.read(series, terms, since - CLOCK_SLACK):
+        for stored_at, data in self._store.read(series, terms, since - CLOCK_SLACK, until):
             pacer.step()
             if time.monotonic() > self._deadline:
                 self.cut_at = self.cut_at or stored_at

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 
 from greenworker.broker.history import Chunk
@@ -27,7 +28,9 @@ class PostgresHistory:
         add = "SELECT greenworker.add_history($1, $2, $3, $4, $5, $6, $7)"
         self._database.call(add, *row, max_bytes * share, ANY_COUNT)
 
-    def read(self, series: str, terms: Sequence[bytes], since: float) -> Iterator[tuple[float, bytes | None]]:
+    def read(
+        self, series: str, terms: Sequence[bytes], since: float, until: float = math.inf
+    ) -> Iterator[tuple[float, bytes | None]]:
         series, before = self._scope.prefix + series, 2**63 - 1
         has_terms = "".join(f" AND position(${place} IN terms) > 0" for place in range(3, 3 + len(terms)))
         # With a plain LIMIT, a planner that takes the series for shorter than that sorts all of it for each page.
@@ -41,7 +44,7 @@ class PostgresHistory:
             for id, stored_at, is_wanted in rows:
                 if stored_at < since:
                     return
-                if is_wanted:
+                if is_wanted and stored_at <= until:
                     yield stored_at, self._database.value(one, series, id, stored_at)
             before, stored_at, _ = rows[-1]
             yield stored_at, None

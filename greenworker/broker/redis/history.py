@@ -65,8 +65,10 @@ class RedisHistory:
         milliseconds = int(chunk.lifetime * 1_000)
         self._pool.execute(ADD(self._keys(series), ANY_COUNT, budget, member, milliseconds, value), TIMEOUT)
 
-    def read(self, series: str, terms: Sequence[bytes], since: float) -> Iterator[tuple[float, bytes | None]]:
-        before = "+inf"
+    def read(
+        self, series: str, terms: Sequence[bytes], since: float, until: float = math.inf
+    ) -> Iterator[tuple[float, bytes | None]]:
+        before = f"{until * MICROSECONDS:+.0f}"
         earliest = math.floor(max(0.0, since) * MICROSECONDS)
         while reply := self._pool.execute(_READ(self._keys(series), before, earliest, *terms), TIMEOUT):
             last, *found = reply

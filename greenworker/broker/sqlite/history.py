@@ -78,7 +78,9 @@ class SqliteHistory:
                 if not tx.execute(_DELETE_OLDEST_IF_FULL, bounds).rowcount:
                     break
 
-    def read(self, series: str, terms: Sequence[bytes], since: float) -> Iterator[tuple[float, bytes | None]]:
+    def read(
+        self, series: str, terms: Sequence[bytes], since: float, until: float = math.inf
+    ) -> Iterator[tuple[float, bytes | None]]:
         if not self._path.exists():
             return
         database = self._opened()
@@ -89,7 +91,7 @@ class SqliteHistory:
             for number, stored_at, wanted in rows:
                 if stored_at < since:
                     return
-                if wanted:
+                if wanted and stored_at <= until:
                     for (data,) in database.read("SELECT data FROM chunks WHERE id = ?", (number,)):
                         yield stored_at, data
             before, stored_at, _ = rows[-1]

@@ -11,6 +11,7 @@ import base64
 import hashlib
 import json
 import logging
+import math
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -182,9 +183,12 @@ class HttpRoutes:
         where: dict[str, Any] = {name: given.get(name, "") for name in ("id", "family", "task", "state", "search")}
         if given.get("key"):
             where["keys"] = [given["key"]]
+        ends = _times(request, "until", "page")
+        where["until"] = min(ends.values(), default=None)
         if given.get("seconds"):
-            where["since"] = time.time() - _number(given["seconds"], MAX_SEARCH_SECONDS, "seconds")
-        answer = await self._ask_one("search", where=where, limit=MAX_TASKS)
+            where["since"] = ends.get("until", time.time()) - _number(given["seconds"], MAX_SEARCH_SECONDS, "seconds")
+        answer = await self._ask_one("search", where=where, limit=MAX_TASKS + 1)
+        answer |= _page(answer["tasks"])
         await self._add_progress([task for task in answer["tasks"] if task["state"] == STARTED])
         return answer
 
@@ -291,6 +295,8 @@ class HttpRoutes:
 
     async def _failed_tasks(self, request: HttpRequest, trusted: bool) -> Any:
         self._require_token(trusted)
+        if task_id := request.query.get("id"):
+            return await self._ask_one("failed_task", id=task_id)
         group = {key: request.query.get(key, "") for key in ("name", "exception")}
         return await self._ask_one("failed_tasks", limit=MAX_TASKS, **group)
 
@@ -457,6 +463,17 @@ def _number(text: str, maximum: int, name: str = "limit") -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text):
         raise BadRequestError(HTTPStatus.BAD_REQUEST, f"{name}: expected an integer up to {maximum}, got {text:.50}")
     return min(int(text), maximum)
+
+
+def _page(tasks: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a page of tasks, and the time of the next page's latest. Tasks with the same time stay together."""
+    if len(tasks) <= MAX_TASKS:
+        return {"tasks": tasks, "next_page": None}
+    next_page = tasks[MAX_TASKS]["at"]
+    if later := [task for task in tasks if task["at"] > next_page]:
+        return {"tasks": later, "next_page": next_page}
+    note = f"Over {MAX_TASKS} runs ended in this millisecond; greenworker history lists them all"
+    return {"tasks": tasks[:MAX_TASKS], "next_page": math.nextafter(next_page, 0), "notes": [note]}
 
 
 def _times(request: HttpRequest, *names: str) -> dict[str, float]:

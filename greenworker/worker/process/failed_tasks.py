@@ -44,6 +44,13 @@ class FailedQueries:
             latest = heapq.nlargest(limit, self._group(name, exception, cleanup), key=lambda task: task.at)
         return {"tasks": [_describe(self._app, task) for task in latest]}
 
+    def task(self, id: str) -> dict[str, Any]:
+        """Like ``tasks``, for the latest failure of one task."""
+        with contextlib.ExitStack() as cleanup:
+            own = (task for task in find_failed(self._app, self._queues(), cleanup) if task.details.id == id)
+            latest = heapq.nlargest(1, own, key=lambda task: task.at)
+        return {"tasks": [_describe(self._app, task) for task in latest]}
+
     def change(self, retry: bool, name: str, exception: str, id: str, until: str) -> dict[str, Any]:
         """Retry or delete a group, or its task ``id``, except what failed after ``until``, and so was not seen."""
         with contextlib.ExitStack() as cleanup:

@@ -153,6 +153,7 @@ class WorkerInspector:
             "dead_drop": self._drop,
             "failed": self._failed.groups,
             "failed_tasks": self._failed.tasks,
+            "failed_task": self._failed.task,
             "failed_change": self._failed.change,
             "broadcast": self._broadcast,
         }
