@@ -71,7 +71,7 @@ def format_time(moment: float, zone: tzinfo | None = None) -> str:
 
 
 def past_time(text: str) -> datetime:
-    """Convert a duration ago, or a time, which is in the host's zone unless it has an offset (an argparse converter)."""
+    """Convert a duration ago, or a time, by default in the host's zone (an argparse converter)."""
     try:
         return datetime.now(UTC) - timedelta(seconds=units.parse_duration(text))
     except (ValueError, OverflowError):

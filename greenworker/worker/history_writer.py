@@ -72,7 +72,8 @@ class HistoryWriter(Middleware):
         self._hostname = hostname
         self._process = os.urandom(4).hex()
         self._started_at = None if handover.is_standby else time.time()
-        self._is_replacement = bool(handover.name) and not handover.is_standby
+        # A supervisor that counts no generations may be an older one, which reloads without a standby.
+        self._is_replacement = bool(handover.generation and handover.name) and not handover.is_standby
         self._periods = [Period(length, costs) for length in SPANS]
         self._pending: deque[tuple[float, Sequence[Any]]] = deque()  # with each row's lifetime
         self._thread = LoopThread("history", self._serve)

@@ -65,6 +65,7 @@ class Point:
     retried: int
     run_p95: float | None  # seconds, like the next field; None if no task finished
     wait_p95: float | None
+    stamped: float  # the share of the runs whose wait includes their queue
     running: int
     waiting: int | None  # messages in the queues; None if the broker cannot be asked
     depths: Mapping[str, int]
@@ -97,6 +98,7 @@ class History:
             retried=new.outcomes["retried"],
             run_p95=percentiles(costs, RUN, [0.95])[0],
             wait_p95=percentiles(costs, WAIT, [0.95])[0],
+            stamped=costs.get("stamped", 0) / (costs.get("runs") or 1),
             running=running,
             waiting=sum(depths.values()) if depths else None,
             depths={name: depth for name, depth in fullest if depth},

@@ -39,7 +39,8 @@ class HistoryQueries:
         oldest = None
         if self._is_stored:
             try:
-                stored, oldest = self._search_store(query, limit, notes)
+                # A node remembers a slightly later time. Without its stored twin, a run would be on two pages.
+                stored, oldest = self._search_store(query, 2 * limit, notes)
             except GreenworkerError as exc:
                 notes.append(f"The history cannot be read: {exc}")
         remembered = []

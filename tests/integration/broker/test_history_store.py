@@ -145,6 +145,42 @@ def test_damaged_and_newer_chunks_are_reported_and_skipped(store):
     assert reader.unreadable == 10 and "damaged" in reader.notes()[0]
 
 
+def test_a_search_with_a_deadline_skips_what_was_stored_long_after_its_end(store):
+    now = time.time()
+    add(store, "a", at=now - 1)
+    store.add(RUNS, Chunk(term("x"), b"damaged", 60.0), SIZE, 1.0)
+    reader = HistoryReader(store, timeout=60.0)
+    assert reader.search(Query(until=now - 3_600), 10) == [] and not reader.unreadable
+    assert len(reader.search(Query(until=now - 1), 10)) == reader.unreadable == 1
+
+
+def test_runs_belong_to_the_deploy_that_started_their_process(store):
+    start = int(time.time()) // LONG_PERIOD * LONG_PERIOD - LONG_PERIOD
+
+    def add_process(node, second, queries, **more):
+        tasks = {
+            "steady": {"runs": 1, "seconds": 100.0},
+            "order": {"runs": 1, "seconds": queries, "database": queries, "queries": queries},
+        }
+        value = {"process": str(second), "node": node, "started_at": start + second, "start": start, "tasks": tasks}
+        store.add(PERIODS, Chunk(term(str(LONG_PERIOD)), pack(value | more), 60.0), SIZE, 1.0)
+
+    def compared(since):
+        trends = HistoryReader(store).trends(LONG_PERIOD, "", since)
+        assert trends["deploys"] == [start, start + 300, start + 330]
+        first = trends["changes"][0]
+        return [(first[side]["runs"], first[side]["queries"]) for side in ("before", "after")]
+
+    add_process("a", 0, 3)
+    add_process("b", 1, 3)
+    add_process("c", 300, 21)
+    add_process("b", 310, 3, is_replacement=True)
+    add_process("b", 320, 21)
+    add_process("c", 330, 4)
+    assert compared(start + 300) == [(3, 9), (2, 42)]
+    assert compared(None) == [(2, 42), (1, 4)]
+
+
 def test_minutes_stand_in_for_a_long_period_that_is_not_stored(store):
     earlier = int(time.time()) // LONG_PERIOD * LONG_PERIOD - 2 * LONG_PERIOD
 

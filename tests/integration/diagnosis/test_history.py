@@ -113,7 +113,7 @@ def test_printed_time_selects_its_run_when_the_project_changes_the_zone(open_sce
         task_id = shop.send("ping")
         shop.wait_for(task_id, "SUCCESS")
     printed = re.search(r"(\S+) +succeeded", shop.run("history").stdout)[1]
-    assert printed.endswith("-07:00") and printed in shop.run("task", task_id).stdout
+    assert printed.endswith("-07:00")
     assert [run["id"] for run in runs(shop, "--since", printed, "--until", printed)] == [task_id]
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from greenworker.app.services import history_store
 from greenworker.broker.history import Chunk
-from greenworker.protocol.history import PERIODS, SHORT_PERIOD, PeriodCosts, pack, term
+from greenworker.protocol.history import LONG_PERIOD, PERIODS, SHORT_PERIOD, PeriodCosts, pack, term
 from tests.conftest import skip_or_fail
+from tests.integration.broker.test_history_store import add, ids
 from tests.integration.diagnosis.test_history import SECTIONS, count_ended, open_shop
 from tests.integration.supervisor.test_dashboard import MARKUP, TOKEN, click, go, reload, text_of, wait_for_list
 from tests.support.monitoring import browser as browser_support
@@ -19,6 +22,7 @@ from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.full
 
+HEADERS = {"headers": {"X-Greenworker-Token": TOKEN}}
 CUSTOMER = f"broken{MARKUP}"
 
 
@@ -82,9 +86,115 @@ def test_performance_view(shop, browser):
     first = browser.evaluate("document.querySelector('#costs tbody tr').innerText")
     assert "shop.slow" in first and f"calls 1.5 s, mostly to {MARKUP} · CPU 500 ms" in first
     widths = "[...document.querySelector('#costs .parts').children].map(each => each.style.width)"
-    assert browser.evaluate(widths) == ["25%", "0%", "75%", "0%", "0%", "0%"]
+    assert browser.evaluate(widths) == ["25%", "0%", "75%", "0%", "0%", "0%", "0%"]
     assert browser.evaluate("document.querySelector('#trends .starts').getAttribute('d')").count("M") >= 2
     click(browser, "Charts of shop.slow")
     browser.wait_for(f"{text_of('trends-title')}.startsWith('shop.slow')")
     browser.resize(390, 800)
     assert browser.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+def picture(browser, name):
+    if folder := os.environ.get("PICTURES"):
+        for width in 390, 1280:
+            browser.picture(Path(folder, f"{name}-{width}.png"), width, "light")
+
+
+def test_a_slowdown_is_drawn_after_its_deploy_and_explained(shop, browser):
+    start = int(time.time()) // LONG_PERIOD * LONG_PERIOD - 16 * LONG_PERIOD
+    deploy = start + LONG_PERIOD - 60.5
+    old = {"runs": 10, "seconds": 0.5, "cpu": 0.2, "database": 0.3, "queries": 30, "run:45": 10}
+    new = {"runs": 10, "seconds": 2.3, "cpu": 0.2, "database": 2.1, "queries": 210, "run:56": 10}
+    with closing(history_store(shop.scene.client.settings)) as store:
+        for started_at, costs, numbers in (1.0, old, range(-5, 1)), (deploy, new, range(5)):
+            for number in numbers:
+                period = PeriodCosts(str(started_at), "a", started_at, start + number * LONG_PERIOD, {"bill": costs})
+                store.add(PERIODS, Chunk(term(str(LONG_PERIOD)), pack(period._asdict()), 600.0), 10**7, 1.0)
+    reload(browser, "")
+    go(browser, "performance")
+    browser.evaluate("Object.assign(document.getElementById('trends-span'), {value: 'day'}).onchange()")
+    click(browser, "Charts of bill")
+    browser.evaluate(f"Object.assign(document.getElementById('deploy'), {{value: {deploy}}}).onchange()")
+    browser.wait_for(f"{text_of('changes')}.includes('bill')")
+    assert re.search(r"(?s)50 ms, 3.0 queries.*230 ms, 21.0 queries.*\+180 ms", browser.evaluate(text_of("changes")))
+
+    def numbers_of(line):
+        path = browser.evaluate(f"document.querySelector('#trends path.{line}').getAttribute('d')")
+        return [(float(x), float(y)) for x, y in re.findall(r"[ML]([\d.]+)[ ,]([\d.]+)", path)]
+
+    line = numbers_of("run_p95")
+    rises_at = max(x for x, y in line if y == line[0][1])
+    assert 0 <= rises_at - numbers_of("starts")[0][0] <= 1
+    picture(browser, "deploy")
+    shown = shop.run("top", "--since", "5h").stdout
+    assert re.search(r"database +30ms +210ms +\+180ms\s+queries +3.0 +21.0", shown)
+
+
+def test_search_has_pages_an_end_and_an_address(shop, browser):
+    start = int(time.time()) - 2
+    with closing(history_store(shop.scene.client.settings)) as store:
+        for number in range(230):  # three at a time, and 150 in the first second
+            add(store, str(number), 600.0, name="paged", at=start + number // 3 / 50)
+
+    def wait_for_ids(latest, oldest):
+        shown = "[...document.querySelectorAll('#found td.id')].map(each => +each.textContent).sort((a, b) => a - b)"
+        wait_until(lambda: browser.evaluate(shown) == list(range(oldest, latest + 1)), 40.0)
+
+    browser.call("Emulation.setTimezoneOverride", timezoneId="Asia/Kolkata")
+    reload(browser, TOKEN)
+    browser.evaluate("location.hash = 'tasks?task=paged'")
+    wait_for_ids(229, 132)
+    click(browser, "Older runs")
+    wait_for_ids(131, 33)
+
+    browser.evaluate("document.getElementById('found-until').value = 'noon'")
+    click(browser, "Search")
+    assert "got noon" in browser.evaluate(text_of("said"))
+    browser.evaluate(f"document.getElementById('found-until').value = new Date({start}000).toLocaleString('sv')")
+    click(browser, "Search")
+    wait_for_ids(149, 51)
+    click(browser, "Older runs")
+    address = browser.evaluate("location.href")
+
+    browser.call("Emulation.setTimezoneOverride", timezoneId="")
+    browser.open("about:blank")
+    browser.open(address)
+    wait_for_ids(50, 0)
+    assert browser.evaluate("document.getElementById('found-until').value").endswith("+05:30")
+    assert browser.evaluate("document.getElementById('found-older').hidden")
+    picture(browser, "search")
+
+
+def test_pages_list_each_run_once_though_the_node_remembers_it_too(shop, browser):
+    shop.scene.client.bulk([("shop.nap", ("burst", 0), {}, {})] * 700)
+    with closing(history_store(shop.scene.client.settings)) as store:
+        wait_until(lambda: len(ids(store, search="burst")) == 700, 60.0)
+    listed = []
+    page = ""
+    while page is not None:
+        path = f"search?task=shop.nap&state=SUCCESS&page={page}"
+        answer = browser.evaluate(f"fetch({path!r}, {HEADERS}).then(answer => answer.json())")
+        listed += [task["id"] for task in answer["tasks"]]
+        page = answer["next_page"]
+    assert len(listed) == len(set(listed)) == 700
+
+
+def test_a_failed_task_is_retried_from_its_page(shop, browser):
+    task_id = shop.send("nap", "acme", "no number")
+    shop.wait_for(task_id, "FAILURE")
+    reload(browser, TOKEN)
+    assert browser.evaluate(f"fetch('failed/tasks?id={task_id}').then(answer => answer.status)") == 401
+    kept = f"fetch('failed/tasks?id={task_id}', {HEADERS})"
+    browser.wait_for(f"{kept}.then(answer => answer.json()).then(answer => answer.tasks?.length)")
+    with closing(history_store(shop.scene.client.settings)) as store:
+        wait_until(lambda: ids(store, id=task_id), 40.0)
+        browser.evaluate(f"location.hash = 'task/id={task_id}'")
+        browser.wait_for("!document.getElementById('task-retry').hidden")
+        picture(browser, "retry")
+        click(browser, "Retry", "#task-view")
+        browser.wait_for(f"{text_of('said')} === '1 task sent again'")
+        wait_until(lambda: len(ids(store, id=task_id)) == 2, 40.0)
+        add(store, "gone", state="FAILURE")
+    browser.evaluate("location.hash = 'task/id=gone'")
+    browser.wait_for(f"{text_of('task-note')}.includes('No message to retry')")
+    assert browser.evaluate("document.getElementById('task-retry').hidden")

@@ -1,8 +1,10 @@
 """A deploy happens whole or not at all. tests/unit/supervisor/test_simulation.py tries the other orders of events."""
 
+import json
 import os
 import re
 import signal
+import time
 
 import psutil
 import pytest
@@ -93,6 +95,34 @@ def test_a_crash_and_a_command_during_standby_reach_the_new_generation(service, 
         (service.scene.folder / "release").touch()
         results[-1].get(TIMEOUT)
     assert service.events("begin", "end") == [f"{event}:{number}" for number in range(8) for event in ("begin", "end")]
+
+
+def test_the_history_has_a_deploy_only_when_a_generation_takes_over(service):
+    folder = service.scene.folder
+    with service.running(GREENWORKER_TASK_HISTORY="1h") as worker:
+        deploy(service, worker, "failing", SLOW_EXPORT)
+        worker.wait_for_line(r"^(default|ledger)@\S+ ready", TIMEOUT, count=4)
+        (folder / "fail").touch()
+        worker.wait_for_line("generation 2 has failed to start", TIMEOUT)
+        (folder / "fail").unlink()
+        deploy(service, worker, "new", SLOW_EXPORT)
+        worker.wait_for_line(r"^(default|ledger)@\S+ ready", TIMEOUT, count=6)
+        assert versions(service) == {"old"}
+        released_at = time.time()
+        (folder / "succeed").touch()
+        worker.wait_for_line("Quiet: accepting no new work", TIMEOUT, count=3)
+        assert versions(service) == {"new"}
+        assert worker.stop() == 0
+
+    def top(*arguments):
+        return run(folder, "top", "-b", service.scene.url, "--since", *arguments)
+
+    first = top("1h", "--json")
+    _, reloaded_at = json.loads(first.stdout)["deploys"]
+    assert reloaded_at >= released_at
+    assert re.search(r"runs +9 +9\b", top(first.stderr.split()[-1]).stdout)
+    missing = top("0s")
+    assert missing.returncode == 1 and "No deploy since" in missing.stderr
 
 
 def test_a_missing_queue_fails_the_reload(open_scene):

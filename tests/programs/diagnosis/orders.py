@@ -26,7 +26,7 @@ def webhook(self, customer):
 
 
 @app.task(name="shop.resize")
-def resize(secret):
+def resize(picture):
     return os.getpid()
 
 

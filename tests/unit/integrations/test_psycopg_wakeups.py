@@ -15,7 +15,7 @@ psycopg = pytest.importorskip("psycopg")
 
 @pytest.mark.parametrize(("wakeups", "counted"), [([1], 1), ([0, 1], 2), ([0] * 20 + [1], 2), ([0, 1, 0, 1], 4)])
 def test_only_waits_that_may_have_delayed_a_query_count(wakeups, counted, monkeypatch):
-    stopwatch = Stopwatch(time.thread_time)
+    stopwatch = Stopwatch(time.thread_time, lambda at_most: 0.0)
 
     def query():
         for ready in wakeups:
