@@ -83,6 +83,8 @@ class TaskExecution(Protocol):
 
     def prepare_project(self) -> None: ...
 
+    def activate(self) -> None: ...
+
     def recover(self) -> None: ...
 
     def blame(self, task_id: str) -> None: ...
@@ -412,8 +414,7 @@ class WorkController:
     def on_activate(self, predecessors: list[int]) -> None:
         """End the standby, because the whole generation is ready."""
         self.handover.activate(predecessors)
-        if self.execution.history_writer is not None:
-            self.execution.history_writer.activate()
+        self.execution.activate()
         self._consume_when_allowed()
         self.call_soon(self._report_active)
 

@@ -200,6 +200,11 @@ class Execution:
             _prepare_project(self._worker, self.start_context)
             self._middleware.refresh()
 
+    def activate(self) -> None:
+        """Note the end of the standby."""
+        if self.history_writer is not None:
+            self.history_writer.activate()
+
     def recover(self) -> None:
         """Clean up after dead worker processes. Call from the consumer loop."""
         consumer = self._worker.consumer

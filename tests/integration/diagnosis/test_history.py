@@ -118,6 +118,17 @@ def test_printed_time_selects_its_run_when_the_project_changes_the_zone(open_sce
 
 
 @pytest.mark.full
+def test_a_recycle_is_no_deploy(open_scene):
+    shop = open_shop(open_scene("redis"), "native")
+    with shop.start(task={"history": "1h"}, worker={"processes": 1, "max_tasks": 1}) as worker:
+        for count in 1, 2:
+            shop.send("ping")
+            worker.wait_for_line("Stopped; all running tasks finished", 60.0, count=count)
+    report = json.loads(shop.run("top", "--since", "1h", "--json").stdout)
+    assert len(report["deploys"]) == 1 and report["changes"][0]["after"]["runs"] == 2
+
+
+@pytest.mark.full
 def test_without_history_only_the_keys_are_remembered(open_scene):
     scene = open_scene("redis")
     shop = open_shop(scene, "celery")

@@ -30,7 +30,7 @@ def project(state: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 def test_list_shows_schedule_without_broker(project: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["beat", "--list", "-A", f"{project}:app"]) == 0
     out, err = capsys.readouterr()
-    assert re.search(r"^often +shop\.add +every 90s +\? +\d{4}-.* UTC$", out, re.MULTILINE)
+    assert re.search(r"^often +shop\.add +every 90s +\? +\d{4}-\S*\+00:00$", out, re.MULTILINE)
     assert re.search(r"^never +shop\.add +Never \(.*\) +\? +never$", out, re.MULTILINE)
     assert "cannot read the last run times: embedded broker" in err
     assert "Periodic task 'never'" in err
