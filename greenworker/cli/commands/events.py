@@ -6,6 +6,7 @@ import argparse
 import itertools
 import json
 import threading
+import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -76,7 +77,7 @@ def run(namespace: argparse.Namespace) -> int:
             for event in itertools.islice(events, namespace.limit):
                 print(one_line(format_event({**event, "name": names.name_of(event)})), flush=True)
         else:
-            print(f"Events on {mask(app.settings.broker.url)}")
+            print(f"Events on {mask(app.settings.broker.url)} since {format_time(time.time())}")
             _watch(events, namespace.limit)
     except KeyboardInterrupt:
         pass  # the normal way to exit this command
@@ -187,7 +188,7 @@ class EventView:
             elif group == "task":
                 self._add_task(name or OTHERS, kind, event, now)
             if kind != "heartbeat":
-                self._lines.append(format_event({**event, "name": name}))
+                self._lines.append(format_event({**event, "name": name}, is_brief=True))
 
     def _add_task(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
         row = self._tasks.setdefault(name, TaskRow())
@@ -247,10 +248,11 @@ def number(value: Any) -> float:
     return value if isinstance(value, (int, float)) else 0.0
 
 
-def format_event(event: Mapping[str, Any]) -> str:
-    """Format an event as one line: time, type, task, exception, id and node."""
+def format_event(event: Mapping[str, Any], *, is_brief: bool = False) -> str:
+    """Format an event as one line: time, type, task, exception, id and node. The live view has no room for a date."""
     try:
-        at = format_time(float(event["timestamp"]))
+        moment = float(event["timestamp"])
+        at = time.strftime("%H:%M:%S", time.localtime(moment)) if is_brief else format_time(moment)
     except (KeyError, TypeError, ValueError, OverflowError, OSError):  # missing or invalid timestamp
         at = "??:??:??"
     words = [event.get(key) for key in ("name", "exception", "uuid", "hostname")]
