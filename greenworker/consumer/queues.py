@@ -210,6 +210,11 @@ class QueueChanges:
     def restore(self, queues: ConsumedQueues, queue_spec: Callable[[str], QueueSpec]) -> None:
         """Apply the changes that the node's earlier processes have recorded."""
         for name, (owner, binding) in tuple(self._table.entries.items()):
+            if owner == self._owner and (binding is None) == (name in queues.names):
+                change = "cancelled" if binding is None else "added"
+                logger.warning(
+                    "Queue %s was %s at run time, which overrides the settings until a restart", name, change
+                )
             if owner == self._owner and binding is None:
                 queues.cancel(name)
             elif owner == self._owner:

@@ -77,6 +77,7 @@ class Report:
     name: str = ""
     wants_recycle: bool = False
     reload_requests: int = 0
+    awaits_broker: bool = False  # it may hold acks, and cannot send them
     standby: bool = False  # see service/handover
     broadcast_shutdown: bool = False  # the remote shutdown was addressed to all nodes
 

@@ -70,7 +70,8 @@ def _action_for(entry: Entry, table: Table[EntryT], holders: Sequence[Entry], no
     if entry.state is State.STOPPING:
         return Action.KILL if not entry.has_started and now - entry.changed_at > CANCEL_TIMEOUT else None
     if entry.state is State.DRAINING:
-        is_drained = entry.reported_at > entry.changed_at + REPORT_INTERVAL and not entry.report.running
+        is_idle = not (entry.report.running or entry.report.awaits_broker)
+        is_drained = is_idle and entry.reported_at > entry.changed_at + REPORT_INTERVAL
         return Action.STOP if is_drained else None
     others = [each for each in holders if each is not entry and each.generation is table.current and not each.stopping]
     if table.is_wanted(entry):

@@ -49,6 +49,8 @@ class Reconciler:
         table = self.table
         instead = "" if table.wanted is table.current else f" instead of generation {table.wanted.number}"
         logger.warning("Reloading: starting generation %d%s", generation.number, instead)
+        if dropped := ", ".join(sorted(table.current.queues() - generation.queues())):
+            logger.warning("The settings of generation %d no longer name these queues: %s", generation.number, dropped)
         table.wanted = generation
         self.failed = None
 
@@ -130,7 +132,8 @@ class Reconciler:
             if code == EXIT_PUT_BACK or (self._is_alone and code > 0):
                 self.exit_code = self.exit_code or code
         elif child.stopping or not table.is_wanted(child):
-            return
+            if child.has_started and code not in (EXIT_OK, EXIT_PUT_BACK):
+                logger.warning("The old %s exited (%s)", child, describe_exit(code))
         elif code > 0 and not child.has_started and table.wanted is table.current and self._is_first_start(child):
             if not self._is_alone:
                 logger.error("The %s failed to start (%s); stopping all workers", child, describe_exit(code))

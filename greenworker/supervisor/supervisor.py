@@ -236,6 +236,8 @@ class Supervisor:
             return
         if self._single_worker and settings.worker.processes is not None:
             logger.warning("[worker] processes was added, but takes effect only after a restart")
+        if settings.http.listen != self.settings.http.listen:
+            logger.warning("[http] listen has changed, which takes effect only after a restart")
         if self._single_worker:
             self.settings = settings
             self._signal_all(signal.SIGHUP)

@@ -76,6 +76,9 @@ class Generation:
             return 0
         return self.settings_of(worker).worker.processes or 1
 
+    def queues(self) -> set[str]:
+        return {queue for own in self.workers.values() for queue in own.worker.consumed_queues}
+
     def positions(self) -> list[Position]:
         return [Position(worker, number) for worker in self.workers for number in range(self.count(worker))]
 

@@ -123,6 +123,7 @@ class WorkController:
     execution = FromStep[TaskExecution]("consumer")
     is_shutdown_broadcast = False  # set by the mailbox
     is_told_to_pause = False  # written by the guardian, so even while the loop is blocked
+    _acks_expire_at = 0.0  # monotonic; after that, the broker takes back the messages of its last tasks anyway
     _shutdown_mode: ShutdownMode | None = None  # as last requested
 
     def __init__(
@@ -309,7 +310,11 @@ class WorkController:
         lag = self.loop_watch.lag
         late = max(0.0, self.clock.monotonic() - lag.due, *lag.delays(REPORT_INTERVAL))
         running = len(self.ledger.at(Stage.RUNNING))
+        if len(self.ledger):
+            self._acks_expire_at = self.clock.monotonic() + self.settings.broker.lease_timeout
+        source = self.consumer.source
         return Report(
+            awaits_broker=source is not None and source.unavailable and self.clock.monotonic() < self._acks_expire_at,
             ready=self._was_ready and not self.shutdown.begun,
             ending=self.shutdown.begun and not self.restart_wanted,
             reloading=self.restart_wanted or self._restarter.in_progress,
@@ -417,6 +422,8 @@ class WorkController:
         self.execution.activate()
         self._consume_when_allowed()
         self.call_soon(self._report_active)
+        if self.settings.beat.enabled and not self.shutdown.begun:
+            self.blueprint.step("beat").start(self)
 
     def _report_active(self) -> None:
         """Consume before the predecessor is retired, or RabbitMQ would delete its auto-delete queues."""
@@ -435,6 +442,8 @@ class WorkController:
         """Leave this node's name and its place in the cluster to the successor."""
         self.handover.replaced = True
         self.consumer.cluster.stop()
+        if self.settings.beat.enabled:  # the successor may have another schedule
+            self.blueprint.step("beat").close(self)
 
     def _acked_timeout(self) -> float:
         """Return how long a warm shutdown waits for early-acked tasks, which are lost if they do not finish."""

@@ -14,6 +14,7 @@ from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.vitals import project_line
+from greenworker.errors import GreenworkerError
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.shared_state import WORKING_DIRECTORY, SharedState
@@ -238,6 +239,14 @@ class Isolation:
             }
             return {"children": [], **counts, **by_name, "use_gevent": [], **sharing}
         return self._gate.info() | sharing
+
+    def check_children(self) -> None:
+        """Raise GreenworkerError if all tasks run in children, and none can start."""
+        if self._gate is not None and not self.in_worker:
+            try:
+                self._gate.start_child()
+            except OSError as exc:
+                raise GreenworkerError(f"all its tasks need a child process, but none can start: {exc}") from exc
 
     def advice(self, task: str) -> str:
         """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""

@@ -209,6 +209,10 @@ class Beat(StartStopStep[WorkController]):
             return make_scheduler(parent)
         return BeatProcess(parent, parent.isolation.server, BEAT_INDEX)
 
+    def start(self, parent: WorkController) -> None:
+        if not parent.handover.is_standby:  # the controller calls this again
+            super().start(parent)
+
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {"sends": bool(self.service.leads), "tasks": len(self.service.tasks)}
 
@@ -238,6 +242,8 @@ class ConsumerBootStep(Step[WorkController]):
 
     def start(self, parent: WorkController) -> None:
         self._services.start(self.execution)
+        if parent.handover.is_standby:
+            parent.isolation.check_children()
         self.consumer.node.vitals.start(parent.isolation.info)
 
     def close(self, parent: WorkController) -> None:

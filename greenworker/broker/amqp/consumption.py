@@ -159,8 +159,11 @@ class Consumption:
     def resume(self, queues: Sequence[QueueSpec]) -> None:
         """Start consuming these queues together, so that the first does not take the whole prefetch."""
         self.due_at = 0.0
+        has_much_to_lose = bool(
+            self._queues or self.unsettled
+        )  # a check requeues a message, which can change the order
         self._queues |= {queue.name: queue for queue in queues}
-        self._try_queues([queue.name for queue in queues])
+        self._try_queues([queue.name for queue in queues], is_checked=has_much_to_lose)
 
     def check(self, queues: Sequence[QueueSpec]) -> None:
         """Raise MissingQueueError where ``start`` would."""
@@ -232,11 +235,11 @@ class Consumption:
             self._unavailable.refused(queue.name, exc)
             return False
 
-    def _try_queues(self, names: Sequence[str]) -> None:
+    def _try_queues(self, names: Sequence[str], *, is_checked: bool = True) -> None:
         """Start consuming these queues. Those that the broker refuses are marked as unavailable and retried later."""
         for name in names:
             try:
-                classic = self._prepare(self._queues[name])
+                classic = self._prepare(self._queues[name], is_checked=is_checked)
             except (ChannelError, MissingQueueError) as exc:
                 self._unavailable.refused(name, exc)
                 continue
@@ -247,7 +250,7 @@ class Consumption:
         if any(name not in self._unavailable for name in names):
             self._apply()
 
-    def _prepare(self, queue: QueueSpec) -> bool:
+    def _prepare(self, queue: QueueSpec, *, is_checked: bool = True) -> bool:
         """Declare a queue that is about to join the consumed ones, and return whether it is known to be classic.
 
         Raise ChannelError if the broker refuses. That closes only a temporary channel, whereas a refusal on a consuming
@@ -255,7 +258,7 @@ class Consumption:
         """
         classic = self._classic[queue.name] = declare(self._connection, queue) and is_classic(self._connection, queue)
         self._rebind_delays([queue])
-        if not queue.auto_delete:  # the check would delete it
+        if is_checked and not queue.auto_delete:  # the check would delete it
             check_consumable(self._connection, queue.name)
         return classic
 

@@ -80,9 +80,13 @@ class ChildGate(Gate, Middleware):
         self.placement.start()
         if self._pool.starts_one:  # as in prefork, worker_process_init does not wait for the first task
             try:
-                self._pool.release(self._pool.acquire())
+                self.start_child()
             except OSError as exc:
                 logger.error("Cannot start a child process: %s. The first task tries again", exc)
+
+    def start_child(self) -> None:
+        """Start a child, unless one is idle. Raise OSError on failure."""
+        self._pool.release(self._pool.acquire())
 
     def stop(self) -> None:
         """Stop the children, and save the profiles."""

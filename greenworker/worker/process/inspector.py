@@ -110,16 +110,22 @@ class WorkerInspector:
         if source is None or source.unavailable:
             return "it has no connection to the broker"
         if consumer.queues.quiet:
-            handover = self._worker.handover
-            return (
-                "it has not taken over yet" if handover.pending or handover.is_standby else "it was paused by SIGTSTP"
-            )
+            return self._quiet_reason()
         results = consumer.parts.results
         if results.full or results.failing_for > RESULTS_OUTAGE_LIMIT:  # unacked messages or busy slots soon stop it
             return "too many results are waiting to be stored" if results.full else "it cannot store results"
-        if not any(map(consumer.queues.consumes, consumer.queues.names)):
+        if set(consumer.queues.names) <= set(consumer.queues.paused):
             return "all its queues are paused"
         return "it is reconnecting to the broker" if consumer.is_recovering else source.poll_problem
+
+    def _quiet_reason(self) -> str:
+        """A worker with one slot that awaits its predecessor is only busy, like one that runs a task."""
+        handover = self._worker.handover
+        if handover.is_standby:
+            return "it has not taken over yet"
+        if handover.replaced:
+            return "it has been replaced"
+        return "it was paused by SIGTSTP" if self._worker.is_told_to_pause or not handover.pending else ""
 
     def block(self, thread: int) -> dict[str, Any]:
         """Describe the code that is blocking ``thread``: see ipc.Inspector.block."""

@@ -9,10 +9,11 @@ import time
 import psutil
 import pytest
 
-from tests.integration.supervisor.test_named_workers import SECTIONS, SOURCE, Service
+from tests.integration.supervisor.test_named_workers import SECTIONS, SOURCE, Service, get
 from tests.integration.supervisor.test_preload import TIMEOUT, is_running
 from tests.support.polling import wait_until
 from tests.support.scene import node
+from tests.support.servers.rabbitmq import free_port
 from tests.support.worker import run
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
@@ -160,3 +161,57 @@ def test_a_new_supervisor_waits_for_the_orphan_of_a_worker_with_one_slot(open_sc
             assert service.describe("ledger")["node"] == "ledger"
             assert second.stop() == 0
     assert service.events("begin", "end") == [f"{event}:{number}" for number in range(8) for event in ("begin", "end")]
+
+
+def test_a_release_whose_children_cannot_start_does_not_take_over(service):
+    with service.running("--only", "ledger") as worker:
+        deploy(service, worker, "new", "signals.worker_process_init.connect(lambda **_: sys.exit(1), weak=False)")
+        worker.wait_for_line("generation 2 has failed to start", TIMEOUT)
+        assert service.describe("ledger")["version"] == "old"
+
+
+def test_only_the_generation_that_serves_sends_its_schedule(service):
+    sections = f"[beat]\nenabled = yes\n{SECTIONS}"
+    schedule = 'app.conf.beat_schedule = {"other": {"task": "proj.tick", "schedule": 0.5, "args": [":new"]}}'
+    service.write(sections)
+    with service.running(BEAT="yes") as worker:
+        service.send("post", "celery", 0, "release")
+        wait_until(lambda: service.events("begin"), TIMEOUT)
+        deploy(service, worker, "new", SLOW_EXPORT + schedule, sections)
+        worker.wait_for_line(r"^default@\S+ ready", TIMEOUT, count=2)
+        count = len(service.events("tick"))
+        wait_until(lambda: len(service.events("tick")) >= count + 8, TIMEOUT)
+        assert not service.events("tick:new")
+        (service.scene.folder / "succeed").touch()
+        wait_until(lambda: service.events("tick")[-5:] == ["tick:new"] * 5, TIMEOUT)
+        assert not service.events("end"), "the old process is still there"
+        (service.scene.folder / "release").touch()
+        assert worker.stop() == 0
+
+
+def test_an_old_process_keeps_its_ack_through_an_outage(service):
+    proxy, port = service.scene.proxy(), free_port()
+    service.write(SECTIONS, SOURCE + "app.conf.task_acks_late = True")
+    with service.running(
+        "--only", "ledger", "-b", service.scene.through(proxy), "--http-listen", f"127.0.0.1:{port}"
+    ) as worker:
+        results = [service.send("post", "ledger", 0, "release"), service.send("post", "ledger", 1)]
+        wait_until(lambda: service.events("begin"), TIMEOUT)
+        worker.send(signal.SIGHUP)
+        worker.wait_for_line("Quiet: accepting no new work", TIMEOUT)
+
+        def running():
+            return [each["running"] for each in json.loads(get(port, "/status")[1])["processes"]]
+
+        wait_until(lambda: "has been replaced" in get(port, "/status")[1], TIMEOUT)
+        assert get(port, "/readyz")[0] == 200
+        proxy.refuse()
+        proxy.cut()
+        (service.scene.folder / "release").touch()
+        wait_until(lambda: not any(running()), TIMEOUT)
+        time.sleep(3)  # the supervisor would have stopped it after a second or two
+        assert len(running()) == 2
+        proxy.refuse(False)
+        results[1].get(TIMEOUT)
+    assert "Could not requeue" not in worker.output
+    assert service.events("begin") == ["begin:0", "begin:1"]

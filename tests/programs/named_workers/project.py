@@ -71,8 +71,8 @@ def describe(self):
 
 
 @app.task
-def tick():
-    note("tick")
+def tick(label=""):
+    note(f"tick{label}")
 
 
 @app.task
