@@ -22,7 +22,11 @@ from greenworker.errors import EXIT_OK, StateFolderError, UsageError
 from greenworker.green.backends import get_backend
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
-from greenworker.settings.command_line import refuse_flags_for_several_workers, settings_from
+from greenworker.settings.command_line import (
+    make_config_files_absolute,
+    refuse_flags_for_several_workers,
+    settings_from,
+)
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose, create_files
 from greenworker.supervisor.supervisor import Supervisor
@@ -38,6 +42,7 @@ def run(namespace: argparse.Namespace) -> int:
     settings = _read_settings(namespace)
     if invocation.is_preflight:
         return EXIT_OK
+    make_config_files_absolute(namespace)  # a reload reads them after --workdir
     prepare(namespace)
     name = node_name(settings.worker.name, socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, name):

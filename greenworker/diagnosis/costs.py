@@ -49,6 +49,12 @@ def explain(task: Row, tasks: Sequence[Row]) -> str | None:
     )
 
 
+def computes(task: Row) -> bool:
+    """Return whether a task would mostly compute if it had a core and the event loop to itself."""
+    cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
+    return bool(task["runs"] >= MIN_RUNS and cpu > (task["seconds"] - loop - core) / 2)
+
+
 def _describe_queries(task: Row) -> str:
     count = task["queries"] / task["runs"]
     each = task["parts"]["database"] / max(1, task["queries"])

@@ -16,6 +16,7 @@ _SECRET_NAME = re.compile(_ENDINGS + "$", re.IGNORECASE)
 _SECRET_LABEL = re.compile(_ENDINGS + r"""(?:['"]: ?|=(?=b?['"]))""", re.IGNORECASE)
 # A string, which may have been cut off, or one character. Celery escapes no backslash, so not every quote ends one.
 _TOKEN = re.compile(r"""'(?:\\+.|.)*?(?:'(?=[,:)\]}])|\Z)|"(?:\\.|[^"])*"?|.""", re.DOTALL)
+_POSSIBLE_END = re.compile(r"\\'[,:)\]}]")  # of one of Celery's strings
 _NOTATION = re.compile(r"[()\[\],]")  # a tuple arrives as a list
 
 
@@ -43,7 +44,7 @@ def _mask_positions(text: str, positions: Sequence[int]) -> str:
     start = 1
     for index in range(max(positions) + 1):
         end = _value_end(text, start)
-        if "\\'" in text[start:end]:  # Celery's string may have ended there, so the later positions are unknown
+        if _POSSIBLE_END.search(text, start, end):  # the later positions are unknown
             return text[:start] + "..."
         if index in positions and end > start:
             text = text[:start] + MASK + text[end:]

@@ -24,7 +24,7 @@ from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
-from greenworker.diagnosis.costs import explain
+from greenworker.diagnosis.costs import computes, explain
 from greenworker.diagnosis.errors import check_room
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
@@ -106,6 +106,8 @@ def _add_costs(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
     for name, task in tasks.items():
         task["costs"] = by_name.get(name)
         task["limited_by"] = task["costs"] and explain(task["costs"], rows)
+        if task["costs"] and task["behavior"] == "mostly waits" and not task["in_children"] and computes(task["costs"]):
+            task["behavior"] = "computes and yields"
 
 
 def _ask_workers(app: App, found: Survey, timeout: float) -> Facts:
@@ -197,7 +199,9 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         table = Table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
         table.columns[1].justify = table.columns[2].justify = "right"
         for name, task in list(tasks.items())[:MAX_TASKS]:
-            average = "" if task["runtime"] is None else f"{task['runtime']:.3f}s"
+            costs = task["costs"]  # unlike ``runtime``, they include the runs that have failed
+            seconds = costs["seconds"] / costs["runs"] if costs else task["runtime"]
+            average = "" if seconds is None else f"{seconds:.3f}s"
             suits = task["suits"] + _describe_watch(task)
             table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], suits)
         console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")

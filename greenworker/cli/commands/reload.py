@@ -141,6 +141,9 @@ def _inspect_process(pid: int) -> LocalWorker | None:
         return None
     try:
         cwd = str((proc / "cwd").readlink())
+        if any(word.startswith("--workdir") for word in arguments):  # its files are relative to where it was started
+            variables = (proc / "environ").read_text(errors="replace").split("\0")
+            cwd = next((each.removeprefix("PWD=") for each in variables if each.startswith("PWD=")), cwd)
     except OSError:  # it belongs to another user
         cwd = ""
     ignored = int(status["SigIgn"], 16) >> (signal.SIGHUP - 1) & 1

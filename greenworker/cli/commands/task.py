@@ -324,7 +324,9 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield "Time", task["breakdown"] and _time_text(task["waited"], task["wait_error"], task["breakdown"])
     attempts = [entry for entry in task["history"] if entry["runtime"] is not None]
     yield "Attempts", _lines(attempts[::-1], _attempt_text) if len(attempts) > 1 else None
-    yield "Parent", task["parent"]
+    yield "Parent", None if task["parent"] == task["id"] else task["parent"]  # Celery's retries are their own children
+    for entry in task["history"][:1]:
+        yield "Cause", entry["error"] if entry["runtime"] is None and entry["error"] != task["error"] else None
     yield "Children", _lines(task["children"], _child_text) or None
     yield "Workflow", task["workflow"] and "\n".join(map(one_line, draw(task["workflow"])))
     if death := task["dead_letter"]:

@@ -60,4 +60,4 @@ def test_tasks_that_end_without_a_run_are_in_the_history(open_scene, isolation):
         ("second", "FAILURE", "ValueError"),
         ("unregistered", "REJECTED", "NotRegistered"),
     ]
-    assert "not run, because task first ended with ValueError" in " ".join(shop.run("history").stdout.split())
+    assert "not run, because task first ended with ValueError" in shop.run("task", "second").stdout

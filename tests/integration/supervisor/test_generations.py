@@ -215,3 +215,12 @@ def test_an_old_process_keeps_its_ack_through_an_outage(service):
         results[1].get(TIMEOUT)
     assert "Could not requeue" not in worker.output
     assert service.events("begin") == ["begin:0", "begin:1"]
+
+
+def test_a_relative_settings_file_is_found_again_after_workdir(service):
+    folder = service.scene.folder
+    (folder / "current").mkdir()
+    (folder / "current/proj.py").write_text(SOURCE)
+    with service.running("--only", "ledger", "--workdir", "current", PWD=str(folder)) as worker:
+        assert f"Sent HUP to process {worker.pid}" in run(folder, "reload", "-C", "service.ini").stderr
+        worker.wait_for_line("runs generation 2", TIMEOUT)

@@ -4,6 +4,7 @@ import pytest
 
 from greenworker.broker.health import ServerHealth
 from greenworker.cli.findings import check_server, check_workers
+from greenworker.diagnosis.costs import computes
 from greenworker.diagnosis.model import Deployment
 from greenworker.diagnosis.rules import check_deployment, check_processes
 
@@ -72,3 +73,8 @@ def test_a_process_that_starts_or_retires_beside_a_consumer_is_no_problem(state,
     }
     status = {"why": why, "queues_fault": "", "results_fault": "", "totals": {"results_waiting": 0}}
     assert len(texts(check_processes({**status, "processes": [process]}))) == count
+
+
+@pytest.mark.parametrize(("core", "expected"), [(5.0, True), (0.0, False)])
+def test_waits_for_a_core_do_not_make_a_task_one_that_waits(core, expected):
+    assert computes({"runs": 9, "seconds": 10.0, "parts": {"cpu": 2.0, "loop": 2.0, "core": core}}) is expected

@@ -43,3 +43,7 @@ def test_masking_can_be_turned_off():
     settings = load_settings(environ={"GREENWORKER_TASK_MASK_ARGUMENTS": "no"})
     app = App("shop", settings=settings, set_as_current=False)
     assert mask_arguments(app, "shop.login", "{'token': 'x'}") == "{'token': 'x'}"
+
+
+def test_an_apostrophe_hides_no_other_argument():
+    assert mask_secrets(r"('O\'Brien', 'hunter2', 7)", ["user", "password", "order"]) == r"('O\'Brien', '***', 7)"
