@@ -169,8 +169,7 @@ class CoroutineWatch:
                 current = get_local(frame, "self").context.get(CURRENT)
                 task = None if current is None else current.task_context()
                 who = describe_task(task.task or "", task.id or "") if task is not None else "a coroutine"
-                name = "" if task is None else (task.task or "").rpartition(".")[2]
-                return f"{who} is at {blocking_location(stack[: depth + 1], [name])}"
+                return f"{who} is at {blocking_location(stack[: depth + 1])}"
         return f"a coroutine spawned by a task is at {format_frame(stack[0])}" if stack else "its thread is gone"
 
 

@@ -338,10 +338,11 @@ class BlockWatch:
             self._unlogged.append(block)
 
 
-def _function_names(task: Any) -> tuple[str, str]:
-    """Return what a task's function may be called. Not every decorator keeps its name."""
+def _function_names(task: Any) -> list[str]:
+    """Return what a task's function may be called. A local one may be a decorator's that has not kept the name."""
     function = getattr(task, "celery", task).run
-    return task.name.rpartition(".")[2], getattr(function, "__name__", "")
+    scope, _, name = getattr(function, "__qualname__", "").rpartition(".")
+    return [task.name.rpartition(".")[2], name] if "<locals>" in scope else [name]
 
 
 # --- C code that holds the GIL ---------------------------------------------------------------------------------------

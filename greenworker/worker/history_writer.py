@@ -197,8 +197,8 @@ class HistoryWriter(Middleware):
         if time.monotonic() >= self._next_warning:
             self._next_warning = time.monotonic() + WARNING_INTERVAL
             logger.warning(
-                "Some runs are missing from the history, but are otherwise handled as usual: %s. To record fewer, set "
-                "[task] history = no for the busiest task names",
+                "Some runs are missing from the history, but are otherwise handled as usual: %s. If its store is up but "
+                "too slow, set [task] history = no for the busiest task names",
                 reason if isinstance(reason, GreenworkerError | str) else repr(reason),
             )
 

@@ -76,7 +76,13 @@ def compare(by_deploy: Mapping[float, CostsByName], deploy: float) -> list[dict[
             change = after["average"] - before["average"]
             row.update(before=before, change=change, total_change=change * after["runs"])
         rows.append(row)
-    return sorted(rows, key=lambda row: -abs(row["total_change"] or 0.0))
+    return sorted(rows, key=_size_of_change, reverse=True)
+
+
+def _size_of_change(row: Mapping[str, Any]) -> float:
+    """All the time of a task name that is new counts as a change."""
+    after = row["after"]
+    return float(after["runs"] * after["average"] if row["before"] is None else abs(row["total_change"]))
 
 
 def _describe(costs: Costs) -> dict[str, Any]:

@@ -116,7 +116,7 @@ def run(namespace: argparse.Namespace) -> int:
     if oldest is None:
         print_stderr("No history is stored, so only the workers' latest runs were searched. Set [task] history = 24h.")
     elif not found:
-        print_stderr(f"No run matches. The history goes back to {format_time(oldest)}.")
+        print_stderr(f"No run matches. The history goes back to about {format_time(oldest)}.")
     if len(found) == namespace.limit:
         print_stderr(f"Listed the latest {namespace.limit:,}; see --limit.")
     return EXIT_OK if found else EXIT_NOT_FOUND
