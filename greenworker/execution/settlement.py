@@ -596,7 +596,12 @@ def _needs_copy(outcome: Outcome, *, acked: bool) -> bool:
 def _report_lost(request: Request, outcome: Outcome) -> Outcome:
     """Log that an early-acked message cannot be requeued. Return the outcome to store."""
     logger.error("Task %s was acked when it started, so its message cannot be requeued and is lost", request)
-    if isinstance(outcome, Requeued):
+    return failure_if_lost(request, outcome)
+
+
+def failure_if_lost(request: Request, outcome: Outcome) -> Outcome:
+    """Return ``outcome``, or a failure if it would requeue a message that is already acked."""
+    if isinstance(outcome, Requeued) and request.delivery.settled is not None and not _needs_copy(outcome, acked=True):
         return Failed(TaskLostError("the worker stopped while it ran"), "")
     return outcome
 

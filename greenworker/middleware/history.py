@@ -24,8 +24,10 @@ from greenworker.execution.links import abandoned_by, later_tasks
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
+from greenworker.execution.settlement import failure_if_lost
 from greenworker.protocol.display import bounded_text, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.redaction import without_retry_arguments
 from greenworker.protocol.results import FAILURE, REJECTED, RETRY, REVOKED, SUCCESS
 
 SCHEDULED = "SCHEDULED"  # the state of a task that waits for its ETA
@@ -240,6 +242,7 @@ def chord_body(part: Request) -> PastTask | None:
 
 def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = MAX_TRACEBACK_CHARS) -> PastTask:
     """Return the entry for any outcome but success."""
+    outcome = failure_if_lost(request, outcome)
     error = outcome.error
     now = time.time()
     due = None
@@ -256,10 +259,10 @@ def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = 
     error_text = None
     if error is not None:
         error_name = bounded_text(type(error).__name__, MAX_ERROR_CHARS)
-        error_text = shorten(safe_str(error), MAX_ERROR_CHARS)
+        error_text = shorten(without_retry_arguments(safe_str(error)), MAX_ERROR_CHARS)
     traceback = None
     if outcome.traceback:
-        traceback = _end_of(outcome.traceback, max_traceback_chars)
+        traceback = _end_of(without_retry_arguments(outcome.traceback), max_traceback_chars)
     return PastTask(
         request.id,
         request.task.name,

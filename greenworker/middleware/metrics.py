@@ -27,6 +27,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Request
 from greenworker.protocol.display import bounded_text, safe_str, shorten
 from greenworker.protocol.metrics import BOUNDS, LENGTH, OUTCOME, OUTCOMES, RUN_SUM, UNFINISHED, WAIT, WAIT_SUM
+from greenworker.protocol.redaction import without_retry_arguments
 
 MAX_NAME_LENGTH = 200  # characters of an exception's class name
 _LABELS: Mapping[type[Outcome], str] = {
@@ -83,4 +84,4 @@ class TaskMetrics(Middleware):
         found[0] += 1
         found[1] = time.time()
         if self._texts:
-            found[2] = shorten(safe_str(error))
+            found[2] = shorten(without_retry_arguments(safe_str(error)))

@@ -25,6 +25,7 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Request
+from greenworker.execution.settlement import failure_if_lost
 from greenworker.protocol import events as texts
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
@@ -113,7 +114,8 @@ def describe(request: Request, outcome: Outcome) -> str:
             text = f"stopped at a checkpoint and is requeued to {request.delivery.queue}: the worker is shutting down"
         case Requeued(terminated):
             reason = "it was terminated" if terminated else "the worker is shutting down"
-            text = f"is requeued to {request.delivery.queue}: {reason}"
+            is_lost = failure_if_lost(request, outcome) is not outcome
+            text = f"was interrupted: {reason}" if is_lost else f"is requeued to {request.delivery.queue}: {reason}"
     return text
 
 

@@ -17,12 +17,18 @@ _SECRET_LABEL = re.compile(_ENDINGS + r"""(?:['"]: ?|=(?=b?['"]))""", re.IGNOREC
 # A string, which may have been cut off, or one character. Celery escapes no backslash, so not every quote ends one.
 _TOKEN = re.compile(r"""'(?:\\+.|.)*?(?:'(?=[,:)\]}])|\Z)|"(?:\\.|[^"])*"?|.""", re.DOTALL)
 _POSSIBLE_END = re.compile(r"\\'[,:)\]}]")  # of one of Celery's strings
+_RETRY_ARGUMENTS = re.compile(r"(Can't retry \S+\]) .*")
 _NOTATION = re.compile(r"[()\[\],]")  # a tuple arrives as a list
 
 
 def is_redacted(text: str | None, value: Any, describe: Callable[[Any], str] = bounded_repr) -> bool:
     """Return whether ``text`` differs from what a sender writes for ``value`` by default. No header tells."""
     return text is not None and _NOTATION.sub("", text) != _NOTATION.sub("", describe(value))
+
+
+def without_retry_arguments(text: str) -> str:
+    """Remove the arguments that a MaxRetriesExceededError repeats, even if the sender has hidden them."""
+    return _RETRY_ARGUMENTS.sub(r"\1", text)
 
 
 def mask_secrets(text: str, parameters: Sequence[str] = ()) -> str:

@@ -133,14 +133,16 @@ class HistoryWriter(Middleware):
             costs = {key: round(value, 5) for key, value in parts.items() if key != "seconds"}
             if (wait_error := wait_error_of(message)) is not None:
                 costs["wait_error"] = wait_error
+        state = outcome.state
         if type(outcome) is Succeeded:
             ending = bounded_text(request.result_repr(outcome.value), MAX_RESULT_CHARS), None, None, None, None
         else:
             past = unsuccessful(request, outcome, MAX_TRACEBACK_CHARS)
+            state = past.state
             ending = None, past.exception, past.error, past.traceback, past.due  # type: ignore[assignment]
         keys = self._memory.keys_of(request)
         return (
-            *(message.id, message.task, outcome.state, message.parent_id, keys, message.root_id),
+            *(message.id, message.task, state, message.parent_id, keys, message.root_id),
             *(request.delivery.queue, self._hostname, message.retries + 1, round(time.time(), 3), waited, runtime),
             *(mask_arguments(self._app, message.task, _arguments(request)), *ending, costs),
         )
@@ -197,8 +199,8 @@ class HistoryWriter(Middleware):
         if time.monotonic() >= self._next_warning:
             self._next_warning = time.monotonic() + WARNING_INTERVAL
             logger.warning(
-                "Some runs are missing from the history, but are otherwise handled as usual: %s. If its store is up but "
-                "too slow, set [task] history = no for the busiest task names",
+                "Some runs are missing from the history, but are otherwise handled as usual: %s. If its store is up "
+                "but too slow, set [task] history = no for the busiest task names",
                 reason if isinstance(reason, GreenworkerError | str) else repr(reason),
             )
 

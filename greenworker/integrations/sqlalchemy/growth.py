@@ -82,7 +82,8 @@ class EngineLimit(Headroom):
                 self._has_warned = True
                 warn_from_thread(
                     "Tasks wait for SQLAlchemy's connections to database %r, because more than %d would not leave a "
-                    "quarter of the server's free. Raise its max_connections, or --min-concurrency",
+                    "quarter of the server's free. Raise its max_connections or --min-concurrency, or lower the "
+                    "pool_size of other engines, which keep that many open when idle",
                     self._engine.url.database,
                     self.limit,
                 )

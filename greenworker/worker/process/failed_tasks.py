@@ -12,6 +12,7 @@ from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_fail
 from greenworker.broker.failed_tasks import MAX_TASKS
 from greenworker.execution.revocations import Revocations
 from greenworker.protocol.metrics import MAX_SERIES
+from greenworker.protocol.redaction import without_retry_arguments
 from greenworker.worker.masking import mask_arguments
 
 
@@ -74,8 +75,8 @@ def _describe(app: App, task: FailedTask) -> dict[str, Any]:
         "name": details.task,
         "arguments": mask_arguments(app, details.task, details.arguments),
         "exception": death.kind,
-        "error": death.reason,
-        "traceback": details.traceback,
+        "error": without_retry_arguments(death.reason),
+        "traceback": details.traceback and without_retry_arguments(details.traceback),
         "at": task.at,
         "queue": death.queue,
         "node": death.hostname,

@@ -1,5 +1,6 @@
 """The history says which wait it has measured, and has the tasks that ended without a run."""
 
+import signal
 import time
 
 import pytest
@@ -7,7 +8,8 @@ from celery import chord, signals
 
 import greenworker
 from tests.integration.diagnosis.test_history import runs
-from tests.support.monitoring.diagnosis import Shop
+from tests.support.monitoring.diagnosis import NODE, Shop
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.full
 
@@ -61,3 +63,20 @@ def test_tasks_that_end_without_a_run_are_in_the_history(open_scene, isolation):
         ("unregistered", "REJECTED", "NotRegistered"),
     ]
     assert "not run, because task first ended with ValueError" in shop.run("task", "second").stdout
+
+
+def test_a_lost_task_has_failed_and_exhausted_retries_show_no_arguments(open_scene):
+    shop = Shop(open_scene("redis"), "celery")
+    with (shop.scene.folder / "shop.py").open("a") as file:
+        file.write("@app.task(bind=True, max_retries=0)\ndef give_up(self, card): self.retry()")
+    with shop.start(task={"history": "1h"}) as worker:
+        shop.wait_for(shop.send("give_up", "s3cret", argsrepr="(hidden)"), "FAILURE")
+        shop.wait_for(shop.send("hold", "never"), "STARTED")
+        wait_until(lambda: shop.scene.client.control.inspect(NODE, 20.0).stats()["total"].get("shop.hold"))
+        worker.send(signal.SIGQUIT)
+        worker.wait()
+    found = runs(shop)
+    assert [each["exception"] for each in found] == ["MaxRetriesExceededError", "TaskLostError"]
+    assert {each["state"] for each in found} == {"FAILURE"}
+    assert "s3cret" not in str(found)
+    assert "is requeued" not in worker.output

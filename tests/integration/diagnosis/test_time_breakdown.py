@@ -130,7 +130,7 @@ def test_parts_in_children_and_commands(shop, port):
     lines = [line for line in top.splitlines() if line.startswith("shop.")]
     assert [line.split()[0] for line in lines[:2]] == ["shop.django", "shop.sqlalchemy"]
     assert re.search(r"=+~+\+*x*\.+", lines[0]), top
-    if not re.search(r"={4,5}~{8,9}\+?\.{6,7}", lines[0]):
+    if not re.search(r"={4,5}~{8,9}\+?x?\.{6,7}", lines[0]):
         speed.miss(f"the parts are out of proportion: {lines[0]}")
     tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
     verdicts = [tasks[name]["limited_by"] for name in ("shop.django", "shop.sqlalchemy")]
