@@ -11,11 +11,12 @@ import signal
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 from rich.console import Console
 
-from benchmarks import calls, guard, page, processors, record
+from benchmarks import calls, guard, page, pairs, processors, record
 from benchmarks.brokers import Brokers
 from benchmarks.cells import CELLS, OURS
 from benchmarks.environments import find_commit
@@ -32,6 +33,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="greenworker-bench-") as folder:
         brokers = Brokers(Path(folder))
         try:
+            if arguments.pairs:
+                compare_pairs(arguments, brokers, console)
+                return 0
             if arguments.calls:
                 return 0 if calls.check(brokers, console, arguments.commits) else 1
             if arguments.check:
@@ -50,13 +54,22 @@ def main() -> int:
     return 0
 
 
+def compare_pairs(arguments: argparse.Namespace, brokers: Brokers, console: Console) -> None:
+    """Run the pairs that the command line names, all by default, with a second set of servers."""
+    with tempfile.TemporaryDirectory(prefix="greenworker-bench-") as folder, closing(Brokers(Path(folder))) as others:
+        for name in arguments.cells or pairs.PAIRS:
+            for against in arguments.commits or [None]:
+                pairs.compare(name, against, arguments.rounds, (brokers, others), console)
+
+
 def read_arguments() -> argparse.Namespace:
     """Read the command line; where something is wrong with it, end the program and say what."""
     cells = "\n".join(f"  {name:<20}{cell.title}" for name, cell in CELLS.items())
+    paired = "\n".join(f"  {name:<20}{pair.title}" for name, pair in pairs.PAIRS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
         description=__doc__,
-        epilog=f"cells:\n{cells}",
+        epilog=f"cells:\n{cells}\n\nwith --pairs:\n{paired}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("cells", nargs="*", metavar="CELL", help="what to measure (default: all)")
@@ -81,11 +94,18 @@ def read_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--calls", action="store_true", help="only the part of --check that counts calls; it takes --against COMMIT"
     )
+    parser.add_argument(
+        "--pairs",
+        action="store_true",
+        help="compare the CPU time of two workers that run at once on one core; it takes --against COMMIT, or "
+        f"--against {pairs.SAME} to show the error of the method",
+    )
     arguments = parser.parse_args()
     arguments.commits = []
-    unknown = set(arguments.cells) - set(CELLS)
+    known = pairs.PAIRS if arguments.pairs else CELLS
+    unknown = set(arguments.cells) - set(known)
     if unknown:
-        parser.error(f"no such cell: {', '.join(sorted(unknown))}; there are {', '.join(CELLS)}")
+        parser.error(f"no such cell: {', '.join(sorted(unknown))}; there are {', '.join(known)}")
     if arguments.rounds < 1:
         parser.error(f"--rounds: expected 1 or more, got {arguments.rounds}")
     if arguments.report and arguments.rounds < page.MIN_ROUNDS:
@@ -94,6 +114,15 @@ def read_arguments() -> argparse.Namespace:
         parser.error("--check measures what it needs: leave out cells, --against and --report")
     if arguments.calls and (arguments.cells or arguments.check or arguments.report):
         parser.error("--calls measures what it needs: leave out cells, --check and --report")
+    if arguments.pairs:
+        if arguments.check or arguments.calls or arguments.report:
+            parser.error("--pairs only prints its figures: leave out --check, --calls and --report")
+        for name in arguments.against or ():
+            commit = name if name == pairs.SAME else find_commit(name)
+            if not commit:
+                parser.error(f"--against: expected a commit or {pairs.SAME} with --pairs, got {name}")
+            arguments.commits.append(commit)
+        return arguments
     if arguments.against is None:
         return arguments
     if arguments.report:

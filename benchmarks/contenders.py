@@ -16,6 +16,7 @@ MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
 SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 OFFICE = "-A benchmarks.apps.office.celery worker"
+SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
 TASKIQ = "taskiq worker benchmarks.apps.taskiq:broker --workers 1 --max-async-tasks {slots} --no-parse"
@@ -123,6 +124,8 @@ CONTENDERS = {
         "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
     ),
     "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
+    "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY}"),
+    "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
     "greenworker": _GREENWORKER,
     "greenworker (Celery project)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"

@@ -54,7 +54,7 @@ def backlog(
             stand.environ.update(SSL_CERT_FILE=str(bundle), REQUESTS_CA_BUNDLE=str(bundle))
             # A machine's own configuration may prefer P-384, whose handshakes take five times as long as the default's.
             stand.environ.setdefault("OPENSSL_CONF", os.devnull)
-        _send_copies(stand, task, count) if send is None else _send_workflows(stand, task, count, send)
+        send_copies(stand, task, count) if send is None else _send_workflows(stand, task, count, send)
         with slow_server(tls=context) as url:
             create_webhooks(database, url)
             tally = stand.tally
@@ -89,7 +89,7 @@ def small_worker(trial: Trial) -> Figures:
     return {PSS: backlog(trial, task="update", counts=(SMALL_BACKLOG, SMALL_BACKLOG))[PSS]}
 
 
-def _send_copies(stand: Stand, task: str, count: int) -> None:
+def send_copies(stand: Stand, task: str, count: int) -> None:
     with open_feed(stand.broker) as feed:
         templates = [feed.template(task, (1 + number,)) for number in range(min(count, ROWS))]
         feed.send([templates[number % ROWS].copies([number])[0] for number in range(count)])

@@ -22,7 +22,8 @@ EMPTYING_INTERVAL = 0.2
 SLEEPERS, SLEEP_SECONDS = 5_000, 0.5
 SLOTS_TIMEOUT = 180.0
 COMPARED, COMPARED_TYPICAL = 50_000, 3_000  # tasks of each of two workers that run at once
-COMPARED_WARMUP = 0.04  # of those
+COMPARED_WARMUP = 0.04  # of those are left out at each end, where a worker fills and empties its prefetch window
+COMPARED_TIMEOUT = 25.0
 COMPUTED, COMPUTED_SECONDS = 15_000, 0.001
 
 TASKS = "tasks/s"
@@ -69,23 +70,30 @@ def cost_of_watch(trial: Trial) -> Figures:
 
 
 def _side_by_side(trial: Trial, broker: str, flags: Sequence[Sequence[str]], count: int, task: str) -> list[float]:
-    """CPU time of a task in each of two workers with these flags.
+    """CPU time of a task in each of two workers with these flags."""
+    with trial.stand(broker) as one, trial.stand(broker) as other:
+        for stand in (one, other):
+            stand.send(task, count=count)
+        return run_together((one, other), count, flags)
+
+
+def run_together(stands: Sequence[Stand], count: int, flags: Sequence[Sequence[str]] = ((), ())) -> list[float]:
+    """Return the CPU time of a task on each of two stands, whose queues hold ``count`` tasks.
 
     Two runs differ by more than the few percent that are looked for. So both workers run at once on the same
     processors, and are measured until the first has finished: what disturbs one disturbs the other.
     """
+    one, other = stands
+    one.settle()
+    other.settle()
     warmup = count * COMPARED_WARMUP
-    with trial.stand(broker) as one, trial.stand(broker) as other:
-        for stand in (one, other):
-            stand.send(task, count=count)
-        one.settle()
-        with one.worker(*flags[0]) as first, other.worker(*flags[1]) as second:
-            both = (first, one.tally), (second, other.tally)
-            first.expect("its first tasks to end", lambda: one.tally.ended > warmup)
-            second.expect("its first tasks to end", lambda: other.tally.ended > warmup)
-            before = [Sample.take(*each) for each in both]
-            first.wait(lambda: any(tally.ended >= count for _, tally in both), PATIENCE)
-            after = [Sample.take(*each) for each in both]
+    with one.worker(*flags[0]) as first, other.worker(*flags[1]) as second:
+        both = (first, one.tally), (second, other.tally)
+        first.expect("its first tasks to end", lambda: one.tally.ended > warmup)
+        second.expect("its first tasks to end", lambda: other.tally.ended > warmup)
+        before = [Sample.take(*each) for each in both]
+        first.wait(lambda: any(tally.ended >= count - warmup for _, tally in both), COMPARED_TIMEOUT)
+        after = [Sample.take(*each) for each in both]
     return [earlier.until(later)[CPU] for earlier, later in zip(before, after, strict=True)]
 
 
