@@ -114,33 +114,37 @@ def read_arguments() -> argparse.Namespace:
         parser.error("--check measures what it needs: leave out cells, --against and --report")
     if arguments.calls and (arguments.cells or arguments.check or arguments.report):
         parser.error("--calls measures what it needs: leave out cells, --check and --report")
-    if arguments.pairs:
-        if arguments.check or arguments.calls or arguments.report:
-            parser.error("--pairs only prints its figures: leave out --check, --calls and --report")
-        for name in arguments.against or ():
-            commit = name if name == pairs.SAME else find_commit(name)
-            if not commit:
-                parser.error(f"--against: expected a commit or {pairs.SAME} with --pairs, got {name}")
-            arguments.commits.append(commit)
-        return arguments
+    if arguments.pairs and (arguments.check or arguments.calls or arguments.report):
+        parser.error("--pairs only prints its figures: leave out --check, --calls and --report")
     if arguments.against is None:
         return arguments
     if arguments.report:
         parser.error("--report keeps cells with all their contenders: leave out --against")
-    names = {who for name in arguments.cells or CELLS for who in CELLS[name].contenders}
+    arguments.commits = find_commits(arguments, parser)
+    return arguments
+
+
+def find_commits(arguments: argparse.Namespace, parser: argparse.ArgumentParser) -> list[str]:
+    """Return the commits that ``--against`` names. End the program if a name is neither one nor a contender's."""
+    names = set()
+    if not (arguments.calls or arguments.pairs):
+        names = {who for name in arguments.cells or CELLS for who in CELLS[name].contenders}
+    commits = []
     for name in arguments.against:
-        if not arguments.calls and any(who.startswith(name) for who in names):
+        if any(who.startswith(name) for who in names):
             continue
-        if commit := find_commit(name):
-            arguments.commits.append(commit)
-        elif arguments.calls:
-            parser.error(f"--against: expected a commit with --calls, got {name}")
+        if arguments.pairs and name == pairs.SAME:
+            commits.append(name)
+        elif commit := find_commit(name):
+            commits.append(commit)
+        elif not names:
+            parser.error(f"--against: expected a commit with --{'calls' if arguments.calls else 'pairs'}, got {name}")
         else:
             cells = f" in {', '.join(arguments.cells)}" if arguments.cells else ""
             parser.error(
                 f"--against: no commit and nobody{cells} is called {name}; there are {', '.join(sorted(names))}"
             )
-    return arguments
+    return commits
 
 
 def choose(cell: str, against: tuple[str, ...] | None, commits: Sequence[str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import mmap
 import os
@@ -34,9 +35,14 @@ def child_pids(pid: int) -> list[int]:
     """Return the children of a process."""
     children: list[int] = []
     with suppress(OSError):  # it has exited, or the kernel does not list children
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            children += map(int, (thread / "children").read_bytes().split())
+        for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208 - see _numbers
+            children += _numbers(f"/proc/{pid}/task/{thread}/children")
     return children
+
+
+def _numbers(path: str) -> list[int]:
+    with io.FileIO(path) as file:  # a busy worker does this ten times a second, and pathlib is slow
+        return [*map(int, file.readall().split())]
 
 
 def default_memory_budget(groups: Path = GROUPS, root: Path = ROOT, meminfo: Path = Path("/proc/meminfo")) -> int:
@@ -63,7 +69,7 @@ def available_bytes() -> int:
 
 def _pages(pid: int | str = "self") -> list[int]:
     """Return the page counts total, resident, shared, text, lib and data: see proc(5)."""
-    return [*map(int, Path(f"/proc/{pid}/statm").read_text().split())]
+    return _numbers(f"/proc/{pid}/statm")
 
 
 def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:

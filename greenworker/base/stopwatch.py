@@ -9,8 +9,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import NamedTuple
 
@@ -94,6 +93,13 @@ class Stopwatch:
         self._blocked += seconds
         return seconds
 
+    def discard_if_unused(self) -> bool:
+        """Stop without totals if the run has made no switch, query or call. Return whether that was so."""
+        if self.suspended_at or self._queries or self._hosts:
+            return False
+        self.is_computing = False
+        return True
+
     def stop(self) -> Breakdown:
         """Return the totals. Threads that outlive the run do not change them."""
         if self.is_computing:
@@ -112,15 +118,16 @@ def current_stopwatch() -> Stopwatch | None:
     return getattr(CURRENT.get(), "stopwatch", None)
 
 
-@contextmanager
-def timed_connection_wait() -> Iterator[None]:
-    """Count the block as the current run's wait for a connection."""
-    stopwatch = current_stopwatch()
-    if stopwatch is None:
-        yield
-        return
-    since = stopwatch.mark()
-    try:
-        yield
-    finally:
-        stopwatch.add_connection_wait(since)
+class TimedConnectionWait:
+    """Counts a ``with`` block as the current run's wait for a connection."""
+
+    __slots__ = ("_since", "_stopwatch")
+
+    def __enter__(self) -> None:
+        self._stopwatch = current_stopwatch()
+        if self._stopwatch is not None:
+            self._since = self._stopwatch.mark()
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._stopwatch is not None:
+            self._stopwatch.add_connection_wait(self._since)

@@ -22,6 +22,8 @@ class Settlement(enum.Enum):
     On any other queue the message would be lost.
     """
 
+    __hash__ = object.__hash__  # Enum's own is written in Python
+
     ACK = "ack"
     REQUEUE = "requeue"
     RELEASE = "release"  # requeued as if it had not been delivered; requires Driver.can_release

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from functools import lru_cache
-from sys import intern
 from typing import Any
 
 from kombu.utils.json import JSONEncoder, object_hook
@@ -68,28 +67,17 @@ def message_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
 def envelope_of(message: dict[str, Any], body: str | bytes) -> Envelope:
     """Build an envelope from a virtual message. This modifies ``message``, which must not be used afterwards.
 
-    Raise KeyError if it has no properties.
+    Raise KeyError if it has no properties, and TypeError if its headers are not a mapping.
     """
     properties = message["properties"]
     for name in TRANSPORT_PROPERTIES:
         properties.pop(name, None)
-    return Envelope(
-        body,
-        _shared(message.get("content-type")),
-        _shared(message.get("content-encoding")),
-        _interned(message.get("headers") or {}),
-        _interned(properties),
-    )
+    headers = message.get("headers") or {}
+    if not isinstance(headers, dict):
+        raise TypeError(f"expected a mapping as the headers, got {type(headers).__name__}")
+    content_type = _shared(message.get("content-type"))
+    return Envelope(body, content_type, _shared(message.get("content-encoding")), headers, properties)
 
 
 def _shared(value: Any) -> Any:
     return shared_string(value) if type(value) is str else value
-
-
-def _interned(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``fields`` with the strings that other messages in memory already have.
-
-    This saves 2 KB per message. (A JSON decoder hook would also intern strings that are discarded immediately, and take
-    as long as the decoding itself.)
-    """
-    return {intern(name): shared_string(value) if type(value) is str else value for name, value in fields.items()}

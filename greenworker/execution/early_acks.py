@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from greenworker.base.clock import Timer
 from greenworker.broker.connection import ConnectionLostError
@@ -88,7 +88,8 @@ class EarlyAcks:
         The wait ends at the latest when the source drops its connection, or at the shutdown timeout.
         """
         # Parking the slot costs a fraction of a green lock or event.
-        slot = cast(Any, request.run).handle
+        run: Any = request.run
+        slot = run.handle
         self._waiting[request] = slot
         self._new.append(request)
         if slot is None:  # the solo pool runs tasks in the loop itself

@@ -31,6 +31,7 @@ logger = logging.getLogger(__name__)
 # The states of an entry. Each attempt to report a lost task increments the state beyond STARTED.
 FREE, SESSION, ACK_SENT, ACK_STORED, STARTED = range(5)
 
+MAX_MAPPED_EXPONENT = 12  # a block of up to 4 KiB is written whole once, and then reused without a system call
 _HEADER = struct.Struct("<BBII")  # state, log2 of the block's size, length and CRC of the data
 
 
@@ -108,12 +109,20 @@ class InflightFile:
         data = marshal.dumps(value)
         exponent = (_HEADER.size + len(data)).bit_length()
         free = self._free[exponent]
+        block = _HEADER.pack(state, exponent, len(data), zlib.crc32(data)) + data
+        is_small = exponent <= MAX_MAPPED_EXPONENT
+        if free and is_small:
+            offset = free.pop()
+            self.map[offset : offset + len(block)] = block
+            self._used.add(offset)
+            return InflightEntry(self, offset)
         offset = free.pop() if free else self._end
         end = offset + (1 << exponent)
         if end > len(self.map):
             self.map.resize(2 * end)
-        # Do not write through the map: a full disk would cause SIGBUS.
-        block = _HEADER.pack(state, exponent, len(data), zlib.crc32(data)) + data
+        # The disk may have no room for this block, which through the map would cause SIGBUS.
+        if is_small:
+            block = block.ljust(1 << exponent, b"\0")
         if os.pwrite(self._fd, block, offset) < len(block):
             raise OSError(f"no space left for {self._path}")
         self._end = max(self._end, end)

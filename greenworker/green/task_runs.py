@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakSet
 
 from greenworker.base.current import CurrentRun, current_run
-from greenworker.base.stopwatch import timed_connection_wait
+from greenworker.base.stopwatch import TimedConnectionWait
 
 
 def green_run() -> CurrentRun | None:
@@ -44,7 +44,7 @@ def reported_wait() -> Iterator[None]:
     report = getattr(None if run is None or run.ended else run, "on_pool_wait", lambda change: None)
     report(1)
     try:
-        with timed_connection_wait():
+        with TimedConnectionWait():
             yield
     finally:
         report(-1)

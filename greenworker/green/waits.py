@@ -6,6 +6,7 @@ import math
 import select
 import time
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 from greenlet import getcurrent
@@ -42,17 +43,21 @@ class Waits:
         else:
             self.poll([fd], event=select.POLLOUT if writing else select.POLLIN)
 
-    def until_readable(self, fd: int, timeout: float) -> None:
-        """Wait until ``fd`` is readable, for at most ``timeout``. Only for gevent."""
+    @cached_property
+    def _gevent_waiter(self) -> Any:
         from gevent.hub import Waiter
 
+        return Waiter
+
+    def for_events(self, fd: int, timeout: float, events: int = GEVENT_READ) -> int:
+        """Wait until ``fd`` is readable (1) or writable (2). Return which it is, or 0 on timeout. Only for gevent."""
         hub = self._backend.hub()
-        waiter = Waiter(hub)
+        waiter = self._gevent_waiter(hub)
         # gevent's ``wait_read`` makes a Timeout, which takes longer than all of this.
-        with hub.loop.io(fd, GEVENT_READ) as readable, hub.loop.timer(timeout) as timer:
-            readable.start(waiter.switch, None)
-            timer.start(waiter.switch, None)
-            waiter.get()
+        with hub.loop.io(fd, events) as ready, hub.loop.timer(timeout) as timer:
+            ready.start(waiter.switch, pass_events=True)
+            timer.start(waiter.switch, 0)
+            return int(waiter.get()) & int(events)
 
     def is_readable(self, fd: int) -> bool:
         """Return whether ``fd`` can be read now."""

@@ -6,9 +6,13 @@ from collections.abc import Callable, Generator
 from functools import wraps
 from typing import Any
 
-from greenworker.base.stopwatch import Stopwatch, current_stopwatch
 from greenworker.green.task_runs import note_connection
+from greenworker.green.waits import Waits
 from greenworker.integrations.drivers.transactions import TransactionOwner, is_open
+
+# psycopg wakes every 0.1 s to notice signals, which the hub does anyway. Beside a busy loop, most of a slow query's
+# time would then count as waiting for the loop. This only notices that another task has closed the connection.
+WAKE_INTERVAL = 5.0  # seconds
 
 
 class PsycopgLock:
@@ -39,36 +43,32 @@ def _wait_in_hub(waiting: Any) -> None:
             waiting.wait_connect = waiting.wait_connect_gen
 
 
-def _without_idle_wakeups(steps: Generator[Any, Any, Any], stopwatch: Stopwatch) -> Generator[Any, Any, Any]:
-    """Run the steps of an operation, and take back the waits for the event loop that have not delayed it.
+def _with_one_watcher(original: Callable[..., Any], threads: Any) -> Callable[..., Any]:
+    """Let queries wait without gevent's emulation of ``poll``, which also makes an event and a Timeout each time."""
+    waits = Waits(threads.backend)
 
-    psycopg wakes every 0.1 s during a query, so a busy loop would get most of a slow query's time. The reply may have
-    come during such a wait. Only the next idle wake-up shows that it had not.
-    """
-    idle_wait = 0.0
-    try:
-        awaited = next(steps)
-        while True:
-            before = stopwatch.loop
-            ready = yield awaited
-            if ready:
-                idle_wait = 0.0
-            else:
-                waited = max(0.0, stopwatch.loop - before)
-                stopwatch.loop = max(0.0, stopwatch.loop - idle_wait)  # the run's other threads take back too
-                idle_wait = waited
-            awaited = steps.send(ready)
-    except StopIteration as end:
-        return end.value
+    @wraps(original)
+    def wait(gen: Generator[int, int, Any], fileno: int, *args: Any, **kwargs: Any) -> Any:
+        is_plain = kwargs.get("interval") == WAKE_INTERVAL and kwargs.get("timeout") is None
+        if not (is_plain and threads.can_wait()):
+            return original(gen, fileno, *args, **kwargs)
+        try:
+            awaited = next(gen)
+            while True:
+                ready = waits.for_events(fileno, WAKE_INTERVAL, awaited)
+                awaited = gen.send(ready or awaited)  # trying does no harm, and fails on a closed connection
+        except StopIteration as end:
+            return end.value
+
+    return wait
 
 
-def _timed(original: Callable[..., Any]) -> Callable[..., Any]:
+def _waking_rarely(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def wait(self: Any, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        stopwatch = current_stopwatch()
-        if stopwatch is not None:
-            gen = _without_idle_wakeups(gen, stopwatch)
-        return original(self, gen, *args, **kwargs)
+        if args or kwargs:  # ``notifies`` has a timeout
+            return original(self, gen, *args, **kwargs)
+        return original(self, gen, WAKE_INTERVAL)
 
     return wait
 
@@ -78,6 +78,8 @@ def install(threads: Any) -> None:
     import psycopg
 
     _wait_in_hub(psycopg.waiting)
+    if threads.backend.name == "gevent":
+        psycopg.waiting.wait = _with_one_watcher(psycopg.waiting.wait, threads)
     connection_class: Any = psycopg.Connection
     original = connection_class.__init__
 
@@ -91,4 +93,4 @@ def install(threads: Any) -> None:
 
     connection_class.__init__ = initialize
     if hasattr(connection_class, "wait"):  # it is not documented
-        connection_class.wait = _timed(connection_class.wait)
+        connection_class.wait = _waking_rarely(connection_class.wait)

@@ -1,8 +1,8 @@
 """Makes psycopg2 cooperative, by running its blocking calls in native threads.
 
-With gevent, a query of one round trip needs no thread (``drivers/async_query``). psycopg2's wait callback would do that
-too. But it applies to the whole process, rules out COPY, large objects and ``connect_timeout``, and deadlocks if two
-greenlets share a connection. If the project sets one, as psycogreen does, that is used in place of both.
+With gevent, short queries and their transactions need no thread (``drivers/async_query``). Nor would they with a wait
+callback. But it applies to the whole process, rules out COPY, large objects and ``connect_timeout``, and deadlocks if
+two greenlets share a connection. If the project sets one, as psycogreen does, that is used in place of both.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from psycopg2 import extensions
 
 from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
-from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, async_offset
+from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, Fields, fields_of
 from greenworker.integrations.drivers.subclasses import with_base
 from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 from greenworker.integrations.drivers.transactions import is_open
@@ -44,38 +44,69 @@ class ShortQuery(partial[None]):
     """A call of ``execute`` that may be sent without a thread."""
 
 
+class EndTransaction(partial[None]):
+    """A call of ``commit`` or ``rollback``, whose name is also its SQL."""
+
+
 class PostgresSession(Session):
-    def __init__(self, threads: DriverThreads) -> None:
+    def __init__(self, threads: DriverThreads, connection: Any) -> None:
         super().__init__(threads, _cancel, psycopg2.OperationalError)
         self.is_entered = False  # in a ``with`` block, which has a transaction even with autocommit
         self._waits = Waits(threads.backend)
-        self._offset = async_offset() if threads.backend.name == "gevent" else None
+        self._fields = fields_of(connection) if threads.backend.name == "gevent" else None
+        # Whether the open transaction has had only short queries. Otherwise psycopg2 ends it itself, because it may
+        # have server-side cursors or large objects to invalidate, or be one of two phases.
+        self._is_simple = False
         # Keeps the project's native threads and an AsyncQuery apart. All greenlets of the hub count as one owner.
         self._thread_lock = threads.backend.original("_thread", "RLock")()
 
-    def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
-        if extensions.get_wait_callback() is not None:
-            return super().call(connection, function, blocks=False)
-        if self.threads.can_wait():
-            return super().call(connection, function, blocks=blocks)
+    def _call_directly(self, function: Callable[[], Any]) -> Any:
         with self._thread_lock:
+            self._is_simple = False
             return function()
 
     def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
-        if self._offset is None or not isinstance(function, ShortQuery) or self._must_begin(connection):
-            return super()._call_blocking(connection, function)
-        # After ``execute`` has refused a COPY, the server is still in it. Only a synchronous query ends that.
-        is_in_copy = connection.get_transaction_status() == extensions.TRANSACTION_STATUS_ACTIVE
-        if is_in_copy or not self._thread_lock.acquire(blocking=False):
-            return super()._call_blocking(connection, function)
-        try:
-            return self._finish(connection, AsyncQuery(connection, self._offset, self._waits, function))
-        finally:
-            self._thread_lock.release()
+        if extensions.get_wait_callback() is not None:
+            return function()
+        if self._thread_lock.acquire(blocking=False):
+            try:
+                if self._call_in_hub(connection, function):
+                    return None
+            finally:
+                self._thread_lock.release()
+        self._is_simple = False
+        return super()._call_blocking(connection, function)
 
-    def _must_begin(self, connection: Any) -> bool:
-        """Return whether psycopg2 sends BEGIN before the next query, which it does only synchronously."""
-        return connection.status == extensions.STATUS_READY and (self.is_entered or not connection.autocommit)
+    def _call_in_hub(self, connection: Any, function: Callable[[], Any]) -> bool:
+        """Make the call if it needs no thread, and return whether that was so."""
+        is_outside_transaction = connection.status == extensions.STATUS_READY
+        if isinstance(function, EndTransaction) and is_outside_transaction:
+            function()  # it sends nothing
+            return True
+        # After ``execute`` has refused a COPY, the server is still in it. Only a synchronous query ends that.
+        is_unready = connection.closed or connection.get_transaction_status() == extensions.TRANSACTION_STATUS_ACTIVE
+        if is_unready or self._fields is None:
+            return False
+        if isinstance(function, EndTransaction) and self._is_simple:
+            self._send_control(connection, self._fields, function.func.__name__.upper())
+            return True
+        if not isinstance(function, ShortQuery):
+            return False
+        if is_outside_transaction and (self.is_entered or not connection.autocommit):
+            if (connection.isolation_level, connection.readonly, connection.deferrable) != (None, None, None):
+                return False
+            self._send_control(connection, self._fields, "BEGIN")
+        self._finish(connection, AsyncQuery(connection, self._fields, self._waits, function))
+        return True
+
+    def _send_control(self, connection: Any, fields: Fields, statement: str) -> None:
+        """Begin or end a transaction, which psycopg2 itself does only synchronously."""
+        cursor = extensions.cursor(connection)  # the connection has only a weak reference to it
+        try:
+            self._finish(connection, AsyncQuery(connection, fields, self._waits, partial(cursor.execute, statement)))
+        finally:
+            self._is_simple = self.in_transaction(connection)
+            fields.status.value = extensions.STATUS_BEGIN if self._is_simple else extensions.STATUS_READY
 
     def in_transaction(self, connection: Any) -> bool:
         return not connection.closed and is_open(connection.get_transaction_status())
@@ -105,7 +136,7 @@ def _blocking(names: str) -> Callable[[type], type]:
     return decorate
 
 
-@_blocking("commit rollback reset set_client_encoding tpc_begin tpc_prepare tpc_commit tpc_rollback")
+@_blocking("reset set_client_encoding tpc_begin tpc_prepare tpc_commit tpc_rollback")
 class Connection(extensions.connection):  # type: ignore[misc]
     threads: DriverThreads
     close = in_session(extensions.connection.close, blocks=False)
@@ -117,7 +148,13 @@ class Connection(extensions.connection):  # type: ignore[misc]
         else:
             connect()
         note_connection(self)
-        self.greenworker_session = PostgresSession(self.threads)
+        self.greenworker_session = PostgresSession(self.threads, self)
+
+    def commit(self) -> None:
+        self.greenworker_session.call(self, EndTransaction(super().commit))
+
+    def rollback(self) -> None:
+        self.greenworker_session.call(self, EndTransaction(super().rollback))
 
     def __enter__(self) -> Any:
         self.greenworker_session.owner.enter()  # psycopg2 refuses to enter twice
@@ -146,9 +183,9 @@ class Cursor(extensions.cursor):  # type: ignore[misc]
     def execute(self, query: Any, vars: Any = None) -> None:
         if vars is not None:
             query = super().mogrify(query, vars)
-        is_short = self.name is None and isinstance(query, str | bytes) and len(query) <= MAX_QUERY_SIZE
+        is_short = self.name is None and isinstance(query, str | bytes) and 0 < len(query) <= MAX_QUERY_SIZE
         session = getattr(self.connection, "greenworker_session", None)
-        if is_short and session is not None:
+        if is_short and session is not None and not self.closed:
             session.call(self.connection, ShortQuery(super().execute, query))
         else:
             self._call(super().execute, query)

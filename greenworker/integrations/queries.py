@@ -6,7 +6,7 @@ import sys
 from functools import partial
 from typing import Any
 
-from greenworker.base.stopwatch import current_stopwatch, timed_connection_wait
+from greenworker.base.stopwatch import TimedConnectionWait, current_stopwatch
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 
 
@@ -22,7 +22,7 @@ def _timed(count: int, original: Method, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _connect(original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    with timed_connection_wait():
+    with TimedConnectionWait():
         return original(*args, **kwargs)
 
 

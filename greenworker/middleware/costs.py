@@ -24,6 +24,7 @@ from greenworker.protocol.timestamps import MILLISECONDS_HEADER
 from greenworker.protocol.waiting import WAITING_SINCE, parked_since
 
 SNAPSHOT_INTERVAL = 15.0  # seconds
+BRIEF_RUN = 0.0002  # seconds; a shorter run that did not wait counts as all CPU time, which saves a system call
 RECENT_SNAPSHOTS = 5  # the oldest of them is about a minute old
 _COUNTED: dict[type[Outcome], str] = {Failed: "failed", TimedOut: "failed", Rejected: "failed", Retried: "retried"}
 
@@ -59,13 +60,17 @@ class TaskCosts(Middleware):
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         stopwatch = request.stopwatch
+        costs = self._totals.get(request.message.task)
+        is_brief = False
         if stopwatch is not None:
             request.stopwatch = None
-            request.breakdown = stopwatch.stop()
+            # The first run of a name shows which parts are measured.
+            is_brief = request.runtime < BRIEF_RUN and costs is not None and stopwatch.discard_if_unused()
+            if not is_brief:
+                request.breakdown = stopwatch.stop()
         kind = type(outcome)
         if not request.started_at or kind is Revoked or kind is Requeued:
             return
-        costs = self._totals.get(request.message.task)
         if costs is None:
             costs = self._totals.setdefault(request.message.task, defaultdict(float))
         if kind is not Succeeded and kind in _COUNTED:
@@ -74,6 +79,8 @@ class TaskCosts(Middleware):
         costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
         if type(request.message.sent_at) is int:
             costs["stamped"] += 1
+        if is_brief and "cpu" in costs:
+            costs["cpu"] += request.runtime
         add_run_time(costs, request)
         costs["runs"] += 1  # last, because readers take it as the sign of a change
 

@@ -377,15 +377,11 @@ def _protocol_1_call(body: dict[str, Any]) -> tuple[Any, Any, Any]:
 _NO_LINKS = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}  # Celery's embed for most tasks
 _NO_TIME_LIMIT = [None, None]  # Celery's timelimit header for a task without a hard or a soft limit
 
-# The optional fields, by their names in TaskMessage, each with its validator.
+# The optional texts in the headers and in the properties, by their names in TaskMessage
+_TEXTS = ("root_id", "parent_id", "group", "origin", "argsrepr", "kwargsrepr", "shadow")
+_TEXT_PROPERTIES = ("reply_to", "correlation_id")
+# The other optional fields, each with its validator
 _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
-    ("root_id", text),
-    ("parent_id", text),
-    ("group", text),
-    ("origin", text),
-    ("argsrepr", text),
-    ("kwargsrepr", text),
-    ("shadow", text),
     ("retries", integer),
     ("eta", point_in_time),
     ("group_index", integer),
@@ -393,14 +389,9 @@ _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("stamped_headers", sequence),
     ("stamps", mapping),
 )
-# The same for the fields that come from the message's properties.
-_OPTIONAL_PROPERTIES: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
-    ("reply_to", text),
-    ("correlation_id", text),
-)
 
 
-def _read(  # noqa: PLR0915 - a helper would cost every message a call
+def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
     source: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, protocol: int
 ) -> TaskMessage:
     """Build a TaskMessage from ``source``: the headers in protocol 2, the body in protocol 1.
@@ -426,7 +417,11 @@ def _read(  # noqa: PLR0915 - a helper would cost every message a call
     message.headers = _custom_headers(envelope.headers)
     message.content_type = envelope.content_type
     message.content_encoding = envelope.content_encoding
-    _read_optional(message, source, _OPTIONAL)
+    _read_texts(message, source, _TEXTS)
+    for name, read in _OPTIONAL:
+        value = get(name)
+        if value is not None and value is not getattr(message, name):
+            setattr(message, name, read(value, name))
     ignore_result = get("ignore_result")
     if ignore_result is not None and type(ignore_result) is not bool:
         ignore_result = flag(ignore_result, "ignore_result")
@@ -443,7 +438,7 @@ def _read(  # noqa: PLR0915 - a helper would cost every message a call
     if limits is not None and limits != _NO_TIME_LIMIT:
         message.time_limit, message.soft_time_limit = time_limits(limits)
     message.sent_at = envelope.properties.get("timestamp")
-    _read_optional(message, envelope.properties, _OPTIONAL_PROPERTIES)
+    _read_texts(message, envelope.properties, _TEXT_PROPERTIES)
     message.reply_to = message.reply_to or None
     message.correlation_id = message.correlation_id or None
     priority = envelope.properties.get("priority")
@@ -475,16 +470,16 @@ def _is_plain(value: Any) -> TypeGuard[str]:
     return type(value) is str and value.isascii() and value.isprintable() and value != ""
 
 
-def _read_optional(
-    message: TaskMessage, source: Mapping[str, Any], fields: Sequence[tuple[str, Callable[[Any, str], Any]]]
-) -> None:
-    for name, read in fields:
+def _read_texts(message: TaskMessage, source: Mapping[str, Any], names: Sequence[str]) -> None:
+    for name in names:
         value = source.get(name)
-        if value is not None:
-            is_plain_text = read is text and type(value) is str and value.isascii()
-            if not is_plain_text:
-                value = read(value, name)
-            setattr(message, name, value)
+        if value is None:
+            continue
+        if type(value) is not str or not value.isascii():
+            value = text(value, name)
+        elif value == message.id:
+            value = message.id  # one string in memory instead of three
+        setattr(message, name, value)
 
 
 def _protocol_2_headers(message: TaskMessage) -> dict[str, Any]:

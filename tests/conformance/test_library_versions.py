@@ -33,9 +33,12 @@ TESTS = {
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],
     "httpx2": [f"{CALLS}[httpx2]"],
-    "psycopg[binary]": [f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]"],
+    "psycopg[binary]": [
+        f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]",
+        f"{DRIVERS}::test_psycopg[gevent]",
+    ],
     "psycopg2-binary": [
-        f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "timeouts")
+        f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "transactions", "timeouts")
     ],
     "pycurl": ["integration/integrations/test_pycurl.py"],
     "redis": [POOLS],
@@ -46,7 +49,11 @@ TESTS = {
         "unit/green/test_process_globals.py::test_extra_connections_for_nested_sessions_are_bounded[gevent]",
     ],
     "trio": [f"{LOOPS}::test_trio_run_raises_and_suggests_threads_pool[gevent]"],
-    "urllib3": [f"{CALLS}[requests]", f"{REFUSALS}[requests-green]"],
+    "urllib3": [
+        f"{CALLS}[requests]",
+        f"{REFUSALS}[requests-green]",
+        f"{DRIVERS}::test_requests_behaves_as_without_its_speedups[gevent]",
+    ],
     "uvloop": [f"{LOOPS}::test_uvloop_run_yields_to_other_green_threads[gevent]"],
 }
 # test_database_drivers.py has both versions of mysqlclient, which has no wheels. test_agents.py has one of each agent.

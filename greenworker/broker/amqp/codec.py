@@ -97,7 +97,8 @@ class PropertyDecoder:
         if flags & 0x0040:
             properties["timestamp"] = _U64(data, at)[0]
             at += 8
-        self._short_strings(data, at, flags, SHORT_STRINGS_LAST, properties)
+        if flags & 0x003C:
+            self._short_strings(data, at, flags, SHORT_STRINGS_LAST, properties)
         return properties
 
     def _table(self, data: bytes, at: int) -> tuple[dict[str, Any], int]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import binascii
 import json
 import logging
-from base64 import b64decode
 from collections.abc import Mapping
 from typing import Any
 from uuid import uuid4
@@ -108,7 +107,7 @@ def body_of(message: Mapping[str, Any]) -> str | bytes:
     if message["properties"].get("body_encoding") != _BASE64:
         return body
     try:
-        return b64decode(body)
+        return binascii.a2b_base64(body)
     except binascii.Error as exc:
         raise ValueError(f"the body is not valid base64: {exc}") from exc
 

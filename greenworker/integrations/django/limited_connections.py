@@ -13,7 +13,7 @@ import time
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any
 
-from greenworker.base.stopwatch import timed_connection_wait
+from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
 from greenworker.integrations.django.database_pool import DatabasePool, Permit, in_logging_handler
 from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler
@@ -49,7 +49,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         server = self.vendor, settings["HOST"], str(settings["PORT"])
         deadline = time.monotonic() + pool.timeout
         while True:
-            with timed_connection_wait():
+            with TimedConnectionWait():
                 pool.acquire(self._permit)
             self._permit.holders[self] = server
             try:

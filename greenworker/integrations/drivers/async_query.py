@@ -2,7 +2,7 @@
 
 Handing a query to a thread and back takes six context switches, and 0.1 to 0.2 ms of CPU time. psycopg2 can do without,
 but only on an asynchronous connection, which has no transactions. The two kinds differ in the read-only attribute
-``async_``, so this sets it through ctypes.
+``async_``, so this sets it through ctypes. BEGIN and COMMIT are sent as such queries, and ``status`` is set to match.
 
 Rule: ``async_`` is set only during a call of the driver, in which no other greenlet runs. The project never sees it.
 """
@@ -28,17 +28,33 @@ MAX_READS = 100  # of about 16 KB, before other greenlets run. With one, a large
 POLL_INTERVAL = 0.1  # seconds; the socket does not show what the TLS library has already read
 
 
+class Fields:
+    """The read-only attributes of a connection that are written here. Use them only while the connection lives."""
+
+    def __init__(self, connection: Any, async_offset: int, status_offset: int) -> None:
+        self.async_ = ctypes.c_long.from_address(id(connection) + async_offset)
+        self.status = ctypes.c_int.from_address(id(connection) + status_offset)
+
+
+def fields_of(connection: Any) -> Fields | None:
+    """Return None if this version of psycopg2 is not known."""
+    async_offset = _offset_of("async_", ctypes.c_long)
+    status_offset = _offset_of("status", ctypes.c_int)
+    if async_offset is None or status_offset is None:
+        return None
+    return Fields(connection, async_offset, status_offset)
+
+
 @functools.cache
-def async_offset() -> int | None:
-    """Return where a connection stores ``async_``, or None if this version of psycopg2 is not known."""
+def _offset_of(name: str, kind: Any) -> int | None:
     if not psycopg2.__version__.startswith(KNOWN_VERSIONS):
         return None
     blank = extensions.connection.__new__(extensions.connection)
-    for offset in range(object.__basicsize__, extensions.connection.__basicsize__, ctypes.sizeof(ctypes.c_long)):
-        field = ctypes.c_long.from_address(id(blank) + offset)
+    for offset in range(object.__basicsize__, extensions.connection.__basicsize__, ctypes.sizeof(kind)):
+        field = kind.from_address(id(blank) + offset)
         if field.value == 0:
             field.value = 1
-            is_found = blank.async_
+            is_found = getattr(blank, name)
             field.value = 0
             if is_found:
                 return offset
@@ -48,12 +64,12 @@ def async_offset() -> int | None:
 class AsyncQuery:
     """A query in progress, like a ThreadCall. Nothing else may use the connection until it has ended."""
 
-    def __init__(self, connection: Any, offset: int, waits: Waits, execute: Callable[[], object]) -> None:
+    def __init__(self, connection: Any, fields: Fields, waits: Waits, execute: Callable[[], object]) -> None:
         """The first ``wait`` calls ``execute``, so that whoever handles an interruption of the wait can cancel."""
         self._unsent = [execute]
         self._connection = connection
         self._waits = waits
-        self._async = ctypes.c_long.from_address(id(connection) + offset)
+        self._async = fields.async_
         self._errors: list[Exception] = []
         self._is_running = True  # if ``execute`` is interrupted before it sends, the next poll clears this
 
@@ -67,7 +83,7 @@ class AsyncQuery:
             self._step(self._unsent.pop())
         while self._is_running and time.monotonic() < deadline:
             fd = self._connection.fileno()
-            self._waits.until_readable(fd, POLL_INTERVAL)
+            self._waits.for_events(fd, POLL_INTERVAL)
             for _ in range(MAX_READS):
                 self._step(self._read)
                 if not (self._is_running and self._waits.is_readable(fd)):

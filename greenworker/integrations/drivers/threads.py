@@ -168,13 +168,16 @@ class Session:
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
         """Return ``function()``. Unless it ``blocks``, it needs no thread, and only waits for the call before it."""
         if not self.threads.can_wait():
-            return function()
+            return self._call_directly(function)
         self.owner.enter()
         with self._lock:
             try:
                 return self._call_blocking(connection, function) if blocks else function()
             finally:
                 self.owner.leave(self.in_transaction(connection))
+
+    def _call_directly(self, function: Callable[[], Any]) -> Any:
+        return function()
 
     def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
         return self._finish(connection, self.threads.start(function))

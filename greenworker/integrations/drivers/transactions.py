@@ -41,6 +41,9 @@ class TransactionOwner:
         # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
         if not self._is_global and run.frame() is not None:
             return
+        if self._owner is None and self._contention is None:  # no task has ever had to wait
+            self._owner = run
+            return
         began = time.monotonic()
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
             if run is self._owner:

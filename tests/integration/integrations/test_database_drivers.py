@@ -36,12 +36,23 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
     [
         "row_lock shared_connection copy_and_large_objects factories_and_errors forked_process psycogreen",
         "without_threads refused_copy shared_with_native_threads",
+        "transactions_without_threads transactions_as_in_the_plain_driver",
         "connect_timeout time_limit time_limit_with_a_silent_server",
     ],
-    ids=["features", "short-queries", "timeouts"],
+    ids=["features", "short-queries", "transactions", "timeouts"],
 )
 def test_psycopg2(server: Postgres, pool: str, checks: str) -> None:
     run_patched(pool, load_program("libraries/with_psycopg2"), server.url(), *checks.split())
+
+
+@green_pools
+def test_psycopg(server: Postgres, pool: str) -> None:
+    run_patched(pool, load_program("libraries/with_psycopg"), server.url())
+
+
+@green_pools
+def test_requests_behaves_as_without_its_speedups(pool: str) -> None:
+    run_patched(pool, load_program("libraries/with_requests"))
 
 
 @green_pools

@@ -1,5 +1,6 @@
 import io
 import os
+import random
 import socket
 import sys
 import threading
@@ -136,6 +137,76 @@ def without_threads():
     raises(psycopg2.OperationalError, lambda: cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())"))
     assert connection.closed
     raises(psycopg2.InterfaceError, lambda: cursor.execute("SELECT 1"))
+
+
+def transactions_without_threads():
+    connection = psycopg2.connect(URL)
+    threads = connection.threads
+    started, start = [], threads.start
+    threads.start = lambda function: (started.append(function), start(function))[1]
+    connection.rollback()
+    assert not started
+    for end in connection.commit, connection.rollback:
+        connection.cursor().execute("SELECT 1")
+        end()
+    assert bool(started) == (POOL != "gevent")
+    del threads.start
+
+
+def transactions_as_in_the_plain_driver():
+    """Random steps have the same results, errors and states as on a connection that is not cooperative."""
+
+    def run(statement):
+        return lambda connection, _: connection.cursor().execute(statement)
+
+    def read(connection, _):
+        cursor = connection.cursor()
+        cursor.execute("SELECT count(*), current_setting('transaction_isolation') FROM once")
+        return cursor.fetchone()
+
+    def open_named(connection, named):
+        cursor = connection.cursor(f"named{len(named)}")
+        cursor.execute("SELECT 1")
+        named.append(cursor)
+
+    def lose(connection, _):
+        query(f"SELECT pg_terminate_backend({connection.get_backend_pid()}, 30000)")
+
+    commit, rollback = (lambda connection, _: connection.commit()), (lambda connection, _: connection.rollback())
+    steps = [
+        *[run("INSERT INTO once VALUES (1)"), read, commit, rollback] * 4,
+        *map(run, ("DELETE FROM once", "SELECT 1 / 0", "nonsense", "COMMIT", "BEGIN", "NOTIFY news", "")),
+        lambda connection, _: query("INSERT INTO once VALUES (2)", connection),
+        lambda connection, _: setattr(connection, "autocommit", not connection.autocommit),
+        lambda connection, _: setattr(connection, "isolation_level", None if connection.isolation_level else 3),
+        lambda connection, _: connection.cursor().executemany("INSERT INTO once VALUES (%s)", [(None,)]),
+        lambda connection, _: (connection.tpc_begin("two-phase"), read(connection, _)),
+        lambda connection, _: connection.tpc_rollback(),
+        lambda connection, _: connection.tpc_commit(),
+        lambda _, named: [each.fetchone() for each in named[-1:]],
+        open_named,
+    ]
+
+    def outcomes(connection, chosen):
+        query("CREATE TEMPORARY TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); LISTEN news", connection)
+        named = []
+        for step in chosen:
+            try:
+                result = step(connection, named)
+            except psycopg2.Error as exc:
+                result = type(exc)
+            status = None if connection.closed else connection.status  # that of a closed one has no effect
+            states = status, connection.info.transaction_status, connection.closed
+            yield result, states, len(connection.notifies), len(connection.notices)
+        connection.close()
+
+    sequences = [random.Random(seed).choices(steps, k=40) for seed in range(30)]
+    sequences += [[lose, read, rollback], [read, lose, commit, rollback], [read, lose, rollback, read]]
+    for number, chosen in enumerate(sequences):
+        plain = list(outcomes(psycopg2.extensions.connection(URL), chosen))
+        ours = list(outcomes(psycopg2.connect(URL), chosen))
+        for index, pair in enumerate(zip(plain, ours, strict=True)):
+            assert pair[0] == pair[1], (number, index, pair)
 
 
 def shared_with_native_threads():

@@ -74,22 +74,27 @@ class Prefetcher:
     @property
     def wanted(self) -> Sequence[str]:
         """The names of the queues from which the prefetch limits allow taking another message."""
-        if self.stopped or self.counts.free_bytes <= 0:
+        if self.stopped or self._is_full or self.counts.free_bytes <= 0:
             return ()
         return tuple(name for name, capacity in self._capacities(Counter()).items() if capacity)
+
+    @property
+    def _is_full(self) -> bool:
+        """The quick answer under a backlog, when the loop asks several times for each task."""
+        return len(self._unsettled) >= self.counts.max_messages and not self.counts.is_per_queue
 
     @property
     def has_bad_key(self) -> bool:
         """Whether the last take found a queue's key that is not a list."""
         return bool(self._key_errors.last)
 
-    def plan(self, session: RedisSession, settling: Iterable[str], lines: Sequence[str] = ()) -> TakeCall | None:
+    def plan(self, session: RedisSession, settling: Sequence[str], lines: Sequence[str] = ()) -> TakeCall | None:
         """Return the next call that takes messages, or None if there is no capacity or no sign of messages.
 
         ``settling`` are the tags settled in the same round trip, which frees capacity. See RedisSession.take for
         ``lines``.
         """
-        if self.stopped or not self.more:
+        if self.stopped or not self.more or (self._is_full and not settling):
             return None
         leaving = [self._unsettled[tag] for tag in settling if tag in self._unsettled]
         free_bytes = self.counts.free_bytes

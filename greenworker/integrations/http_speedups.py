@@ -1,0 +1,72 @@
+"""Removes two costs that each ``requests.post`` has, apart from the call itself."""
+
+from __future__ import annotations
+
+import functools
+import os
+import queue
+import sys
+from collections.abc import Callable
+from typing import Any
+
+Proxies = Callable[[], dict[str, str]]
+
+
+def cache_proxies(threads: object) -> None:
+    """Search the environment for proxies only when it has changed. requests would go through it four times a call."""
+    module: Any = sys.modules["urllib.request"]
+    cached = _while_environment_is_unchanged(module.getproxies_environment)
+    if module.getproxies is module.getproxies_environment:  # macOS also asks the system
+        module.getproxies = cached
+    module.getproxies_environment = cached
+
+
+def _while_environment_is_unchanged(search: Proxies) -> Proxies:
+    last: tuple[dict[bytes, bytes] | None, dict[str, str]] = None, {}  # one value, so that threads need no lock
+
+    @functools.wraps(search)
+    def cached() -> dict[str, str]:
+        nonlocal last
+        variables = getattr(os.environ, "_data", None)  # each public way to read it decodes every variable
+        if variables is None:  # the project has replaced os.environ
+            return search()
+        searched, proxies = last
+        if variables != searched:
+            searched = dict(variables)
+            proxies = search()
+            last = searched, proxies
+        return dict(proxies)
+
+    return cached
+
+
+class ConnectionStack(queue.LifoQueue[Any]):
+    """The queue of a urllib3 pool. It takes no lock unless the pool was made with ``block=True``.
+
+    Each new pool puts ten placeholders into its queue, and takes them out when it closes. With green locks, that is 200
+    Python calls. A pool that blocks says so with its first ``get``, before any connection can be on its way back.
+    """
+
+    _may_block = False
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        if block or self._may_block:
+            self._may_block = True
+            return super().get(block, timeout)
+        try:
+            return self.queue.pop()
+        except IndexError:
+            raise queue.Empty from None
+
+    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        if self._may_block or len(self.queue) >= self.maxsize:
+            super().put(item, block, timeout)
+        else:
+            self.queue.append(item)
+
+
+def use_connection_stack(threads: object) -> None:
+    """Give urllib3's new pools a ConnectionStack. Version 1 keeps its own kind of queue."""
+    pool_class = sys.modules["urllib3.connectionpool"].ConnectionPool
+    if pool_class.QueueCls is queue.LifoQueue:
+        pool_class.QueueCls = ConnectionStack

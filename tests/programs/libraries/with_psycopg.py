@@ -1,0 +1,70 @@
+import sys
+import threading
+import time
+
+import greenlet
+import psycopg
+
+from tests.programs.libraries.common import concurrently, raises, until
+from tests.support.patched import POOL
+
+URL = sys.argv[1]
+
+
+def connect():
+    return psycopg.connect(URL, autocommit=True)
+
+
+def slow_query_wakes_once():
+    connection, me, wakeups = connect(), greenlet.getcurrent(), []
+    greenlet.settrace(lambda event, pair: pair[1] is me and wakeups.append(event))
+    connection.execute("SELECT pg_sleep(1)")
+    greenlet.settrace(None)
+    assert 1 <= len(wakeups) <= 2, wakeups
+
+
+def large_values_both_ways():
+    def echo(number):
+        text = str(number) * 8_000_000
+        return connect().execute("SELECT %s::text", [text]).fetchone() == (text,)
+
+    assert concurrently(echo, 2) == [True, True]
+
+
+def copy_and_pipeline():
+    connection = connect()
+    cursor = connection.execute("CREATE TEMPORARY TABLE numbers (n int)")
+    cursor.executemany("INSERT INTO numbers VALUES (%s)", [(number,) for number in range(500)])
+    with cursor.copy("COPY numbers FROM STDIN") as copy:
+        copy.write("1\n" * 100_000)
+    assert cursor.execute("SELECT count(*) FROM numbers").fetchone() == (100_500,)
+
+
+def notifies_keeps_its_timeout():
+    if not psycopg.__version__.startswith("3.1."):
+        connection = connect()
+        began = time.monotonic()
+        assert list(connection.notifies(timeout=0.05)) == []
+        assert time.monotonic() - began < 4.5, "it has waited for the next of a query's rare wake-ups"
+
+
+def closed_by_another_thread():
+    connection, watcher = connect(), connect()
+    sleeping = f"SELECT wait_event FROM pg_stat_activity WHERE pid = {connection.info.backend_pid}"
+
+    def close():
+        until(lambda: watcher.execute(sleeping).fetchone() == ("PgSleep",))
+        connection.close()
+
+    backend = connection.info.backend_pid
+    threading.Thread(target=close).start()
+    raises(psycopg.OperationalError, lambda: connection.execute("SELECT pg_sleep(600)"))
+    watcher.execute("SELECT pg_terminate_backend(%s)", [backend])
+
+
+slow_query_wakes_once()
+large_values_both_ways()
+copy_and_pipeline()
+notifies_keeps_its_timeout()
+if POOL == "gevent" and not psycopg.__version__.startswith("3.1."):  # elsewhere psycopg does not notice it
+    closed_by_another_thread()
