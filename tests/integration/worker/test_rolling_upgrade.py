@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import subprocess
+import sys
 import time
 from collections import Counter
 
@@ -17,9 +19,10 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.repository.released import RELEASES, released
 from tests.support.scene import OpenScene, Scene, node
-from tests.support.worker import REPOSITORY, Worker, run
+from tests.support.worker import REPOSITORY, Worker, environment, run
 
-BROKERS = ("rabbitmq", "redis", "sqlite")  # those that the last release has
+BROKERS = ("rabbitmq", "redis", "postgresql", "sqlite")  # those that the last release has
+SQL_BROKERS = ("postgresql", "sqlite")
 pytestmark = pytest.mark.full
 
 DELAY = 60.0  # seconds; time enough for the upgrade
@@ -118,7 +121,7 @@ def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
 
 @pytest.mark.parametrize("broker", BROKERS)
 def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broker: str, open_scene: OpenScene) -> None:
-    scene = open_scene(broker, app="shop:app", results=True if broker == "sqlite" else "redis", **SECTIONS)
+    scene = open_scene(broker, app="shop:app", results=True if broker in SQL_BROKERS else "redis", **SECTIONS)
     old = start(scene, "old", "own")
     imports = send(scene, "import_pages", 1)
 
@@ -213,3 +216,23 @@ def test_an_old_worker_runs_the_tasks_that_were_parked_for_their_turn(broker: st
     scene.wait_notes(2 * len(ids), *ids, timeout=100.0)
     assert Counter(line["id"] for line in starts(scene, ids)) == Counter(ids)
     assert "Traceback" not in old.output + new.output
+
+
+@pytest.mark.parametrize("broker", BROKERS)
+def test_each_version_reads_the_history_of_both(broker: str, open_scene: OpenScene) -> None:
+    results = True if broker in SQL_BROKERS else "redis"
+    scene = open_scene(broker, app="shop:app", results=results, task={"history": "1h"}, **SECTIONS)
+    expected = {}
+    for version in "old", "new", "old":
+        worker = start(scene, version, "own")
+        sent = dict.fromkeys(send(scene, "plain", 2), "SUCCESS")
+        sent |= dict.fromkeys(send(scene, "plain", 1, "missing"), "FAILURE")
+        wait_until(lambda sent=sent: all(scene.client.AsyncResult(each).ready() for each in sent), what="the results")
+        assert worker.stop() == 0
+        expected |= sent
+
+    for source in released(RELEASES[-1], scene.folder), REPOSITORY:
+        words = [sys.executable, "-m", "greenworker", "history", "--json", "--limit", "100", "-C", "client.ini"]
+        environ = {**environment(scene.folder, {}), "PYTHONPATH": str(source)}
+        printed = subprocess.check_output(words, cwd=scene.folder, env=environ, timeout=90)
+        assert sorted((each["id"], each["state"]) for each in json.loads(printed)["runs"]) == sorted(expected.items())
