@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from html import escape
 
-from benchmarks import fairness, live, record
+from benchmarks import fairness, live, postgresql, record
 from benchmarks.cells import (
     ALL_CORES,
     BROKERS,
@@ -73,7 +73,7 @@ The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for e
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
 A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
 the lead.
-{cores}{named}{kept}{overload}{hazards}{live}{fair}
+{cores}{named}{kept}{overload}{hazards}{live}{fair}{postgresql}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better, except for tasks/s.
@@ -162,6 +162,11 @@ once the backlog is sorted. `BROKER` is `rabbitmq`, `redis` or `embedded`.
 
 {table}
 """
+POSTGRESQL = """
+## PostgreSQL as the broker
+
+{table}
+"""
 
 
 def files(cells: Mapping[str, Measured]) -> dict[str, Callable[[], str]]:
@@ -194,6 +199,8 @@ def _page(cells: Mapping[str, Measured]) -> str:
     eight = {name: cell for name, cell in others.items() if EIGHT_PROCESSES in cell.contenders}
     named = {name: cell for name, cell in others.items() if NAMED_WORKERS in cell.contenders}
     others = {name: cell for name, cell in others.items() if name not in eight and name not in named}
+    on_postgresql = {"postgresql": others.pop("postgresql")} if "postgresql" in others else {}
+    postgresql_rows = _overload_rows(on_postgresql, (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU))
     named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
     eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
@@ -202,6 +209,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
         live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
         fair=FAIR.format(table="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
+        postgresql=POSTGRESQL.format(table="\n".join(postgresql_rows)) if on_postgresql else "",
         cores=CORES.format(table="\n".join(eight_rows)) if eight else "",
         named=NAMED.format(table="\n".join(named_rows)) if named else "",
         django="\n".join(_django_rows(django)),

@@ -239,8 +239,8 @@ class WorkerSettings:
     disable_prefetch: bool = setting(
         False,
         Boolean(),
-        "Take a message only when its task can start. Overrides prefetch_multiplier. On brokers other than Redis and "
-        "the embedded one, a few messages may still wait: one, or a sixteenth of the concurrency.",
+        "Take a message only when its task can start. Overrides prefetch_multiplier. On RabbitMQ and kombu's "
+        "transports, a few messages may still wait: one, or a sixteenth of the concurrency.",
         flags=("--disable-prefetch",),
     )
     prefetch_bytes: int | None = optional(

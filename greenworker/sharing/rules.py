@@ -2,7 +2,7 @@
 
 Rules:
 
-* An assignment counts only if it is seen to change the value. A tracer stops before the line, so that shows later: at
+* An assignment counts only if it really changes the value. A tracer stops before the line, so that shows later: at
   the next write to the same place, or when the run ends.
 * No object with a finalizer is kept alive, and no other beyond the run that has used it.
 * Evidence is not firm if the change may be meant for other tasks, because those would not see it in a child process.
