@@ -46,6 +46,7 @@ TESTS = {
         PARTS,
         POOLS,
         f"{HABITS}::test_no_green_task_fails",
+        "integration/integrations/test_engine_growth.py::test_after_a_backlog_other_workers_get_the_room_back",
         "unit/green/test_process_globals.py::test_extra_connections_for_nested_sessions_are_bounded[gevent]",
     ],
     "trio": [f"{LOOPS}::test_trio_run_raises_and_suggests_threads_pool[gevent]"],

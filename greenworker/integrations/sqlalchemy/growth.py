@@ -5,6 +5,8 @@ Rules:
 * An engine serves as many tasks at once as Celery would run. More need the server's word (``database_servers``).
 * Tasks' first, second and further connections, of any engines, have separate limits. So a task waits only for those
   that hold more than it does, and they cannot all wait for each other.
+* Idle connections beyond Celery's are closed when another engine lacks room. Other processes cannot say that they do,
+  so they are also closed when the raised limit ends.
 * No wait here fails. The holders may be waiting for a waiter's lock, so a stall lets one more pass.
 """
 
@@ -19,6 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 from greenworker.base.current import CurrentRun
 from greenworker.green.task_runs import at_run_end, green_run, reported_wait
@@ -82,8 +85,8 @@ class EngineLimit(Headroom):
                 self._has_warned = True
                 warn_from_thread(
                     "Tasks wait for SQLAlchemy's connections to database %r, because more than %d would not leave a "
-                    "quarter of the server's free. Raise its max_connections or --min-concurrency, or lower the "
-                    "pool_size of other engines, which keep that many open when idle",
+                    "quarter of the server's free. Its pg_stat_activity shows who has the others. Raise its "
+                    "max_connections, or raise --min-concurrency to use that quarter",
                     self._engine.url.database,
                     self.limit,
                 )
@@ -106,6 +109,38 @@ class EngineLimit(Headroom):
         self._granted_at = time.monotonic()
         permit.set()
 
+    def _watch(self) -> None:
+        super()._watch()
+        self._close_idle()
+
+    def _close_idle(self) -> None:
+        """Close the idle connections that prefork's processes would not have, and give up their permits."""
+        from sqlalchemy.util.queue import Empty
+
+        pool = self._engine.pool
+        limits = list(self._engine.dialect.greenworker_limits.values())
+        surplus = pool.checkedin() - self._baseline * len(limits)
+        if surplus <= 0 or any(each.is_lifted for each in limits):
+            return
+        for each in limits:
+            each.raised_limit = min(each.raised_limit, len(each.connected) + self._baseline)
+        # No public method shrinks a pool: dispose() miscounts the connections in use, and invalidated ones reopen.
+        try:
+            for _ in range(surplus):
+                entry = pool._pool.get(block=False)
+                pool._dec_overflow()
+                entry.close()
+        except Empty:  # another thread has taken the rest
+            return
+        except Exception as exc:  # the project's listeners may raise anything
+            database = self._engine.url.database
+            logger.warning("Cannot close idle connections to database %r. Lower its pool_size: %r", database, exc)
+
+    def _competes_with(self, other: EngineLimit) -> bool:
+        ours = self._engine.url
+        theirs = other._engine.url
+        return self._engine.pool is not other._engine.pool and (ours.host, ours.port) == (theirs.host, theirs.port)
+
     def _is_needed(self, loop_share: float) -> bool:
         return not self.is_lifted and 2 * len(self._granted) >= self.limit
 
@@ -113,6 +148,9 @@ class EngineLimit(Headroom):
         spare = self._spare_connections()
         if not self._is_nested:
             spare -= growth.nested_waiters  # or first connections would take all the room, only to wait for second ones
+        if spare < STEP and self._waiters:
+            for other in filter(self._competes_with, list(growth.limits)):
+                other._close_idle()  # the next answer counts that room
         opened = len(self.connected) + self._engine.pool.checkedin()
         return [(opened, max(self._baseline, opened + spare))]
 
@@ -143,6 +181,7 @@ class EngineGrowth:
 
     def __init__(self) -> None:
         self.nested_waiters = 0  # those that wait for a permit, and hold a connection
+        self.limits: WeakSet[EngineLimit] = WeakSet()
         self._baseline = 0
         self._ceiling = 0
         self._held: dict[CurrentRun, dict[threading.Event, EngineLimit]] = {}
@@ -175,6 +214,7 @@ class EngineGrowth:
         limits = vars(engine.dialect).setdefault("greenworker_limits", {})  # shared by the engine's copies
         if depth not in limits:
             limits[depth] = EngineLimit(engine, self._baseline, self._ceiling, is_nested=depth > 0)
+            self.limits.add(limits[depth])
         limit = limits[depth]
         permit = threading.Event()
         held[permit] = limit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from greenworker.base.resources import cpu_count
 from tests.conftest import skip_or_fail
 from tests.integration.integrations.test_database_limits import connections_of, finish, queried, start_waiting
 from tests.support.polling import wait_until
@@ -68,6 +69,44 @@ def test_a_quarter_stays_free(scene, server):
     assert connections_of(server, "shop") <= 37  # 30, a fifth more in case of a deadlock, and one to ask
     finish(scene, ids)
     assert "too many" not in server.log
+
+
+def leave_idle_connections(scene, count):
+    before = queried(scene)
+    ids = scene.send_each("query_and_wait", [(f"idle-{number}", 0, "rest") for number in range(count)])
+    wait_until(lambda: queried(scene) == before + count, timeout=60)
+    (scene.folder / "rest").touch()
+    assert not failures(scene, ids)
+
+
+def test_idle_connections_give_way_to_another_engine(scene, server):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 64")
+    ids = start_waiting(scene, 28)  # these keep the first engine's limit raised
+    (worker,) = start(scene, server.url())
+    wait_until(lambda: queried(scene) == 28, timeout=60)
+    leave_idle_connections(scene, 18)
+    ids += scene.send_each("query_and_wait", [(f"other-{number}", 1) for number in range(40)])
+    wait_until(lambda: queried(scene) >= 28 + 18 + 16, timeout=60)
+    worker.wait_for_line("Tasks wait for SQLAlchemy's connections", timeout=60)
+    assert connections_of(server, "shop") <= 52  # 48, a fifth of this engine's in case of a deadlock, and one to ask
+    finish(scene, ids)
+    assert not failures(scene, scene.send_each("hold", [(0,)] * 30))
+    assert "too many" not in server.log
+
+
+def test_after_a_backlog_other_workers_get_the_room_back(scene, server):
+    start(scene, server.url("postgresql+psycopg2"))
+    leave_idle_connections(scene, 40)
+    wait_until(lambda: connections_of(server, "shop") == min(cpu_count(), 40), timeout=60)
+
+
+def test_with_eventlet_the_pool_fills_as_in_celerys_eventlet_worker(scene, server):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 40")
+    ids = start_waiting(scene, 40)
+    (worker,) = start(scene, server.url(), "-P eventlet -c 200")
+    wait_until(lambda: queried(scene) == 40, timeout=60)
+    finish(scene, ids)
+    assert "Tasks wait for SQLAlchemy's connections" not in worker.output
 
 
 def test_as_many_as_in_prefork_need_no_room_and_a_refused_task_waits(scene, server):

@@ -28,10 +28,10 @@ def nest_under_lock():
 
 
 @app.task(name="tests.query_and_wait")
-def query_and_wait(number):
-    with engines[0].connect() as connection:
-        connection.execute(text("SELECT 1"))
-        connection.commit()
+def query_and_wait(number, engine=0, until="go"):
+    with engines[engine].connect() as connection:
+        with connection.begin():
+            connection.execute(text("SELECT 1"))
         Path(f"queried-{number}").touch()
-        while not Path("go").exists():
+        while not Path(until).exists():
             time.sleep(0.1)
