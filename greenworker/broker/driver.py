@@ -171,6 +171,10 @@ class Driver:
         """Return the task names of up to ``size`` random messages, or none if reading would count as a delivery."""
         return []
 
+    def list_queues(self) -> list[str]:
+        """Return the names that the broker can list cheaply. Some queues may be missing, and not all are for tasks."""
+        return []
+
     def find_strays(self, queues: Sequence[str]) -> list[StrayQueue]:
         """Return the queues of these names that have messages but no worker in other namespaces of this server."""
         return []

@@ -87,6 +87,10 @@ class PostgresDriver(SqlDriver):
         with closing(self.database()) as database:
             return count_queues(database, queues)
 
+    def list_queues(self) -> list[str]:
+        with closing(self.database()) as database:
+            return [name for (name,) in database.call("SELECT name FROM greenworker.queues LIMIT 10000")]
+
     def sample_tasks(self, queue: str, size: int) -> list[str]:
         from greenworker.broker.postgresql.health import sample_tasks
 

@@ -110,6 +110,13 @@ class RedisDriver(Driver):
 
         return sample_tasks(self.urls, self.connecting, queue, size)
 
+    def list_queues(self) -> list[str]:
+        from greenworker.broker.redis.health import connected
+        from greenworker.broker.redis.strays import list_queues
+
+        with connected(self.urls, self.connecting) as connection:
+            return list_queues(connection, self.connecting.reply_timeout)
+
     def find_strays(self, queues: Sequence[str]) -> list[StrayQueue]:
         from greenworker.broker.redis.health import connected
         from greenworker.broker.redis.strays import find_strays

@@ -1,4 +1,4 @@
-"""Finds tasks that were sent to the wrong database or key prefix of the right Redis."""
+"""Finds tasks that were sent to the wrong queue, database or key prefix of the right Redis."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from greenworker.broker.health import StrayQueue
 from greenworker.broker.redis.connection import RedisConnection
-from greenworker.broker.redis.keys import SESSIONS, UNACKED, bindings_key, queue_keys
+from greenworker.broker.redis.keys import OWN_PREFIX, SESSIONS, UNACKED, bindings_key, queue_keys
 
 MAX_DATABASES = 16
 MAX_SCANS, SCAN_COUNT = 10, 1_000  # calls in each database, and keys in each call
@@ -46,6 +46,14 @@ def find_strays(connection: RedisConnection, queues: Sequence[str], timeout: flo
             is_prefix = bound or prefix in {"", ours.prefix} or prefix.endswith((":", "}"))  # not a longer queue name
             if sum(sizes) and is_prefix and not (held or live):
                 yield StrayQueue(queue, database, prefix, sum(sizes))
+
+
+def list_queues(connection: RedisConnection, timeout: float) -> list[str]:
+    """See Driver.list_queues."""
+    layout = connection.layout
+    keys = [key.removeprefix(layout.prefix) for key in _lists(connection, timeout) if key.startswith(layout.prefix)]
+    priority = re.compile(rf"{re.escape(layout.separator)}\d+$")
+    return [priority.sub("", key) for key in keys if not key.startswith(OWN_PREFIX)]
 
 
 def _lists(connection: RedisConnection, timeout: float) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from greenworker.broker.connection import ConnectionOptions, open_kombu
@@ -60,6 +61,12 @@ class SqliteDriver(SqlDriver):
         from greenworker.broker.sqlite.health import count_queues
 
         return count_queues(database_path(self.urls[0]), queues)
+
+    def list_queues(self) -> list[str]:
+        from greenworker.broker.sqlite.store import QueueStore
+
+        with closing(QueueStore(database_path(self.urls[0]))) as store:
+            return [name for (name,) in store.read("SELECT name FROM queues LIMIT 10000")]
 
     def sample_tasks(self, queue: str, size: int) -> list[str]:
         from greenworker.broker.sqlite.health import sample_tasks

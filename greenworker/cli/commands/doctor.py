@@ -129,6 +129,10 @@ def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> 
         text = f"Not checked, being Celery workers, older versions or too busy: {listing(others)}"
         yield Finding(UNKNOWN, "workers", text)
     yield from findings.check_consumers(found)
+    yield Finding(OK, "scope", deployment.describe_scope(found))
+    if text := deployment.other_queues(app, found):
+        fix = "unless they are another project's, start a worker for them with -Q, or correct the sender's queue"
+        yield Finding(WARNING, "queues", text, fix)
     yield from _diagnose(app, found, facts, timeout)
     yield from findings.check_strays(impatient_driver(app.settings).find_strays([each.name for each in found.queues]))
     yield from findings.check_clocks(found)
@@ -204,7 +208,10 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
             average = "" if seconds is None else f"{seconds:.3f}s"
             suits = task["suits"] + _describe_watch(task)
             table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], suits)
-        console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")
+        console.print(table)
+        if len(tasks) > MAX_TASKS:
+            console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has all")
+        console.print()
     if not_run:
         console.print(f"Not run yet, and so not watched: {', '.join(not_run)}", "")
     sections = [_section(name, task) for name, task in tasks.items() if _needs_section(task)]

@@ -58,6 +58,8 @@ def run(namespace: argparse.Namespace) -> int:
             print(f"{found.delayed:,} delayed in all queues together")
         for each in found.paused_tasks:
             print(f"{one_line(each.pattern)} is paused since {each.since[:19]} UTC: {each.waiting:,} waiting")
+    if not namespace.json and (text := deployment.other_queues(app, found)):  # autoscalers poll --json
+        warn("queues", f"{one_line(text)}; add them with -Q")
     if not found.nodes:
         warn("queues", deployment.no_workers(app, found, namespace.timeout))
     return EXIT_OK

@@ -118,7 +118,7 @@ def run(namespace: argparse.Namespace) -> int:
             is_last = not namespace.follow or task["ended"]
             latest = [task[key] for key in ("state", "attempt", "node", "chord", "workflow", "progress", "ended")]
             if latest != shown:
-                _print(task, found, namespace, in_full=is_last)
+                _print(app, task, found, namespace, in_full=is_last)
             if is_last:
                 is_good = task["state"] == SUCCESS if namespace.follow else task["state"] != UNKNOWN
                 return EXIT_OK if is_good else EXIT_NOT_FOUND
@@ -295,7 +295,7 @@ def _from_backend(stored: ResultMeta | None, state: str) -> dict[str, Any]:
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
-def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace, *, in_full: bool) -> None:
+def _print(app: App, task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace, *, in_full: bool) -> None:
     if namespace.json:
         print_json(task)
     elif not in_full:
@@ -310,7 +310,11 @@ def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace
             print("\nIt may be waiting in one of these queues:")
             Console().print(queue_table(backlog or found.queues))
         elif task["state"] == UNKNOWN:
-            print("\nThe queues are empty. It may have ended long ago, or have been sent to another queue or broker.")
+            print("\nThe known queues are empty. It may have ended long ago, or have gone to another queue or broker.")
+        if task["state"] == UNKNOWN:
+            print(one_line(deployment.describe_scope(found)))
+            if others := deployment.other_queues(app, found):
+                print(one_line(others))
     print(end="", flush=True)
 
 

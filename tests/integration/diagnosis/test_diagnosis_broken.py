@@ -166,10 +166,12 @@ def test_doctor_makes_one_finding_of_unconsumed_queues_and_only_if_a_worker_repl
 
     command = "doctor", "--json", "-Q", ",".join(queues)
     assert about_queues(shop.run(*command)) == [
-        "unknown: 5 task(s) wait in queue-0, queue-1, queue-2 and 2 more, with no known consumer"
+        "ok: Looked at celery, mail, queue-0 and 9 more; name other queues with -Q",
+        "unknown: 5 task(s) wait in queue-0, queue-1, queue-2 and 2 more, with no known consumer",
     ]
     shop.start(worker={"queues": "celery, mail"})
     assert about_queues(shop.run_with_workers(*command)) == [
+        "ok: Looked at celery, mail, queue-0 and 9 more; name other queues with -Q",
         "warning: No worker consumes queue-5, queue-6, queue-7 and 2 more",
         "problem: No worker consumes queue-0, queue-1, queue-2 and 2 more; 5 task(s) wait",
     ]
