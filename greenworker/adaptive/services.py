@@ -70,6 +70,7 @@ class Service:
         self._fewest_refused = math.inf  # calls at once, at a recent refusal
         self._refused_at = self._faded_at = -math.inf
         self._recent_calls = self._recent_refusals = self._recent_seconds = 0.0
+        self._recent_since = -math.inf  # when the calls began, or resumed after a pause
         self._accepted_at_refusal = 0.0  # calls in the minute before the last refusal
         self._slowest_answer = 0.0  # seconds, lately
         self._refusing_since = math.inf  # without an answer in between
@@ -122,6 +123,8 @@ class Service:
         self._fade(now)
         self.active_at = now
         self.open_calls -= 1
+        if self._recent_calls < 0.5:
+            self._recent_since = now
         self._recent_calls += 1
         self._recent_seconds += seconds
         if not refusal:
@@ -162,13 +165,16 @@ class Service:
         self._fade(now)
         limit, reason = self.explain(now, for_mail=bool(self.mail_senders))
         has_calls = self._recent_calls > 0.01
+        # A fading sum takes minutes to fill: after one, it has only 63 % of that minute's calls.
+        windows = max(now - self._recent_since, 0.001) / WINDOW
+        filled = (1 - math.exp(-windows)) / min(windows, 1.0)
         return {
             "host": self.host,
             "tasks": sorted(self.callers),
             "running": self.open_calls,
             "seconds": self._recent_seconds / self._recent_calls if has_calls else None,
-            "calls_per_minute": round(self._recent_calls),
-            "refusals_per_minute": round(self._recent_refusals),
+            "calls_per_minute": round(self._recent_calls / filled),
+            "refusals_per_minute": round(self._recent_refusals / filled),
             "refusals": self.refusals,
             "limit": limit,
             "reason": reason,

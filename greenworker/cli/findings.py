@@ -255,9 +255,9 @@ def _check_time_limits(facts: Facts) -> Issues:
 
 
 def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
-    """Return how each task that has run behaves, and the isolation that suits it. The node where it is worst counts."""
+    """Return how each task that has run behaves, and the isolation that suits it."""
     by_name = defaultdict(list)
-    for name, task in sorted(_tasks(facts), key=lambda pair: _severity(pair[1])):
+    for name, task in _tasks(facts):
         if task["runs"]:
             by_name[name].append(task)
     profiles = {name: _profile(on_nodes) for name, on_nodes in by_name.items()}
@@ -271,7 +271,7 @@ def not_run(facts: Facts) -> list[str]:
 
 
 def _profile(on_nodes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    worst = on_nodes[-1]
+    worst = max(on_nodes, key=lambda task: _severity(task, on_nodes))
     watched = [each["watched_runs"] for each in on_nodes if each.get("watched_runs") is not None]
     task = {
         **worst,
@@ -293,8 +293,13 @@ def _safe_isolation(task: Mapping[str, Any]) -> str:
     return UNKNOWN if is_unwatched else str(task["suits"])
 
 
-def _severity(task: Mapping[str, Any]) -> tuple[bool, bool, float]:
-    return bool(task.get("hangs_at")), task["in_children"], task["longest_block"] or 0
+def _severity(task: Mapping[str, Any], on_nodes: Sequence[Mapping[str, Any]]) -> tuple[float, ...]:
+    """Rank a node's report by the harm that it has seen, and then by how many runs have had its isolation."""
+    longest = task["longest_block"] or 0
+    has_moved = task["in_children"] and task["isolation"] != PROCESS
+    is_harmful = bool(task.get("uses")) or (longest > 0 and _auto_would_move(task))
+    runs_alike = sum(each["runs"] for each in on_nodes if each["isolation"] == task["isolation"])
+    return bool(task.get("hangs_at")), has_moved, is_harmful, runs_alike, longest, task["runs"]
 
 
 def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:

@@ -264,7 +264,8 @@ class Profile:
             return PINS[self.pinned]
         if self.spread and not self.moved:
             return "its backlog needs more than one core"
-        return f"its average run keeps other tasks from running for {self.mean_blocked * 1000:.0f} ms"
+        at_least = self.mean_blocked * 1000  # a block counts for MAX_BLOCK at most
+        return f"its average run keeps other tasks from running for {at_least:.0f} ms or more"
 
 
 def _has_lapsed(row: Mapping[str, Any]) -> bool:

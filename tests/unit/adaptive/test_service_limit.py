@@ -304,3 +304,14 @@ def test_runs_that_raise_one_customers_error_lower_no_limit(host, error):
 
     bodies = itertools.cycle([Server().call] * 200 + [broken] * 6)
     assert Backlog(task=body).run(5).lines == []
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(1, 2), (30, 60), (60, 120), (100, 120), (600, 120)])
+def test_calls_per_minute_are_right_from_the_start_and_after_a_pause(seconds, expected):
+    service = Service("api:443", FLOOR, FLOOR, print)
+    for start in 0, 3_600:
+        for number in range(2 * seconds):
+            service.count_end(start + number / 2, 0.1, TOO_MANY_REQUESTS if number % 2 else "", 1)
+        row = service.describe(start + seconds)
+        assert row["calls_per_minute"] == pytest.approx(expected, abs=1)
+        assert row["refusals_per_minute"] == pytest.approx(expected / 2, abs=1)

@@ -176,3 +176,9 @@ def test_saved_move_that_may_be_for_a_write_to_self_lapses(tmp_path: Path) -> No
     profile.pin("shared state", "the working directory")
     file.save({"a": profile})
     assert "the working directory" in file.load({"a": "auto"})["a"].reason()
+
+
+def test_a_capped_block_is_reported_as_a_lower_bound() -> None:
+    profile = Profile("render", "auto")
+    run_in_worker(profile, 1, 12.0)
+    assert profile.reason().endswith("for 980 ms or more")
