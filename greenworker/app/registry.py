@@ -68,11 +68,15 @@ class Registry(Generic[Task]):
     def __len__(self) -> int:
         return len(self._tasks)
 
+    def own_count(self) -> int:
+        """Return the number of tasks, excluding Celery's built-in ones."""
+        return sum(not name.startswith("celery.") for name in self._tasks)
+
     def unknown(self, name: str) -> str:
         """Return an error message for an unknown task name, with the closest matches."""
         near = close_matches(name, self._tasks, count=3) or self._same_function_name(name)[:3]
         hint = f"; did you mean {' or '.join(repr(other) for other in near)}?" if near else ""
-        return f"no task is named {name!r} ({len(self._tasks)} registered){hint}"
+        return f"no task is named {name!r} ({self.own_count()} registered){hint}"
 
     def _same_function_name(self, name: str) -> list[str]:
         """Return the names with the same function but another module: a script names its tasks after the App."""

@@ -105,11 +105,6 @@ def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
     return ini.for_ini(cast(Any, app))
 
 
-def task_count(app: App) -> int:
-    """Return the number of tasks in the app, excluding Celery's built-in ones."""
-    return sum(not name.startswith("celery.") for name in app.tasks)
-
-
 def start_notes(app: App, settings: Settings) -> Iterable[str]:
     """Return the startup warnings for a Celery project. A native App has none."""
     celery = _celery(app)

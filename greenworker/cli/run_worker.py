@@ -39,7 +39,6 @@ from greenworker.cli.project import (
     load_project,
     project_steps,
     start_notes,
-    task_count,
     with_app_config_file,
 )
 from greenworker.consumer.control import NameTakenError
@@ -404,7 +403,7 @@ def banner(controller: WorkController) -> str:
         f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"
     )
     rows = {
-        "app": f"{app.name}, {task_count(app)} tasks",
+        "app": f"{app.name}, {app.tasks.own_count()} tasks",
         "pool": f"{settings.worker.pool}, {slots} slots{auto}",
         "broker": ", ".join(mask_url(url) for url in settings.broker.url),
         "results": mask(settings.results.url) or "none",

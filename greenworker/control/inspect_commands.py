@@ -424,7 +424,7 @@ def report(node: Node) -> Any:
     lines = [
         f"software -> greenworker:{greenworker.__version__} py:{platform.python_version()} {versions}",
         f"platform -> {platform.platform()} {platform.machine()} {sys.implementation.name}",
-        f"app      -> {node.app.name}, {len(node.app.tasks)} tasks",
+        f"app      -> {node.app.name}, {node.app.tasks.own_count()} tasks",
         "settings ->",
         *(f"  {name} = {value}" for name, value in shown_values(node.settings, with_defaults=False).items()),
     ]

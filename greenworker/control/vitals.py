@@ -185,8 +185,14 @@ class Vitals:
             "leaks": self._leaks(),
             "shared_state": children["shared_state"][:MAX_TASKS],
             "swallowed": node.scheduler.statistics.policy.swallowed(now),
-            "outages": node.scheduler.statistics.policy.outages(now),
+            "outages": self._outages(now),
         }
+
+    def _outages(self, now: float) -> dict[str, dict[str, Any]]:
+        outages = self._node.scheduler.statistics.policy.outages(now)
+        for row in outages.values():
+            row["keys"] = {task: self._node.key_counts.notation(task) for task in row["tasks"]}
+        return outages
 
     def _queues(self) -> list[str]:
         queues = self._node.consumer.queues

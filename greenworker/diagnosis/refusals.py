@@ -27,13 +27,20 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
             continue
         calls = sum(row["calls"] for row in rows)
         text = f"{host} has refused the last {calls:,} calls ({rows[0]['refusal']}) of {listing(tasks)}"
-        key = " per argument NAME" if rows[0].get("is_one_of_many") else ""  # or it would pause every customer
-        sections = "\n".join(f"[limit {task}]\npause_after = 5 failures in 1m{key}" for task in tasks[:MAX_TASKS])
+        sections = "\n".join(_breaker_section(task, rows[0]) for task in tasks[:MAX_TASKS])
         fix = (
-            "repair the service. So that an outage does not use up the backlog, have the task raise or retry, and add "
-            f"a circuit breaker:\n{sections}"
+            "repair the service. So that an outage does not use up the backlog, add a circuit breaker, which counts "
+            f"the runs that raise or retry. If the task has a section already, add the line there:\n{sections}"
         )
         yield Finding(WARNING, "outages", text, fix, "service_down", host)
+
+
+def _breaker_section(task: str, outage: Row) -> str:
+    section = f"[limit {task}]\npause_after = 5 failures in 1m"
+    if not outage.get("is_one_of_many"):
+        return section
+    key = outage.get("keys", {}).get(task) or "per argument NAME"  # without one, it would pause every customer
+    return f"{section} {key}"
 
 
 def check_refusals(found: Deployment) -> Iterator[Finding]:

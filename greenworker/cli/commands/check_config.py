@@ -14,7 +14,6 @@ from greenworker.cli.project import (
     import_project,
     project_lines,
     project_steps,
-    task_count,
 )
 from greenworker.cli.section_warnings import section_warnings
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
@@ -67,7 +66,7 @@ def run(namespace: argparse.Namespace) -> int:
         warnings += [*default_queue_warnings(app), *section_warnings(app), *socketio_warnings()]
     print(_summary(settings, len(warnings)))
     if app is not None:
-        print("\n".join([f"  tasks    {task_count(app)}", *project_lines(app, settings)]))
+        print("\n".join([f"  tasks    {app.tasks.own_count()}", *project_lines(app, settings)]))
     elif settings.covered_queues:
         print("The sections replace the app's default queues. Add --import to check that none is left out.")
     for warning in warnings:

@@ -126,3 +126,11 @@ def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
     assert findings["refused_calls"]["text"].startswith(f"25 run(s) of shop.deliver succeeded although {broken}")
     assert "[limit" not in findings["refused_calls"]["fix"]
     assert findings["service_down"]["fix"].endswith("per argument NAME")
+
+
+def test_the_advised_circuit_breaker_has_the_key_of_the_tasks_limit(shop):
+    worker = shop.start(**{"limit shop.deliver": {"max_running": "50 per argument host"}})
+    with Service(seconds=0).running(free_port()) as healthy, closed_port() as broken:
+        run_all(shop, worker, "deliver", [*[(healthy,)] * 7, (broken,)] * 25)
+    (finding,) = (each for each in doctor(shop)["findings"] if each["kind"] == "service_down")
+    assert finding["fix"].endswith("pause_after = 5 failures in 1m per argument host")
