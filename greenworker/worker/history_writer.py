@@ -4,6 +4,7 @@ Rules:
 
 * Nothing waits for it. The slot only makes a row of short strings, and a thread stores the rows every few seconds.
 * Rows that the store does not take are dropped and counted, never retried: they must not pile up in a worker.
+* Periods are few, so they are retried unchanged. A write that timed out may have worked: the reader skips the copy.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ logger = logging.getLogger(__name__)
 FLUSH_INTERVAL = 5.0  # seconds; each chunk has an overhead of about five entries
 CHUNK_ROWS = 250  # encoding them keeps other tasks waiting for a few milliseconds
 MAX_PENDING = 5_000  # rows; about 4 MB, or 20 MB if all have a traceback
+MAX_PENDING_PERIODS = 130  # those of two hours
 SHARES = {RUNS: 0.85, PERIODS: 0.15}  # of [task] history_size
 MAX_ARGUMENT_CHARS = 300  # for the positional arguments, and again for the others
 MAX_RESULT_CHARS = 200
@@ -76,6 +78,7 @@ class HistoryWriter(Middleware):
         self._is_replacement = bool(handover.generation and handover.name) and not handover.is_standby
         self._periods = [Period(length, costs) for length in SPANS]
         self._pending: deque[tuple[float, Sequence[Any]]] = deque()  # with each row's lifetime
+        self._pending_periods: deque[Chunk] = deque()  # only the thread uses it
         self._thread = LoopThread("history", self._serve)
         self._next_warning = 0.0  # monotonic
 
@@ -154,7 +157,8 @@ class HistoryWriter(Middleware):
             is_last = self._thread.stopping
             self._write_runs()
             for period in self._periods:
-                self._write_period(period, is_last=is_last)
+                self._end_period(period, is_last=is_last)
+            self._write_periods(is_last=is_last)
             if is_last:
                 return
             self._thread.wait(min(FLUSH_INTERVAL, SHORT_PERIOD - time.time() % SHORT_PERIOD))
@@ -167,13 +171,16 @@ class HistoryWriter(Middleware):
                 lifetime, row = self._pending.popleft()
                 by_lifetime[lifetime].append(row)
             for lifetime, rows in by_lifetime.items():
-                self._add(RUNS, Chunk(terms_of(rows), pack(rows), lifetime), len(rows))
+                try:
+                    self._store.add(RUNS, Chunk(terms_of(rows), pack(rows), lifetime), self._max_bytes, SHARES[RUNS])
+                except Exception as exc:  # whatever it is, the next chunk may be stored
+                    self._drop(len(rows), exc)
             is_more_due = len(self._pending) >= CHUNK_ROWS or self._thread.stopping
             if not is_more_due:
                 return
             yield_to_hub()
 
-    def _write_period(self, period: Period, *, is_last: bool) -> None:
+    def _end_period(self, period: Period, *, is_last: bool) -> None:
         start = period.start_of(time.time())
         if self._started_at is None:
             period.start = start
@@ -184,15 +191,21 @@ class HistoryWriter(Middleware):
         value = PeriodCosts(self._process, self._hostname, self._started_at, period.start, tasks, self._is_replacement)
         if tasks or period.is_first:
             lifetime = SPANS[period.length] + period.length
-            self._add(PERIODS, Chunk(term(str(period.length)), pack(value._asdict()), lifetime), 0)
+            self._pending_periods.append(Chunk(term(str(period.length)), pack(value._asdict()), lifetime))
         period.start = start
         period.is_first = False
 
-    def _add(self, series: str, chunk: Chunk, runs: int) -> None:
+    def _write_periods(self, *, is_last: bool) -> None:
+        pending = self._pending_periods
         try:
-            self._store.add(series, chunk, self._max_bytes, SHARES[series])
-        except Exception as exc:  # whatever it is, the next chunk may be stored
-            self._drop(runs, exc)
+            while pending:
+                self._store.add(PERIODS, pending[0], self._max_bytes, SHARES[PERIODS])
+                pending.popleft()
+        except Exception as exc:  # whatever it is, the next flush tries again
+            logger.debug("Cannot store the costs of %d period(s) in the history: %r", len(pending), exc)
+            while len(pending) > (0 if is_last else MAX_PENDING_PERIODS):
+                pending.popleft()
+                self._drop(0, exc)
 
     def _drop(self, runs: int, reason: Exception | str) -> None:
         self.dropped += runs

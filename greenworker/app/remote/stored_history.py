@@ -102,10 +102,10 @@ class HistoryReader:
                 if period is None:
                     continue
                 start = period.start // interval * interval
-                if length == interval:
-                    stored.add((period.process, start))
-                elif (period.process, start) in stored:
+                identity = period.process, length, period.start  # a retried write may have stored it twice
+                if identity in stored or (period.process, interval, start) in stored:
                     continue
+                stored.add(identity)
                 if start >= since:
                     yield start, period
 

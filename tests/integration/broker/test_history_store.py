@@ -193,6 +193,7 @@ def test_minutes_stand_in_for_a_long_period_that_is_not_stored(store):
         add_period(process, SHORT_PERIOD, earlier, 1)
         add_period(process, SHORT_PERIOD, earlier + SHORT_PERIOD, 2)
     add_period("complete", LONG_PERIOD, earlier, 3)
+    add_period("crashed", SHORT_PERIOD, earlier, 1)  # a retried write
     day = HistoryReader(store).trends(LONG_PERIOD, "mail")
     assert [point["runs"] for point in day["points"][:2]] == [6, 0]
     assert [start["node"] for start in day["starts"]] == ["complete", "crashed"]
