@@ -56,19 +56,19 @@ def prepare_tasks(app: App) -> None:
 def fixed_time_limits(app: App) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield each task whose section sets time limits, with the names of those."""
     for task in app.tasks.values():
-        if given := _given(_task_section(app, task)[1], TIME_LIMITS):
+        if given := _given(_task_section(app, task.name)[1], TIME_LIMITS):
             yield task.name, tuple(given)
 
 
 def keep_failed_for(app: App, task: Task) -> float:
     """Return the seconds for which a failure of ``task`` is kept, or 0."""
-    own = getattr(_task_section(app, task)[1], "keep_failed", None)
+    own = getattr(_task_section(app, task.name)[1], "keep_failed", None)
     return app.settings.task.keep_failed if own is None else float(own)
 
 
-def history_for(app: App, task: Task) -> float:
-    """Return the seconds for which a run of ``task`` is kept in the history, or 0."""
-    own = getattr(_task_section(app, task)[1], "history", None)
+def history_for(app: App, name: str) -> float:
+    """Return the seconds for which a run of the task ``name`` is kept in the history, or 0."""
+    own = getattr(_task_section(app, name)[1], "history", None)
     return app.settings.task.history if own is None else float(own)
 
 
@@ -77,10 +77,10 @@ def has_history(settings: Settings) -> bool:
     return bool(settings.task.history or any(section.history for section in settings.tasks.values()))
 
 
-def _task_section(app: App, task: Task) -> tuple[str, TaskPatternSettings | None]:
+def _task_section(app: App, task_name: str) -> tuple[str, TaskPatternSettings | None]:
     """Return the task's section and its name. Celery's own tasks keep their policy: chords depend on it."""
-    pattern = find_pattern(app.settings.tasks, task.name)
-    if pattern is None or (task.name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
+    pattern = find_pattern(app.settings.tasks, task_name)
+    if pattern is None or (task_name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
         return "", None
     return f"task {pattern}", app.settings.tasks[pattern]
 
@@ -90,7 +90,7 @@ def _given(section: TaskPatternSettings | None, names: tuple[str, ...]) -> dict[
 
 
 def _apply_section(app: App, task: Task) -> None:
-    name, section = _task_section(app, task)
+    name, section = _task_section(app, task.name)
     limits, policy = _given(section, TIME_LIMITS), _given(section, RETRY_POLICY)
     hard, soft = (limits.get(key, getattr(task, key)) for key in TIME_LIMITS)
     if limits and hard and soft and soft > hard:

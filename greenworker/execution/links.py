@@ -203,6 +203,34 @@ def later_tasks(signatures: Iterable[Any]) -> list[TaskMessage]:
     return list(found.values())
 
 
+def unsent_calls(signatures: Iterable[Any]) -> list[TaskMessage]:
+    """Like ``later_tasks``, but with the headers of chords, and with arguments that are only for display."""
+    found: dict[str, TaskMessage] = {}
+    pending = deque((signature, True) for signature in signatures)
+    while pending:
+        signature, shows_arguments = pending.popleft()
+        task = as_message(signature)
+        options = _field(signature, "options", Mapping)
+        task.argsrepr = _field(options, "argsrepr", str)
+        task.kwargsrepr = _field(options, "kwargsrepr", str)
+        args = _field(signature, "args", list | tuple) or ()
+        kwargs = _field(signature, "kwargs", dict) or {}
+        members = members_of(signature)
+        if members is not None:
+            header = _field(kwargs, "header", list | tuple) or [kwargs.get("header")]
+            # Its members would inherit these, which may move or hide a secret.
+            is_plain = not args and task.argsrepr is None and task.kwargsrepr is None
+            pending += [(member, shows_arguments and is_plain) for member in (*header, *members)]
+        elif task.id and found.setdefault(task.id, task) is not task:
+            continue
+        elif shows_arguments:
+            # Secrets are masked by position, so the missing result must keep its place.
+            task.args = tuple(args) if _field(signature, "immutable", bool) else ("<result>", *args)
+            task.kwargs = kwargs
+        pending += [(later, shows_arguments) for later in task.chain or ()]
+    return list(found.values())
+
+
 def members_of(signature: Any) -> list[Any] | None:
     """Return the tasks of a chain or group, or the body of a chord. None for a single task."""
     kind, kwargs = _field(signature, "subtask_type", str), _field(signature, "kwargs", Mapping)

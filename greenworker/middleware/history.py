@@ -20,7 +20,7 @@ from greenworker.app.task_keys import label_of, named_keys
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage, NotRegistered, UnsignedMessage
-from greenworker.execution.links import abandoned_by, later_tasks
+from greenworker.execution.links import abandoned_by, later_tasks, unsent_calls
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
@@ -88,7 +88,7 @@ class TaskHistory(Middleware):
         self._bodies: deque[PastTask] = deque(maxlen=MAX_OTHERS)
         self._never_run: deque[PastTask] = deque(maxlen=MAX_OTHERS)  # apart, because their code has not failed
         self._failed_chords: deque[str | None] = deque(maxlen=MAX_OTHERS)
-        self.on_never_run: Callable[[PastTask], None] = lambda task: None
+        self.on_never_run: Callable[[PastTask, TaskMessage | None], None] = lambda task, call: None
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         message = request.message
@@ -129,7 +129,7 @@ class TaskHistory(Middleware):
         if isinstance(exc, UnsignedMessage) or not (isinstance(task_id, str) and isinstance(name, str)):
             return  # an untrusted sender must not be able to forge a task's end
         past = PastTask(task_id, name, delivery.queue, REJECTED, 1, time.time(), exception=type(exc).__name__)
-        self._add_never_run(past._replace(error=shorten(safe_str(exc), MAX_ERROR_CHARS)))
+        self._add_never_run(past._replace(error=shorten(safe_str(exc), MAX_ERROR_CHARS)), message)
         if message is not None:
             self._add_followers(message, later_tasks(message.chain or ()), past._replace(state=FAILURE))
 
@@ -137,22 +137,22 @@ class TaskHistory(Middleware):
         """Record the tasks that will not run because of ``cause``: its ``chain``, and the bodies of their chords."""
         error = shorten(f"not run, because task {cause.id} ended with {cause.exception}", MAX_ERROR_CHARS)
         follower = PastTask("", "", "", cause.state, 1, cause.at, parent=cause.id, error=error)
-        for task in chain:
-            self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception))
+        for task in unsent_calls(message.chain or ()) if chain else ():
+            self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception), task)
         parts = [message, *chain]
         while parts:
             part = parts.pop()
             if part.chord and part.group not in self._failed_chords:
                 self._failed_chords.append(part.group)
-                for task in later_tasks([part.chord]):
-                    parts.append(task)
+                parts += later_tasks([part.chord])
+                for task in unsent_calls([part.chord]):
                     body = follower._replace(id=task.id, name=task.task, state=FAILURE, exception="ChordError")
-                    self._add_never_run(body)
+                    self._add_never_run(body, task)
 
-    def _add_never_run(self, task: PastTask) -> None:
+    def _add_never_run(self, task: PastTask, call: TaskMessage | None) -> None:
         task = task._replace(id=bounded_text(task.id, MAX_ERROR_CHARS), name=bounded_text(task.name, MAX_ERROR_CHARS))
         self._never_run.append(task)
-        self.on_never_run(task)
+        self.on_never_run(task, call)
 
     def keys_of(self, request: Request) -> tuple[str, ...]:
         """Return the keys of a task's limits, such as ``customer=acme``."""

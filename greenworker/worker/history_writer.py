@@ -14,6 +14,7 @@ import os
 import time
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from greenworker.app.app import App
@@ -29,6 +30,7 @@ from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait
 from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
+from greenworker.protocol.message import TaskMessage
 from greenworker.service.handover import Handover
 from greenworker.worker.masking import mask_arguments
 
@@ -65,7 +67,7 @@ class HistoryWriter(Middleware):
     def __init__(self, app: App, memory: TaskHistory, costs: TaskCosts, hostname: str, handover: Handover) -> None:
         self.dropped = 0
         self._app = app
-        self._lifetimes = {task.name: seconds for task in app.tasks.values() if (seconds := history_for(app, task))}
+        self._lifetimes = {name: seconds for name in app.tasks if (seconds := history_for(app, name))}
         self._max_bytes = app.settings.task.history_size
         self._store = history_store(app.settings, create=True)
         self._memory = memory
@@ -115,13 +117,16 @@ class HistoryWriter(Middleware):
         if len(self._pending) == CHUNK_ROWS:
             self._thread.notify()
 
-    def _add_never_run(self, task: PastTask) -> None:
-        is_known = task.name in self._app.tasks
-        lifetime = self._lifetimes.get(task.name) if is_known else self._app.settings.task.history
+    def _add_never_run(self, task: PastTask, call: TaskMessage | None) -> None:
+        lifetime = history_for(self._app, task.name)
         if lifetime and len(self._pending) >= MAX_PENDING:
             self._drop(1, "its store is slower than the tasks")
         elif lifetime:
             fields = {**task._asdict(), "node": self._hostname}
+            if call is not None:
+                if call.args and task.name not in self._app.tasks and self._app.settings.task.mask_arguments:
+                    call = replace(call, argsrepr="(...)")  # without their names, any of them may be a secret
+                fields["arguments"] = mask_arguments(self._app, task.name, _arguments(call))
             self._pending.append((lifetime, [fields.get(name) for name in FIELDS]))
 
     def _row(self, request: Request, outcome: Outcome) -> Sequence[Any]:
@@ -147,7 +152,7 @@ class HistoryWriter(Middleware):
         return (
             *(message.id, message.task, state, message.parent_id, keys, message.root_id),
             *(request.delivery.queue, self._hostname, message.retries + 1, round(time.time(), 3), waited, runtime),
-            *(mask_arguments(self._app, message.task, _arguments(request)), *ending, costs),
+            *(mask_arguments(self._app, message.task, _arguments(message)), *ending, costs),
         )
 
     # --- in its thread ----------------------------------------------------------------------------------------------
@@ -218,9 +223,8 @@ class HistoryWriter(Middleware):
             )
 
 
-def _arguments(request: Request) -> str:
+def _arguments(message: TaskMessage) -> str:
     """Return a short form of the arguments. A sender may have given its own, to hide secrets."""
-    message = request.message
     args = bounded_repr(message.args, MAX_ARGUMENT_CHARS) if message.argsrepr is None else message.argsrepr
     kwargs = bounded_repr(message.kwargs, MAX_ARGUMENT_CHARS) if message.kwargsrepr is None else message.kwargsrepr
     texts = (bounded_text(text, MAX_ARGUMENT_CHARS) for text in (args, kwargs) if text not in ("()", "[]", "{}"))

@@ -4,7 +4,7 @@ import signal
 import time
 
 import pytest
-from celery import chord, signals
+from celery import chord, group, signals
 
 import greenworker
 from tests.integration.diagnosis.test_history import runs
@@ -80,3 +80,41 @@ def test_a_lost_task_has_failed_and_exhausted_retries_show_no_arguments(open_sce
     assert {each["state"] for each in found} == {"FAILURE"}
     assert "s3cret" not in str(found)
     assert "is requeued" not in worker.output
+
+
+@pytest.mark.parametrize("kind", ["celery", "native"])
+def test_a_group_after_a_failed_step_is_recorded_with_its_arguments_but_no_secret(open_scene, kind):
+    scene = open_scene("redis", results="redis")
+    shop = Shop(scene, kind, scene.results_url)
+    with (scene.folder / "shop.py").open("a") as file:
+        file.write("@app.task(name='shop.login')\ndef login(user, password, **more): pass")
+    # With Redis as its backend, the sender would stay subscribed to the results that never come.
+    scene.celery.conf.result_backend = "cache+memory://"
+
+    def task(task_id, *args, name="shop.login", kwargs=None, **options):
+        return scene.celery.signature(name, args, kwargs, task_id=task_id, **options)
+
+    members = group(
+        task("partial", "s3cret"),
+        task("whole", "ann", "s3cret", immutable=True) | task("named", kwargs={"password": "s3cret", "order": 7}),
+        task("hidden", "s3cret", kwargs={"card": "s3cret"}, argsrepr="(a)", kwargsrepr="{k}"),
+        task("excluded", kwargs={"card": "s3cret"}, name="billing.charge"),
+    )
+    hiding = group(task("one", kwargs={"card": "s3cret"}), task("two")).set(kwargsrepr="{k}")
+    with shop.start(task={"history": "1h"}, **{"task billing.*": {"history": "no"}}) as worker:
+        (task("first", 1, name="shop.fail") | members | task("last", "s3cret")).delay()
+        (task("second", 2, name="shop.fail") | hiding).delay()
+        task("unknown", "s3cret", kwargs={"token": "s3cret"}, name="shop.unknown").delay()
+        for task_id, state in ("last", "FAILURE"), ("second", "FAILURE"), ("unknown", "REJECTED"):
+            shop.wait_for(task_id, state)
+        assert worker.stop() == 0
+    assert sorted((each["id"], each["arguments"]) for each in runs(shop) if each["runtime"] is None) == [
+        ("hidden", "(a) {k}"),
+        ("last", "('<result>', '***')"),
+        ("named", "('<result>',) {'password': '***', 'order': 7}"),
+        ("one", ""),
+        ("partial", "('<result>', '***')"),
+        ("two", ""),
+        ("unknown", "(...) {'token': '***'}"),
+        ("whole", "('ann', '***')"),
+    ]
