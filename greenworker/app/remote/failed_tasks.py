@@ -72,7 +72,7 @@ class RetryPlan:
         for task in tasks:
             pacer.step()
             details, letter = task.details, task.letter.envelope
-            reason = "revoked" if is_revoked(details.id, details.stamps) else _reason_to_skip(task, now.timestamp())
+            reason = "revoked" if is_revoked(details.id, details.stamps) else reason_to_skip(task, now.timestamp())
             try:
                 envelope = None if reason else for_retry(letter, task.content, app.settings.security.keys, now)
             except (MalformedMessage, EncodeError) as exc:
@@ -93,7 +93,8 @@ class RetryPlan:
         sum(drop_failed(self._duplicates))
 
 
-def _reason_to_skip(task: FailedTask, now: float) -> str:
+def reason_to_skip(task: FailedTask, now: float) -> str:
+    """Return why a task cannot be sent again at a Unix time, or ""."""
     if task.details.expires is not None and task.details.expires <= now:
         return "expired"
     if task.details.in_chord:  # counting it again would be ignored, or by Celery's backends taken for another part

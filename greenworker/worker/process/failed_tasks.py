@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed
+from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed, reason_to_skip
 from greenworker.broker.failed_tasks import MAX_TASKS
 from greenworker.execution.revocations import Revocations
 from greenworker.protocol.metrics import MAX_SERIES
@@ -81,4 +82,5 @@ def _describe(app: App, task: FailedTask) -> dict[str, Any]:
         "queue": death.queue,
         "node": death.hostname,
         "attempt": death.tries,
+        "reason_to_skip": reason_to_skip(task, time.time()),
     }

@@ -184,8 +184,7 @@ def test_a_failed_task_is_retried_from_its_page(shop, browser):
     shop.wait_for(task_id, "FAILURE")
     reload(browser, TOKEN)
     assert browser.evaluate(f"fetch('failed/tasks?id={task_id}').then(answer => answer.status)") == 401
-    kept = f"fetch('failed/tasks?id={task_id}', {HEADERS})"
-    browser.wait_for(f"{kept}.then(answer => answer.json()).then(answer => answer.tasks?.length)")
+    wait_until_kept(browser, task_id)
     with closing(history_store(shop.scene.client.settings)) as store:
         wait_until(lambda: ids(store, id=task_id), 40.0)
         browser.evaluate(f"location.hash = 'task/id={task_id}'")
@@ -198,3 +197,67 @@ def test_a_failed_task_is_retried_from_its_page(shop, browser):
     browser.evaluate("location.hash = 'task/id=gone'")
     browser.wait_for(f"{text_of('task-note')}.includes('No message to retry')")
     assert browser.evaluate("document.getElementById('task-retry').hidden")
+
+
+@pytest.mark.parametrize(("wrong", "error"), [("until=yesterday", "got yesterday"), ("page=x", "got x")])
+def test_a_failed_search_says_why_and_lists_nothing(browser, wrong, error):
+    reload(browser, TOKEN)
+    go(browser, "tasks")
+    wait_for_list(browser, "Succeeded")
+    browser.evaluate(f"location.hash = 'tasks?{wrong}'")
+    browser.wait_for(f"{text_of('found-note')}.endsWith({error!r})")
+    assert browser.evaluate("document.querySelectorAll('#found tbody tr').length") == 0
+    picture(browser, f"failed-{wrong}")
+
+
+def test_a_run_that_is_newer_than_the_status_has_not_ended_in_the_future(shop, browser):
+    with closing(history_store(shop.scene.client.settings)) as store:
+        add(store, "ahead", name="ahead", at=time.time() + 600)
+    reload(browser, TOKEN)
+    browser.evaluate("location.hash = 'tasks?task=ahead'")
+    assert browser.wait_for("document.querySelector('#found td:last-child')?.textContent") == "now"
+
+
+def test_a_task_that_is_delayed_on_the_broker_has_a_page(shop, browser):
+    task_id = shop.send("ping", countdown=7_200)
+    reload(browser, TOKEN)
+    browser.evaluate(f"location.hash = 'task/id={task_id}'")
+    browser.wait_for(f"/Delayed.*in 2 h/s.test({text_of('task-facts')})")
+    picture(browser, "delayed")
+
+
+def wait_until_kept(browser, task_id):
+    kept = f"fetch('failed/tasks?id={task_id}', {HEADERS})"
+    browser.wait_for(f"{kept}.then(answer => answer.json()).then(answer => answer.tasks?.length)")
+
+
+def test_a_part_of_a_chord_offers_no_retry(shop, browser):
+    body = shop.scene.celery.signature("shop.ping", task_id="body")
+    part = shop.scene.celery.send_task("shop.webhook", [7], chord=body, group_id="parts").id
+    reload(browser, TOKEN)
+    wait_until_kept(browser, part)
+    with closing(history_store(shop.scene.client.settings)) as store:
+        wait_until(lambda: ids(store, id=part), 40.0)
+    browser.evaluate(f"location.hash = 'task/id={part}'")
+    browser.wait_for(f"{text_of('task-note')}.includes('send the whole chord again')")
+    assert browser.evaluate("document.getElementById('task-retry').hidden")
+    picture(browser, "chord")
+    go(browser, "errors")
+    click(browser, "Tasks of AttributeError in shop.webhook")
+    browser.wait_for(f"{text_of('kept-tasks')}.includes('Drop')")
+    assert "Retry" not in browser.evaluate(text_of("kept-tasks"))
+
+
+def test_the_overview_counts_the_failed_tasks_again_after_a_minute(shop, browser):
+    reload(browser, TOKEN)
+    shown = f"parseInt({text_of('kept-summary')})"
+    before = browser.evaluate(shown)
+    wait_until_kept(browser, shop.send("nap", "acme", "no number"))
+    browser.evaluate("""{
+        const real = fetch;
+        window.fetch = async (path, options) => {
+            const answer = await (await real(path, options)).json();
+            return Response.json(path === "status" ? {...answer, time: answer.time + 60} : answer);
+        };
+    }""")
+    browser.wait_for(f"{shown} > {before}")
