@@ -197,3 +197,14 @@ def client_app(command: str, namespace: argparse.Namespace, *, always_import: bo
             warn(command, f"{exc}\nCannot determine the app's {lacking}.")
     app.use_settings(settings)
     return app
+
+
+def use_project_zone(command: str, namespace: argparse.Namespace) -> None:
+    """Import the project if ``client_app`` has not, because Django sets the zone in which other commands print."""
+    settings = settings_from(namespace)
+    name = find_app_name(settings)
+    if name is not None and not settings.origin("broker", "url").is_default:
+        try:
+            load_project(name)
+        except AppError as exc:
+            warn(command, f"{exc}\nTimes may be in the host's zone instead of the project's.")

@@ -80,3 +80,15 @@ def past_time(text: str) -> datetime:
         except (ValueError, OverflowError):
             expected = "a duration such as 2h, or a time such as 2031-01-31T14:00+01:00"
             raise argparse.ArgumentTypeError(f"expected {expected}, got {text!r}") from None
+
+
+def empty_span_hint(since: datetime | None, until: datetime | None = None) -> str:
+    """Return sentences to append to "nothing was found" if these times can select nothing, or else ""."""
+    if since is None:
+        return ""
+    given = f" --since {format_time(since.timestamp())}"
+    if since > datetime.now(UTC):
+        return f"{given} is in the future. Give a past time with its offset: without one, it is in the host's zone."
+    if until is not None and since > until:
+        return f"{given} is after --until {format_time(until.timestamp())}. Swap them."
+    return ""

@@ -25,10 +25,10 @@ from greenworker.app.remote.dead_letters import (
 )
 from greenworker.broker.dead_letters import DeadQueue
 from greenworker.cli.output import confirm_delete, one_line
-from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app
+from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app, use_project_zone
 from greenworker.cli.replies import format_elapsed
 from greenworker.cli.terminal import Console, Table, Text, multiline
-from greenworker.cli.values import positive_int
+from greenworker.cli.values import format_time, positive_int
 from greenworker.errors import EXIT_OK, MalformedMessage, UsageError
 from greenworker.protocol.dead_letters import DeadLetterInfo, DeathRecord, has_body
 from greenworker.protocol.display import bounded_text
@@ -45,6 +45,7 @@ MIN_ID_CHARS = 4  # minimum length of an abbreviated id
 SHORT_ID_CHARS = 8  # length of an id in the list; longer if needed to keep the ids distinct
 MAX_BODY_CHARS = 10_000  # for a body that cannot be decoded
 MIN_REASON_CHARS = 20
+MIN_WIDTH_FOR_TIMES = 120  # of the terminal; a narrower list has room only for ages
 Item = TypeVar("Item")  # a dead letter, with or without its parsed headers
 Found = TypeVar("Found", bound=FoundDeadLetter)
 MoreFields = Sequence[Mapping[str, str]]  # for each message, if any
@@ -54,7 +55,7 @@ DESCRIPTION = """\
 Manage the dead-letter queues (NAME.dead) of [worker] queues (-Q). They hold messages that could not be processed, were
 not signed, were rejected by their task, or repeatedly crashed the worker process.
 
-  list          show one line per message: task, age, attempts and reason
+  list          show one line per message: task, time, attempts and reason
   show ID...    show all details: arguments, headers and dead-letter history
   retry ID...   requeue messages, unchanged, to their original queue
   drop ID...    delete messages permanently, after confirmation
@@ -203,6 +204,7 @@ def _show(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namesp
     if namespace.json:
         print_json([info for info, _ in dead_letters], [envelope for _, envelope in dead_letters])
     else:
+        use_project_zone(COMMAND, namespace)
         show_details(Console(), dead_letters)
     return EXIT_OK
 
@@ -274,11 +276,14 @@ def show_list(console: Console, dead_letters: Sequence[DeadLetterInfo], argument
     id_chars = _distinct_prefix_length({info.id for info in dead_letters})
     with_queue = len({info.last_death.queue for info in dead_letters}) > 1
     last = ["Arguments", "Error"] if arguments else ["Reason"]
-    table = Table("ID", "Task", *(["Queue"] if with_queue else []), "Age", "Attempts", *last)
-    rows = [_cells(info, id_chars, with_queue, console.width // 3) for info in dead_letters]
+    when = "Time" if console.width >= MIN_WIDTH_FOR_TIMES else "Age"
+    table = Table("ID", "Task", *(["Queue"] if with_queue else []), when, "Attempts", *last)
+    rows = [_cells(info, id_chars, with_queue, console.width) for info in dead_letters]
     for row, text in zip(rows, arguments, strict=False):
         row.insert(-1, bounded_text(one_line(text), console.width // 6))
     names = [str(column.header) for column in table.columns]
+    for column in table.columns:
+        column.no_wrap = column.header in ("ID", "Time")  # they are copied
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
     reason_width = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - table.gap * (len(widths) - 1))
     for *cells, reason in rows:
@@ -286,10 +291,11 @@ def show_list(console: Console, dead_letters: Sequence[DeadLetterInfo], argument
     console.print(table)
 
 
-def _cells(info: DeadLetterInfo, id_chars: int, with_queue: bool, max_width: int) -> list[str]:
+def _cells(info: DeadLetterInfo, id_chars: int, with_queue: bool, width: int) -> list[str]:
     death = info.last_death
-    cells = [info.id[:id_chars], info.task or "-", *([death.queue] if with_queue else []), _age(death.at)]
-    cells = [bounded_text(cell, max_width) for cell in [*cells, str(death.tries or "-")]]
+    when = _time(death.at) if width >= MIN_WIDTH_FOR_TIMES else _age(death.at)
+    cells = [info.id[:id_chars], info.task or "-", *([death.queue] if with_queue else []), when]
+    cells = [bounded_text(cell, width // 3) for cell in [*cells, str(death.tries or "-")]]
     return [one_line(cell) for cell in [*cells, f"{death.kind}: {death.reason}"]]
 
 
@@ -330,7 +336,14 @@ def _is_redundant(header: str, value: Any) -> bool:
 def _describe(death: DeathRecord) -> str:
     tries = f", after {death.tries} {'attempt' if death.tries == 1 else 'attempts'}" if death.tries else ""
     where = f" by {death.hostname}" if death.hostname else ""
-    return f"{death.kind}: {death.reason}\n{death.at or 'at an unknown time'}{where}, from queue {death.queue}{tries}"
+    return f"{death.kind}: {death.reason}\n{_time(death.at)}{where}, from queue {death.queue}{tries}"
+
+
+def _time(at: str | None) -> str:
+    try:
+        return format_time(datetime.fromisoformat(at or "").timestamp())
+    except (ValueError, OverflowError):  # missing or invalid, so not written by greenworker
+        return "at an unknown time"
 
 
 def _age(at: str | None) -> str:

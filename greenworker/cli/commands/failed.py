@@ -15,9 +15,9 @@ from greenworker.app.remote.survey import queues_to_search
 from greenworker.app.services import failed_store, revoke_store
 from greenworker.cli.commands import dead
 from greenworker.cli.output import confirm, confirm_delete, one_line, print_stderr
-from greenworker.cli.project import client_app
+from greenworker.cli.project import client_app, use_project_zone
 from greenworker.cli.terminal import Console
-from greenworker.cli.values import past_time
+from greenworker.cli.values import empty_span_hint, past_time
 from greenworker.errors import EXIT_OK
 from greenworker.execution.revocations import STORE_TIMEOUT, Revocations
 from greenworker.settings.secrets import mask
@@ -30,7 +30,7 @@ MAX_NAMED = 3  # ids in the line for each reason to skip
 DESCRIPTION = """\
 Manage the tasks that have failed for good or timed out. Workers keep them on the broker for [task] keep_failed.
 
-  list          show one line per task: age, attempts, arguments and error
+  list          show one line per task: time, attempts, arguments and error
   show ID...    show all details: arguments, headers and traceback
   retry ID...   send tasks again, with the same id and arguments, and their retries reset
   drop ID...    delete tasks permanently, after confirmation
@@ -77,7 +77,8 @@ def run(namespace: argparse.Namespace) -> int:
         found = dead.resolve_ids(ids, found)
         if not found:
             chosen = ids or any(getattr(namespace, name) for name in FILTERS)
-            print_stderr(f"No {'matching ' if chosen else ''}failed tasks from the queues {', '.join(queues)}.")
+            hint = empty_span_hint(namespace.since)
+            print_stderr(f"No {'matching ' if chosen else ''}failed tasks from the queues {', '.join(queues)}.{hint}")
             return dead.EXIT_NOT_FOUND
         if action in dead.READ_ONLY_ACTIONS:
             stack.close()  # other readers wait for us, and a pager may take long
@@ -122,7 +123,9 @@ def _print(found: Sequence[FailedTask], namespace: argparse.Namespace, *, in_ful
     more = [{"arguments": task.details.arguments, "traceback": task.details.traceback} for task in found]
     if namespace.json:
         dead.print_json(infos, envelopes if in_full else (), more)
-    elif in_full:
+        return EXIT_OK
+    use_project_zone(COMMAND, namespace)
+    if in_full:
         for fields, envelope in zip(more, envelopes, strict=True):
             if "args" in dead.content_of(envelope):  # then those are shown in full
                 del fields["arguments"]

@@ -20,7 +20,7 @@ from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Table, Text
-from greenworker.cli.values import format_time, past_time
+from greenworker.cli.values import empty_span_hint, format_time, past_time
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.protocol.history import RUNS, Query
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
@@ -113,7 +113,9 @@ def run(namespace: argparse.Namespace) -> int:
         print_json({"runs": found[::-1], "oldest": oldest})
     elif found:
         _print(escape_control_chars(found[::-1]))
-    if oldest is None:
+    if not found and (hint := empty_span_hint(namespace.since, namespace.until)):
+        print_stderr(f"No run matches.{hint}")
+    elif oldest is None:
         print_stderr("No history is stored, so only the workers' latest runs were searched. Set [task] history = 24h.")
     elif not found:
         print_stderr(f"No run matches. The history goes back to about {format_time(oldest)}.")

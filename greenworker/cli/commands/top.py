@@ -20,7 +20,7 @@ from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
-from greenworker.cli.values import format_time, past_time
+from greenworker.cli.values import empty_span_hint, format_time, past_time
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
 from greenworker.protocol.history import LONG_PERIOD
@@ -134,7 +134,8 @@ def _show_changes(namespace: argparse.Namespace) -> int:
         changes = escape_control_chars(trends["changes"])
         Console().print(Group(title, _changes_table(changes) if changes else "None of its runs is stored yet."))
     if deploy is None:
-        print_stderr(f"No deploy since {format_time(since)} is stored. That needs [task] history, and up to a minute.")
+        hint = empty_span_hint(namespace.since) or " That needs [task] history, and up to a minute."
+        print_stderr(f"No deploy since {format_time(since)} is stored.{hint}")
     if others := [format_time(at) for at in trends["deploys"] if at != deploy]:
         print_stderr(f"The latest other deploys, for --since: {' '.join(others[-MAX_LISTED_DEPLOYS:])}")
     return EXIT_NO_DEPLOY if deploy is None else EXIT_OK

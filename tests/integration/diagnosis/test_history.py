@@ -118,6 +118,24 @@ def test_printed_time_selects_its_run_when_the_project_changes_the_zone(open_sce
 
 
 @pytest.mark.full
+def test_failed_tasks_and_dead_letters_have_the_times_of_the_history(open_scene):
+    shop = Shop(open_scene("redis"), "celery")
+    shop.environ |= {"TZ": "Asia/Tokyo", "COLUMNS": "120"}
+    with (shop.scene.folder / "shop.py").open("a") as source:
+        source.write("os.environ['TZ'] = 'America/Phoenix'; time.tzset()")
+    with shop.start(task={"history": "1h"}):
+        shop.wait_for(shop.send("fail", "text"), "FAILURE")
+        shop.wait_for(shop.send("reject"), "REJECTED")
+    time_pattern = r"\d{4}-\S{14}-07:00"
+    assert re.search(time_pattern, shop.run("dead", "show", "--all", "-b", shop.scene.url).stdout)
+    [printed] = re.findall(time_pattern, shop.run("failed", "list", "-b", shop.scene.url).stdout)
+    assert json.loads(shop.run("failed", "list", "--since", printed, "--json").stdout)["at"].endswith("+00:00")
+    for command in "history", "failed list", "top":
+        assert "is in the future" in shop.run(*command.split(), "--since", "2999-01-01").stderr
+    assert "is after --until" in shop.run("history", "--since", "1h", "--until", "2h").stderr
+
+
+@pytest.mark.full
 def test_a_recycle_is_no_deploy(open_scene):
     shop = open_shop(open_scene("redis"), "native")
     with shop.start(task={"history": "1h"}, worker={"processes": 1, "max_tasks": 1}) as worker:
