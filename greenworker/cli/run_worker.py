@@ -48,7 +48,7 @@ from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drive
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.integrations.structlog import structlog_warnings
-from greenworker.service.handover import HANDOVER_VARIABLE, Handover
+from greenworker.service.handover import CRASHED_VARIABLE, HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerIdentity
 from greenworker.service.logs import name_log_lines, use_native_handler_locks
 from greenworker.settings import Settings
@@ -183,6 +183,7 @@ def _run_node(
                 return EXIT_OK
             for variable in TEMPLATE_VARIABLES:
                 invocation.environ.pop(variable, None)
+            invocation.environ.pop(CRASHED_VARIABLE, None)  # a restart in this process is a deploy
             project = _begin_worker(project, node_name, templates)
             return _run(namespace, node_name, invocation, identity, handover, project=project)
     except NameTakenError as exc:

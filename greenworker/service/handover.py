@@ -19,6 +19,7 @@ from pathlib import Path
 
 HANDOVER_VARIABLE = "_GREENWORKER_HANDOVER"  # environment variables: see ``handover_environ``
 GENERATION_VARIABLE = "_GREENWORKER_GENERATION"
+CRASHED_VARIABLE = "_GREENWORKER_CRASHED"  # not empty if the process replaces one that has crashed
 STATE = 0  # in ``process_stat``, like the next one
 THREADS = 17
 
@@ -47,6 +48,7 @@ class Handover:
         self._number, pids, self.name = environ.get(HANDOVER_VARIABLE, "0  ").split(" ", 2)
         self.generation, standby = map(int, environ.get(GENERATION_VARIABLE, "0 0").split())
         self.is_standby = bool(standby)
+        self.follows_crash = bool(environ.get(CRASHED_VARIABLE))
         self.replaced = self.is_orphan = False
         self._predecessors = [int(pid) for pid in pids.split(",") if pid]  # those that have not exited
         self._waiting: list[Callable[[], object]] = []

@@ -12,7 +12,7 @@ import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
 
-from greenworker.service.handover import handover_environ
+from greenworker.service.handover import CRASHED_VARIABLE, handover_environ
 from greenworker.service.ipc import (
     IMPORT_TEMPLATE_VARIABLE,
     TEMPLATE_MESSAGE_BYTES,
@@ -38,6 +38,7 @@ def launch(child: Child, table: Table[Child], spawn: Spawn, environ: dict[str, s
     """Start the process of a new entry, and connect it. Raise OSError on failure."""
     generation = child.generation
     environ[WORKER_NAME_VARIABLE] = child.worker_name
+    environ[CRASHED_VARIABLE] = "yes" if generation.restarts[child.position].until else ""
     environ |= handover_environ(
         child.mailbox,
         [each.pid for each in predecessors(child, table)],

@@ -55,7 +55,7 @@ class Period:
         self.length = length
         self.costs = NewCosts(costs)
         self.start = self.start_of(time.time())
-        self.is_first = True  # it is stored even without runs, to mark the worker's start
+        self.has_marked_start = False
 
     def start_of(self, moment: float) -> int:
         return int(moment // self.length * self.length)
@@ -77,7 +77,8 @@ class HistoryWriter(Middleware):
         self._process = os.urandom(4).hex()
         self._started_at = None if handover.is_standby else time.time()
         # A supervisor that counts no generations may be an older one, which reloads without a standby.
-        self._is_replacement = bool(handover.generation and handover.name) and not handover.is_standby
+        is_recycled = bool(handover.generation and handover.name) and not handover.is_standby
+        self._is_replacement = is_recycled or handover.follows_crash
         self._periods = [Period(length, costs) for length in SPANS]
         self._pending: deque[tuple[float, Sequence[Any]]] = deque()  # with each row's lifetime
         self._pending_periods: deque[Chunk] = deque()  # only the thread uses it
@@ -95,6 +96,7 @@ class HistoryWriter(Middleware):
     def activate(self) -> None:
         """Note the end of the standby. No period is stored before it, so a reload that fails is no deploy."""
         self._started_at = self._started_at or time.time()
+        self._thread.notify()
 
     def stop(self) -> None:
         """Store what is pending, for up to STOP_TIMEOUT."""
@@ -190,15 +192,19 @@ class HistoryWriter(Middleware):
         if self._started_at is None:
             period.start = start
             return
+        value = PeriodCosts(self._process, self._hostname, self._started_at, period.start, {}, self._is_replacement)
+        if not period.has_marked_start:
+            # At once, or a crash would hide the deploy. With the same id, it would pass for the period's costs.
+            self._add_period(period.length, value._replace(process=f"{self._process}-start"))
+            period.has_marked_start = True
         if start == period.start and not is_last:
             return
-        tasks = period.costs.take()
-        value = PeriodCosts(self._process, self._hostname, self._started_at, period.start, tasks, self._is_replacement)
-        if tasks or period.is_first:
-            lifetime = SPANS[period.length] + period.length
-            self._pending_periods.append(Chunk(term(str(period.length)), pack(value._asdict()), lifetime))
+        if tasks := period.costs.take():
+            self._add_period(period.length, value._replace(tasks=tasks))
         period.start = start
-        period.is_first = False
+
+    def _add_period(self, length: int, value: PeriodCosts) -> None:
+        self._pending_periods.append(Chunk(term(str(length)), pack(value._asdict()), SPANS[length] + length))
 
     def _write_periods(self, *, is_last: bool) -> None:
         pending = self._pending_periods

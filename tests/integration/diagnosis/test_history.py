@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
+import time
 from contextlib import closing
 from urllib.request import urlopen
 
@@ -144,6 +146,30 @@ def test_a_recycle_is_no_deploy(open_scene):
             worker.wait_for_line("Stopped; all running tasks finished", 60.0, count=count)
     report = json.loads(shop.run("top", "--since", "1h", "--json").stdout)
     assert len(report["deploys"]) == 1 and report["changes"][0]["after"]["runs"] == 2
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "sections",
+    [{"worker": {"processes": 1}}, {"http": {"listen": "127.0.0.1:0"}}],
+    ids=["generations", "single"],
+)
+def test_a_restart_after_a_crash_is_no_deploy_but_the_next_reload_is(open_scene, sections):
+    shop = open_shop(open_scene("redis"), "native")
+    ready = rf"^{NODE} ready"
+    with closing(history_store(shop.scene.client.settings)) as store:
+        with shop.start(task={"history": "1h"}, **sections) as worker:
+            [started_at] = wait_for_value(lambda: HistoryReader(store).trends(LONG_PERIOD, "")["deploys"])
+            os.kill(shop.scene.client.control.inspect(NODE, 20.0).stats()["pid"], signal.SIGKILL)
+            worker.wait_for_line(ready, 60.0, count=2)
+            shop.wait_for(shop.send("ping"), "SUCCESS")
+            reloaded_at = time.time()
+            worker.send(signal.SIGHUP)
+            wait_until(lambda: HistoryReader(store).trends(LONG_PERIOD, "")["deploy"] > reloaded_at, 60.0)
+            assert worker.stop() == 0
+        trends = HistoryReader(store).trends(LONG_PERIOD, "", started_at)
+    assert len(trends["deploys"]) == len(trends["starts"]) == 2
+    assert [row["name"] for row in trends["changes"]] == ["shop.ping"]
 
 
 @pytest.mark.full
