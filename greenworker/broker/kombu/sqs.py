@@ -236,6 +236,9 @@ class SqsSource(KombuSource):
         poller.error = code
 
     def _on_message(self, queue: str, message: Any, fetched_from: str = "") -> None:
+        attributes = message.delivery_info.get("sqs_message", {}).get("Attributes", {})
+        if milliseconds := attributes.get("SentTimestamp"):
+            message.properties.setdefault("timestamp", int(milliseconds) // 1_000)
         self._hold(queue, message)
         if fetched_from:  # by the loop, which expects it at once
             super()._on_message(queue, message, fetched_from)

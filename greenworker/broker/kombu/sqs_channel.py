@@ -19,6 +19,13 @@ def corrected_channel(base: Any) -> type:
     """Return a subclass of ``base``, which is kombu's SQS Channel or a project's subclass of it."""
 
     class SqsChannel(base):  # type: ignore[misc]
+        @property
+        def get_message_attributes(self) -> dict[str, Any]:
+            """Add the time of sending to the option ``fetch_message_attributes``, if kombu has that."""
+            wanted = super().get_message_attributes
+            names = {*(wanted.get("MessageSystemAttributeNames") or ()), "SentTimestamp"}
+            return {**wanted, "MessageSystemAttributeNames": sorted(names)}
+
         def sqs(self, queue: str | None = None) -> Any:
             """Return a queue's client. kombu's polls and purges omit the prefix, and leave the dots in the name."""
             if queue is not None and queue not in (self.predefined_queues or {}):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -100,6 +101,19 @@ def test_tasks_and_retries_run_from_predefined_queues(tmp_path, launcher, has_pr
             assert project.readiness.ask(route).startswith("200")
     assert "Traceback" not in worker.output
     assert len(project.journal.lines()) == 2
+
+
+def test_the_wait_includes_the_time_on_sqs(tmp_path, launcher):
+    project = Project(tmp_path, launcher)
+    before = time.time()
+    project.call("send", "celery")
+    after = time.time()
+    with project.worker(task={"history": "1h"}):
+        project.wait_for("celery")
+    first, _ = json.loads(project.command("history --json").stdout)["runs"]
+    assert first["wait_error"] == 1
+    sent_at = first["at"] - first["runtime"] - first["waited"]
+    assert before < sent_at < after + 1 + (first["at"] - after) / 2
 
 
 def test_predefined_dead_letter_queue_is_found_under_the_prefix(tmp_path, launcher):
