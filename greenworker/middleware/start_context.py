@@ -92,10 +92,10 @@ class StartContext(Middleware):
         names = self._modules(packages)
         self._last_surveyed = next(reversed(sys.modules))
         for name in names:
+            if name.partition(".")[0] in PER_THREAD_PACKAGES:
+                continue
             members = _attributes(sys.modules.get(name))
-            has_local = any(issubclass(type(value), kinds) for value in members.values())
-            is_per_thread = name.partition(".")[0] in PER_THREAD_PACKAGES
-            if not is_per_thread and (has_local or _is_projects(name, members, packages)):
+            if _is_projects(name, members, packages) or any(issubclass(type(each), kinds) for each in members.values()):
                 self._surveyed.append(name)
 
     def _modules(self, packages: Collection[str]) -> list[str]:

@@ -47,3 +47,19 @@ def test_thread_locals_that_are_filled_after_the_survey_reach_tasks(add_module: 
 
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(in_task).result(20) == ["some_library", "some_project", "later_library"]
+
+
+def test_survey_does_not_read_the_modules_that_it_leaves_out(add_module: AddModule) -> None:
+    """Reading a module's globals in a fork copies their pages."""
+    read = []
+
+    class Watched(ModuleType):
+        @property
+        def __dict__(self) -> dict[str, object]:
+            read.append(self.__name__)
+            return {}
+
+    for name in "celery.watched", "some_library":
+        add_module(name).__class__ = Watched
+    StartContext().survey_modules(())
+    assert read == ["some_library"]
