@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import pkgutil
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
@@ -13,6 +14,7 @@ from greenworker.app.app import App
 from greenworker.green.backends import get_backend
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_idle_connections
+from greenworker.integrations.registry import registry
 from greenworker.middleware.start_context import StartContext
 from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, OLD_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE
 from greenworker.service.template_link import ParentDuties
@@ -26,10 +28,10 @@ logger = logging.getLogger(__name__)
 
 # Imported on demand elsewhere, because a single process may do without them
 LAZY_MODULES = (
-    "greenworker.integrations.calls.observer",
     "greenworker.scheduling.gates.child",
     "greenworker.worker.child",
 )
+LAZY_CELERY_MODULES = ("celery.app.events", "greenworker.celery_compat.config.report")
 SERVER_DELAY = 2.0  # seconds after worker_ready, whose receivers often leave it to a thread to open the port
 
 
@@ -151,6 +153,7 @@ def _import_ahead(app: App, settings: Settings) -> None:
     """Import the rest of the worker and the broker's drivers. redis-py alone would cost each process 15 MB."""
     for name in LAZY_MODULES:
         import_module(name)
+    registry.import_hooks()
     if uses_django():
         import_module("greenworker.integrations.django.connections")
     try:
@@ -158,7 +161,11 @@ def _import_ahead(app: App, settings: Settings) -> None:
         if (celery := getattr(app, "celery", None)) is not None:
             from greenworker.celery_compat.config.servers import import_clients  # imports Celery
 
+            for name in LAZY_CELERY_MODULES:
+                import_module(name)
             url = import_clients(settings, celery)
+            if "celery.backends.redis" in sys.modules:
+                import_module("greenworker.celery_compat.results.redis_chords")
         package = import_module(f"greenworker.broker.{broker_of(url).driver}")
         if broker_of(url).driver != "kombu":  # whose modules are for different brokers
             for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):

@@ -3,6 +3,7 @@
 Rules:
 
 * An integration's module is imported only after its library. Importing psycopg2 here would cost every worker 5 MB.
+  Observers and timers import no library, so they may come earlier.
 * One that does not fit the installed version declines with one warning, and the library's import succeeds.
 """
 
@@ -63,6 +64,14 @@ class Registry:
         if not self._is_timing:
             self._is_timing = True
             self._install_when_imported(Kind.TIMER)
+
+    def import_hooks(self) -> None:
+        """Import the observers and timers without installing them. Call before forking.
+
+        Otherwise each fork would import its own copy, from files that an upgrade may have replaced by then.
+        """
+        for row in *self._rows(Kind.OBSERVER), *self._rows(Kind.TIMER):
+            resolve_name(f"greenworker.integrations.{row.installer}")
 
     def _install_when_imported(self, kind: Kind) -> None:
         self._is_quiet = unpatching.is_undone()  # the worker warns of the libraries that a child has inherited

@@ -82,6 +82,7 @@ def make_fork_server(worker: WorkController, close: Iterable[int], serve: Callab
 
 
 def _before_fork() -> None:
+    registry.import_hooks()
     close_django_connections()  # all children would share them
     freeze_and_trim_memory()  # or each process would keep a copy of what only the imports needed
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -71,7 +70,8 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
             "For all tasks, use --isolation auto, or [worker] max_tasks and max_memory with [worker] processes"
         )
-    if "broker_pool_limit" in customized_names(celery) and broker_of(settings.broker.url[0]).driver == "amqp":
+    customized = customized_names(celery)
+    if "broker_pool_limit" in customized and broker_of(settings.broker.url[0]).driver == "amqp":
         yield from _connection_note(settings, celery.conf.broker_pool_limit)
     project = explicit_settings(celery)
     pool = pool_name(project.get("worker_pool") or settings.worker.pool)
@@ -87,7 +87,7 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield f"No effect on a Celery project, which uses its own task options and settings: {', '.join(native_only)}"
     if sender_keys := list(_sender_keys(settings)):
         yield f"No effect on tasks that Celery's delay() or apply_async() sends: {', '.join(sender_keys)}"
-    ineffective = [name for name in customized_names(celery) if without_effect(name) and name != "worker_pool"]
+    ineffective = [name for name in customized if without_effect(name) and name != "worker_pool"]
     if ineffective:
         yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
 
@@ -164,6 +164,8 @@ def _table(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[str]:
 
 def likely_typos(celery: Any) -> Iterator[tuple[str, str]]:
     """Yield (name, suggestion) for near misses of Celery's names. Other unknown names are the project's own."""
+    import difflib  # lazy: a worker does not look for typos
+
     for name in sorted(set(configured_names(celery)) - {*DEFAULTS}):
         for suggestion in difflib.get_close_matches(name, DEFAULTS, 1, TYPO_SIMILARITY):
             yield name, suggestion

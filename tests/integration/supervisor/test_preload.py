@@ -105,6 +105,15 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
     wait_until(lambda: not any(is_running(each.pid) for each in family))
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("mode", "preload"), [("default", "yes"), ("children", "no")])
+def test_fork_imports_no_more_of_greenworker(project: Project, mode: str, preload: str) -> None:
+    """Each fork would have its own copy, and after an upgrade it would be of another version."""
+    project.write_extra(load_program("preload/late_imports"))
+    with project.worker(*MODES[mode], GREENWORKER_WORKER_PRELOAD=preload):
+        assert project.run_on_each("use") == [[], [], []]
+
+
 def test_killed_fork_is_replaced_without_an_import_and_its_task_is_reported(project: Project) -> None:
     with project.worker() as worker:
         held = project.send("hold", "worker-2")

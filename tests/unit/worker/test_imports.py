@@ -40,3 +40,7 @@ def test_supervisor_imports_no_heavy_modules() -> None:
     code = load_program("worker_imports/supervisor")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_importing_the_hooks_imports_none_of_their_libraries() -> None:
+    assert run_patched("gevent", load_program("worker_imports/hooks")).split() == []

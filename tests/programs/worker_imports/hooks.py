@@ -1,0 +1,8 @@
+import sys
+
+from greenworker.integrations.catalog import INTEGRATIONS
+from greenworker.integrations.registry import registry
+
+before = set(sys.modules)
+registry.import_hooks()
+print(*sorted({row.module for row in INTEGRATIONS.values()} & (set(sys.modules) - before)))
