@@ -183,9 +183,11 @@ class Cursor(extensions.cursor):  # type: ignore[misc]
     def execute(self, query: Any, vars: Any = None) -> None:
         if vars is not None:
             query = super().mogrify(query, vars)
-        is_short = self.name is None and isinstance(query, str | bytes) and 0 < len(query) <= MAX_QUERY_SIZE
+        is_short = self.name is None and isinstance(query, str | bytes) and len(query) <= MAX_QUERY_SIZE
         session = getattr(self.connection, "greenworker_session", None)
-        if is_short and session is not None and not self.closed:
+        if self.closed or not query:
+            super().execute(query)  # it raises before it begins a transaction
+        elif is_short and session is not None:
             session.call(self.connection, ShortQuery(super().execute, query))
         else:
             self._call(super().execute, query)

@@ -52,8 +52,8 @@ if the broker fails while its ack is on the way, or if it is sent just as a Rabb
 ## After a crash
 
 A worker notes its running tasks in `[worker] state_directory`, with the arguments of the early-acked ones. After a crash,
-the next worker that starts with that directory fails those with `WorkerLostError`, which calls their errbacks. If the whole
-machine crashes, lost tasks may go unreported. A task whose ack was on its way may be reported as lost, and still run.
+the next worker that starts with that directory fails those with `WorkerLostError`, which calls their errbacks. So the
+directory must outlive the process, which in a container takes a volume. If the whole machine crashes, lost tasks may go unreported. A task whose ack was on its way may be reported as lost, and still run.
 
 A crash of a child process affects only its task. In a Celery project, that task runs again only if it has both `acks_late`
 and `reject_on_worker_lost`, as in prefork.
