@@ -35,7 +35,7 @@ WARMUP_TASKS = 50
 SKIPPING_SHARE = 0.1  # of the tasks may skip a call within a task that still counts, such as a wait for a socket
 COUNTER_TASKS = 2  # start_counting and stop_counting, which are partly counted too
 SHOWN_MODULES = 15
-# Prefixes of the only variables that the worker gets: requests reads the whole environment twice for each webhook.
+# Prefixes of the only variables that the worker gets: in older commits, a webhook reads the whole environment.
 VARIABLES = ("BENCH_", "PATH", "PYTHONPATH", "STATE_DIRECTORY", "LD_LIBRARY_PATH")
 
 
@@ -52,10 +52,10 @@ class Workload:
 
 
 WORKLOADS = (
-    Workload("an empty task", "empty", recorded=244, backlog=1_000, processors=2),
+    Workload("an empty task", "empty", recorded=236, backlog=1_000, processors=2),
     # With a second processor, the worker could spread webhooks to children, since counting slows them down.
     # They end one by one, so the consumer wakes once or twice for each, depending on the load.
-    Workload("a Django webhook", "deliver", recorded=2_840, backlog=150, processors=1, only_in_task=True),
+    Workload("a Django webhook", "deliver", recorded=2_240, backlog=150, processors=1, only_in_task=True),
 )
 
 
