@@ -62,10 +62,14 @@ def _creating_backend(celery: Any) -> Iterator[Any]:
         yield wanted
     except Exception as exc:  # each driver has its own exceptions for an unusable URL
         reason = " ".join(str(exc).split())
+        advice = "Install the missing package or configure another backend"
+        if str(wanted).startswith(("postgresql:", "postgres:", "sqlite:")):  # many projects reuse the broker's URL
+            reason = "Celery has no backend for this scheme"
+            advice = "Keep your earlier backend, or use django-db or a db+ URL of SQLAlchemy"
         raise SettingsError(
             [
                 f"result_backend of the Celery project: {mask_url(str(wanted))} cannot be used: {reason.rstrip('.')}. "
-                "Install the missing package or configure another backend"
+                f"{advice}"
             ]
         ) from exc
 

@@ -137,6 +137,11 @@ def test_invalid_backend_url_raises_settings_error(url: str) -> None:
         share_backend(Celery(backend=url))
 
 
+def test_a_postgresql_broker_url_as_the_backend_is_not_blamed_on_a_package() -> None:
+    with pytest.raises(SettingsError, match=r"no backend for this scheme\. Keep your earlier backend"):
+        share_backend(Celery(backend="postgresql://shop@127.0.0.1:1/shop"))
+
+
 @pytest.mark.parametrize("backend", ["redis", "cache+memory://", "file", "db+sqlite", "rpc://"])
 def test_wait_returns_result_stored_later(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     url = {
