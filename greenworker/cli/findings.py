@@ -101,7 +101,8 @@ def _check_unconsumed(found: Survey) -> Iterator[Finding]:
         text = f"No worker consumes {listing(waiting)}; {count:,} task(s) wait"
         yield Finding(PROBLEM, "queues", text, _consume_advice(waiting), NO_CONSUMER, ",".join(waiting))
     if empty:
-        yield Finding(WARNING, "queues", f"No worker consumes {listing(empty)}", _consume_advice(empty))
+        advice = f"if anything is sent there, {_consume_advice(empty)}"
+        yield Finding(WARNING, "queues", f"No worker consumes {listing(empty)}", advice)
 
 
 def _consume_advice(queues: Sequence[str]) -> str:

@@ -58,7 +58,7 @@ def check_breakers(found: Deployment) -> Iterator[Finding]:
 def check_retries(found: Deployment) -> Iterator[Finding]:
     for name, streak, last, runs in _errors(found, RETRY, RECENT):
         if streak >= MIN_RETRIES or runs["retried"] >= max(MIN_RETRIES, runs["ended"] / 2):
-            when = f"{streak:,} times without a success" if streak >= MIN_RETRIES else _share(runs, "retried")
+            when = f"{streak:,} times in a row" if streak >= MIN_RETRIES else _share(runs, "retried")
             level = PROBLEM if streak >= RETRY_STORM else WARNING
             yield _with_error(Finding(level, "retries", f"{name} was retried {when}", "", "retry_storm", name), last)
 
@@ -66,7 +66,7 @@ def check_retries(found: Deployment) -> Iterator[Finding]:
 def check_failures(found: Deployment) -> Iterator[Finding]:
     for name, streak, last, runs in _errors(found, FAILURE, MINUTE):
         if runs["failed"] or last:
-            when = f"{streak:,} times without a success" if streak >= MIN_FAILURES else _share(runs, "failed")
+            when = f"{streak:,} times in a row" if streak >= MIN_FAILURES else _share(runs, "failed")
             is_bad = streak >= MIN_FAILURES or runs["failed"] >= max(MIN_FAILURES, runs["ended"] / 2)
             level = PROBLEM if is_bad else WARNING
             yield _with_error(Finding(level, "failures", f"{name} failed {when}", "", "failing", name), last)

@@ -19,6 +19,7 @@ from greenworker.celery_compat.config.settings import (
     pool_name,
 )
 from greenworker.celery_compat.versions import reason_for_fallback
+from greenworker.service.early_signals import term_means_quit
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
 from greenworker.settings.printing import shown_values
@@ -56,6 +57,11 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield (
             "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
             "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
+        )
+    if term_means_quit() and settings.worker.has_auto_concurrency and not settings.task.acks_late:
+        yield (
+            "With REMAP_SIGTERM=SIGQUIT, each deploy loses the running tasks that were acknowledged early, and "
+            "automatic concurrency runs more of them than Celery would. Remove that variable, use acks_late, or pass -c"
         )
     if _has_default_slots(settings):
         yield (

@@ -100,7 +100,7 @@ def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
         shop.wait_for(task_id, "RETRY")
     shop.scene.client.control.pause("celery", reply=True, limit=1, timeout=20.0)
     problems, warnings = shop.findings("problem"), shop.findings("warning")
-    assert "shop.retry was retried 50 times without a success: ConnectionError" in problems["retries"]
+    assert "shop.retry was retried 50 times in a row: ConnectionError" in problems["retries"]
     assert "pool_size" in problems["connections"]
     assert "set isolation = auto in its options or in [task shop.spin]" in warnings["blocking"]
     assert "shop.echo (1h)" in warnings["time limits"]

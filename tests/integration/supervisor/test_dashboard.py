@@ -287,7 +287,7 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     for text in (
         "No worker consumes queue-3; 500 task(s) wait",
         "Fix: start a worker with -Q queue-3",
-        "a.b was retried 895 times without a success: OSError",
+        "a.b was retried 895 times in a row: OSError",
         "The broker has a memory alarm",
         "The broker has evicted 7 key(s)",
         "Results cannot be stored: Connection refused",

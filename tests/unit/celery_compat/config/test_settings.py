@@ -343,6 +343,13 @@ def test_project_sees_a_number_for_the_operators_automatic_concurrency() -> None
     assert app.conf.worker_concurrency == 1000
 
 
+@pytest.mark.parametrize("safer", [{}, {"task_acks_late": True}, {"worker_concurrency": 4}])
+def test_cold_shutdowns_with_automatic_concurrency_get_a_note(safer, monkeypatch) -> None:
+    monkeypatch.setenv("REMAP_SIGTERM", "SIGQUIT")
+    app = project(**safer)
+    assert any("each deploy loses" in note for note in startup_notes(merged(app), app)) == (not safer)
+
+
 def test_no_startup_notes_when_settings_are_explicit() -> None:
     app = project(worker_pool="prefork", task_acks_late=True, worker_concurrency=4)
     app.task(name="proj.add", shared=False)(work)
