@@ -125,8 +125,7 @@ class AsyncResult(Generic[Returned_co]):
 
         Raises ResultTimeoutError after ``timeout`` seconds; None waits forever. If the task failed or was revoked,
         raises its exception or TaskRevokedError; with ``propagate=False`` the exception is returned instead.
-        ``interval`` is accepted for Celery compatibility and ignored, because stores announce results and need no
-        polling.
+        ``interval`` is accepted for Celery compatibility and ignored.
 
         ``on_message`` is called with the stored state and each later one, including the final one. As in Celery, it
         gets a dict with ``task_id``, ``status``, ``result`` and ``traceback``.

@@ -77,6 +77,7 @@ MENTIONS: Mapping[str, str] = {
         Async code awaits `aget` and `arevoke`.""",
     "GroupResult": "`get`, `aget`, `ready`, `successful`, `revoke`, `arevoke` and `forget` apply to all members.",
     "Signature": "Like a task, it has `delay`, `apply_async`, `adelay`, `aapply_async` and `apply`.",
+    "sign_before_publish": "[The guide](../how-to/deployment.md#security) has an example.",
     "Control": "The other [remote-control commands](commands.md#remote-control) are methods too.",
 }
 # The page shows the whole docstring of these, and only the first paragraph of the others.
@@ -91,7 +92,6 @@ IN_FULL = {
     "TaskMiddleware",
     "TaskOutcome",
     "ConsumerStep.get_consumers",
-    "sign_before_publish",
     "BulkError",
 }
 # The constructors of other classes are not for users, or belong to other libraries.

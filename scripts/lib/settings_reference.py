@@ -38,6 +38,9 @@ Durations are written like `500ms`, `30s` or `1h30m`, and sizes like `64MiB`. A 
 Lists are separated by commas or whitespace. Comments must be on their own line. In a URL's password, percent-encode
 `@ : / ? %`.
 
+In a PATTERN, `*` matches any characters and `?` matches one. If several patterns match, the one with the most literal
+characters wins, or the first in case of a tie.
+
 Where a description ends with *Celery* and a setting, a Celery project's value of that setting replaces the default.
 
 ## Defaults for a Celery project
@@ -62,6 +65,35 @@ _ONLY_IN_FILES = re.compile(r"\[\w+ [A-Z]+\] sections can only be set in INI fil
 _SYNTAX = re.compile(r",? separated by commas| \(in a password, [^)]*\)")
 _EXAMPLE = re.compile(r"such as|any of|://|, or |=")  # without one, a value's description only repeats the help text
 _SUMMARY_AND_GUIDE = re.compile(r"(.+?\.) .*(See docs/\S+)")
+# Setting -> how many sentences of its help text the page shows, and the page that has the rest
+_CONTINUED_IN = {
+    "[worker] max_tasks_per_child": (1, "docs/how-to/shared-state.md"),
+    "[worker] share_database_connections": (1, "docs/how-to/connections.md"),
+    "[worker] lazy_ca_certificates": (1, "docs/reference/integrations.md"),
+    "[agent] class": (1, "docs/reference/extension-points.md"),
+    "[task] acks_late": (1, "docs/explanation/reliability.md"),
+    "[broker] visibility_timeout": (2, "docs/explanation/reliability.md"),
+    "[broker] global_keyprefix": (2, "docs/how-to/brokers.md"),
+    "[results] global_keyprefix": (2, "docs/how-to/brokers.md"),
+    "[beat] enabled": (1, "docs/how-to/periodic-tasks.md"),
+    "[http] listen": (1, "docs/how-to/monitoring.md"),
+}
+# Settings whose last sentence is a rare corner, which the page leaves to conf/greenworker.ini
+_ENDS_WITH_CORNER = {"[worker] max_memory", "[worker] reuse_greenlets", "[beat] schedule"}
+# Sections whose help text only repeats their title, their rows or a guide
+_SELF_EXPLANATORY = {
+    "[worker]",
+    "[consumer]",
+    "[broker]",
+    "[results]",
+    "[cluster]",
+    "[agent]",
+    "[beat]",
+    "[guardian]",
+    "[log]",
+    "[beat NAME]",
+}
+_PATTERN_RULES = re.compile(r", where \* matches any characters and \? matches one|If several patterns match,[^.]*\.\s")
 
 
 def ini_text() -> str:
@@ -82,8 +114,11 @@ def page_text() -> str:
     """Return docs/reference/settings.md."""
     parts = [_PAGE_HEAD.format(celery_defaults="\n".join(_celery_defaults_table()))]
     for section in (*table.SECTIONS, *table.NAMED_SECTIONS):
-        description = _ONLY_IN_FILES.sub("", section.help).strip()
-        parts.append(f"## {section.title}\n\n{_markdown(description)}\n")
+        parts.append(f"## {section.title}\n")
+        if section.title not in _SELF_EXPLANATORY:
+            description = _ONLY_IN_FILES.sub("", section.help)
+            description = _PATTERN_RULES.sub("", description).strip()
+            parts.append(f"{_markdown(description)}\n")
         if section.model is named_workers.NamedWorkerSettings:
             parts.append(_named_worker_keys())
             continue
@@ -138,10 +173,18 @@ def _page_row(row: table.SettingRow) -> str:
 def _description(row: table.SettingRow) -> str:
     """Return the help text and the values. A help text that refers to a guide is cut to its first sentence."""
     text = _SUMMARY_AND_GUIDE.sub(r"\1 \2", row.help)
+    if row.name in _CONTINUED_IN:
+        count, page = _CONTINUED_IN[row.name]
+        summary = ". ".join(row.help.split(". ")[:count])
+        text = f"{summary}. See {page}."
+    if row.name in _ENDS_WITH_CORNER:
+        text = text.rpartition(". ")[0] + "."
     values = _SYNTAX.sub("", row.kind.expected)
     if isinstance(row.kind, Choice):
         is_explained = all(re.search(rf"\b{choice}\b", text) for choice in row.kind.choices)
         return text if is_explained else f"{text} Values: {', '.join(row.kind.choices)}."
+    if row.name == "[worker] share_database_connections":  # the sentences that name its values are left out
+        return f"{text} Values: {values}."
     if isinstance(row.kind, _PLAIN) or not _EXAMPLE.search(values):
         return text
     return f"{text} Value: {values}."

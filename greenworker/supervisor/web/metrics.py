@@ -200,9 +200,8 @@ METRICS = (
     MetricRow(
         "greenworker_finding",
         "gauge",
-        "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, growing (steadily, for "
-        "a minute or two), behind (it needs over ten minutes to drain) and late (a task has waited over five minutes). "
-        "Others include stuck, failing, refused_calls, service_down, overdue, no_beat, memory and shared_state.",
+        "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, growing, behind and "
+        "late. Others include stuck, failing, refused_calls, service_down, overdue, no_beat, memory and shared_state.",
         ("kind", "subject"),
         _findings,
     ),
