@@ -12,6 +12,7 @@ from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.request import Request, running_request
 from greenworker.isolation.channel import WatchResult
 from greenworker.isolation.profiles import Profile
+from greenworker.sharing.environment import EnvironmentWatch
 from greenworker.sharing.hazards import Hazard, Hazards
 from greenworker.sharing.rules import WatchedRun
 from greenworker.sharing.source import ProjectCode
@@ -109,7 +110,11 @@ class ChildWatch:
     def __init__(self, project: ProjectCode) -> None:
         self.result: WatchResult | None = None
         self._run: WatchedRun | None = None
-        self._watch = Watch(project, lambda: self._run if running_request() is not None else None)
+        self._watch = Watch(project, self._current)
+        EnvironmentWatch(project, self._current).start()
+
+    def _current(self) -> WatchedRun | None:
+        return self._run if running_request() is not None else None
 
     @contextmanager
     def watching(self, task: str) -> Iterator[None]:

@@ -22,7 +22,7 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage, NotRegistered, UnsignedMessage
 from greenworker.execution.links import abandoned_by, later_tasks, unsent_calls
 from greenworker.execution.middleware import Middleware
-from greenworker.execution.outcome import Outcome, Retried, Succeeded
+from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import failure_if_lost
 from greenworker.protocol.display import bounded_text, safe_str, shorten
@@ -240,6 +240,11 @@ def chord_body(part: Request) -> PastTask | None:
     return PastTask(task_id, name, "", WAITING, 1, 0.0, group=part.message.group)
 
 
+def was_timed(request: Request) -> bool:
+    """Return False if it has not started, or has failed without running here, as one that was lost in a crash."""
+    return bool(request.started_at) and type(request.stopping) is not Failed
+
+
 def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = MAX_TRACEBACK_CHARS) -> PastTask:
     """Return the entry for any outcome but success."""
     outcome = failure_if_lost(request, outcome)
@@ -254,7 +259,7 @@ def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = 
             due = now + when
         else:
             due = now
-    runtime = request.runtime if request.started_at else None
+    runtime = request.runtime if was_timed(request) else None
     error_name = None
     error_text = None
     if error is not None:

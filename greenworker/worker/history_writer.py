@@ -27,7 +27,7 @@ from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
 from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_error_of, wait_of
-from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful
+from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful, was_timed
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
 from greenworker.protocol.message import TaskMessage
@@ -135,7 +135,7 @@ class HistoryWriter(Middleware):
         """Return the values of protocol/history.FIELDS."""
         message = request.message
         waited = runtime = costs = None
-        if request.started_at:
+        if was_timed(request):
             waited = round(wait_of(request), 4)
             runtime = round(request.runtime, 6)
             parts: defaultdict[str, float] = defaultdict(float)

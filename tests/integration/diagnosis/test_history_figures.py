@@ -118,3 +118,18 @@ def test_a_group_after_a_failed_step_is_recorded_with_its_arguments_but_no_secre
         ("unknown", "(...) {'token': '***'}"),
         ("whole", "('ann', '***')"),
     ]
+
+
+@pytest.mark.full
+def test_a_task_that_was_lost_in_a_crash_has_no_run_time(open_scene):
+    shop = Shop(open_scene("redis"), "celery")
+    with shop.start(task={"history": "1h"}) as worker:
+        lost = shop.send("hold", "never")
+        wait_until(lambda: shop.scene.client.control.inspect(NODE, 20.0).stats()["total"].get("shop.hold"))
+        worker.send(signal.SIGKILL)
+        worker.wait()
+    with shop.start(task={"history": "1h"}) as worker:
+        shop.wait_for(lost, "FAILURE")
+        assert worker.stop() == 0
+    [found] = runs(shop)
+    assert (found["exception"], found["runtime"], found["waited"]) == ("WorkerLostError", None, None)

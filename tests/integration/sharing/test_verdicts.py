@@ -192,3 +192,17 @@ def test_rare_branch_is_seen_after_the_watch_has_warmed_up(scene: Scene) -> None
     scene.run("search.render", True)
     worker.wait_for_line("search.render sets theme around a wait")
     assert scene.run("search.render", False) != worker.pid
+
+
+@pytest.mark.full
+def test_children_see_a_library_change_the_environment_in_each_run(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    (scene.folder / "environment.py").write_text(load_program("sharing/environment"))
+    with scene.worker(arguments=["-c", "2", "--isolation", "process", "-I", "environment"]):
+        for _ in range(4):
+            scene.run("through_proxy")
+            scene.run("set_up_once")
+        tasks = json.loads(doctor(scene, "--json"))["tasks"]
+    assert list(tasks["through_proxy"]["shares"]) == ["os.environ['ftp_proxy']"]
+    assert tasks["through_proxy"]["suits"] != "green"
+    assert not tasks["set_up_once"]["shares"]
