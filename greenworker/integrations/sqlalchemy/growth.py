@@ -39,6 +39,7 @@ from greenworker.integrations.sqlalchemy.checkouts import Checkouts
 
 logger = logging.getLogger(__name__)
 
+DEFAULT_SIZE, DEFAULT_OVERFLOW = 5, 10  # of a QueuePool
 DRIVERS = ("psycopg", "psycopg2")
 RELEASE = "greenworker_release"  # a key in the ``record_info`` of a connection
 
@@ -194,6 +195,12 @@ class EngineGrowth:
         self._ceiling = ceiling
         event.listen(pool.QueuePool, "checkin", _on_checkin)
         event.listen(pool.QueuePool, "detach", _on_checkin)
+
+    def widen_default(self, pool: Any) -> None:
+        """Let a pool whose size nobody has chosen serve as many tasks as prefork would, with one in each child."""
+        is_default = getattr(pool, "_max_overflow", None) == DEFAULT_OVERFLOW and pool.size() == DEFAULT_SIZE
+        if is_default:
+            pool._max_overflow = max(DEFAULT_OVERFLOW, self._baseline - DEFAULT_SIZE)
 
     def applies_to(self, engine: Any) -> bool:
         if self._ceiling <= self._baseline or engine.driver not in DRIVERS or asyncio._get_running_loop() is not None:

@@ -127,3 +127,11 @@ def test_behind_pgbouncer_the_pool_keeps_its_size(scene, server, request):
         start(scene, f"postgresql+psycopg2://shop@127.0.0.1:{port}/shop")
         wait_until(lambda: queried(scene) == 60, timeout=60)
         finish(scene, ids)
+
+
+def test_a_default_pool_serves_as_many_tasks_as_prefork_would(scene, server):
+    ids = scene.send_each("query_and_wait", [(number, 3) for number in range(30)])
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
+    scene.start("worker", environ=environ, arguments=["-c", "20"])
+    wait_until(lambda: queried(scene) == 20, timeout=60)
+    finish(scene, ids)

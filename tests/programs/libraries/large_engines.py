@@ -1,4 +1,4 @@
-"""A Celery project with three engines, whose pools are far larger than the server allows."""
+"""A Celery project with three engines, whose pools are far larger than the server allows, and a default one."""
 
 import os
 import time
@@ -10,6 +10,7 @@ from sqlalchemy import create_engine, text
 
 app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 engines = [create_engine(os.environ["DATABASE"], pool_size=50, max_overflow=50, pool_timeout=0.1) for _ in range(3)]
+engines.append(create_engine(os.environ["DATABASE"]))
 
 
 @app.task(name="tests.hold")
