@@ -6,7 +6,7 @@ If the last poll had to wait, that is when it returned. Otherwise it was since t
 * at once, for a wait that began since then, such as a quick query's;
 * halfway between the two polls, for an older wait.
 
-Every wake-up counts, even if the run only goes on waiting. So ``integrations/psycopg`` makes its queries wake rarely.
+Every wake-up counts, even if the run only goes on waiting. So the integrations make queries wake rarely.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ KNOWN_VERSIONS = ("2.9 ", "2.9.")
 MAX_QUERY_SIZE = 16_000  # a longer query may not fit into the socket's buffer, and sending it would block
 MAX_READS = 100  # of about 16 KB, before other greenlets run. With one, a large result would be slow in a busy worker
 POLL_INTERVAL = 0.1  # seconds; the socket does not show what the TLS library has already read
+IDLE_INTERVAL = 5.0  # seconds, while nothing has come. Each wake-up counts some of the query's time for the event loop
 
 
 class Fields:
@@ -70,6 +71,7 @@ class AsyncQuery:
         self._connection = connection
         self._waits = waits
         self._async = fields.async_
+        self._interval = IDLE_INTERVAL
         self._errors: list[Exception] = []
         self._is_running = True  # if ``execute`` is interrupted before it sends, the next poll clears this
 
@@ -81,9 +83,10 @@ class AsyncQuery:
         deadline = time.monotonic() + timeout
         if self._unsent:
             self._step(self._unsent.pop())
-        while self._is_running and time.monotonic() < deadline:
+        while self._is_running and (remaining := deadline - time.monotonic()) > 0:
             fd = self._connection.fileno()
-            self._waits.for_events(fd, POLL_INTERVAL)
+            has_data = self._waits.for_events(fd, min(self._interval, remaining))
+            self._interval = POLL_INTERVAL if has_data else min(2 * self._interval, IDLE_INTERVAL)
             for _ in range(MAX_READS):
                 self._step(self._read)
                 if not (self._is_running and self._waits.is_readable(fd)):

@@ -7,6 +7,7 @@ import threading
 from functools import partial
 
 assert "psycopg2" not in sys.modules, "5 MB for an app that may not use it"
+import greenlet
 import psycopg2
 from psycopg2 import errors, extras, sql
 
@@ -137,6 +138,15 @@ def without_threads():
     raises(psycopg2.OperationalError, lambda: cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())"))
     assert connection.closed
     raises(psycopg2.InterfaceError, lambda: cursor.execute("SELECT 1"))
+
+
+def slow_query_wakes_once():
+    cursor, me, wakeups = psycopg2.connect(URL).cursor(), greenlet.getcurrent(), []
+    cursor.execute("SELECT 1")
+    greenlet.settrace(lambda event, pair: pair[1] is me and wakeups.append(event))
+    cursor.execute("SELECT pg_sleep(1)")
+    greenlet.settrace(None)
+    assert 1 <= len(wakeups) <= 2, wakeups
 
 
 def transactions_without_threads():
