@@ -236,7 +236,7 @@ def _check_hangs(facts: Facts) -> Issues:
 def _check_moved(facts: Facts) -> Issues:
     reasons = {name: task["reason"] for name, task in _tasks(facts) if task["isolation"] == AUTO and task.get("reason")}
     for name, reason in sorted(reasons.items()):
-        fix = f"none is needed; to keep it in the worker, set isolation = green in [task {name}]"
+        fix = f"none is needed; only once you have removed that cause, set isolation = green in [task {name}]"
         on_nodes = [task for each, task in _tasks(facts) if each == name and task.get("child_runs") is not None]
         in_children, runs = (sum(task[key] for task in on_nodes) for key in ("child_runs", "runs"))
         where = f"has had {in_children:,} of {runs:,} run(s)" if in_children < runs else "runs"
@@ -269,6 +269,11 @@ def not_run(facts: Facts) -> list[str]:
     """Return the task names that would be watched for shared state, but have run on no node."""
     names = {name for name, task in _tasks(facts) if task.get("watched_runs") is not None}
     return sorted(names - {name for name, task in _tasks(facts) if task["runs"]})
+
+
+def known_to_share(facts: Facts) -> dict[str, Mapping[str, Any]]:
+    """Return the tasks with a firm finding of shared state, which may be from before the workers' start."""
+    return {name: {**task, "suits": PROCESS} for name, task in _tasks(facts) if any(task.get("shares", {}).values())}
 
 
 def _profile(on_nodes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

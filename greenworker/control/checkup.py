@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.control.node import Node
-from greenworker.green.patching import blocking_drivers
+from greenworker.green.patching import GREEN_POOLS, blocking_drivers
+from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.process_use import process_use
@@ -28,7 +29,7 @@ def facts(node: Node) -> dict[str, Any]:
         "open_files": len(list(Path("/proc/self/fd").iterdir())),
         "database_connections": _database_connections(node),
         "unshared_databases": _unshared_databases(),
-        "blocking_drivers": [str(finding) for finding in blocking_drivers(node.settings.worker.pool)],
+        "blocking_drivers": _blocking_drivers(node.settings.worker.pool),
         "settings_warnings": [list(warning) for warning in node.settings.warnings],
         "integrations": dict(registry.states),
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
@@ -36,6 +37,14 @@ def facts(node: Node) -> dict[str, Any]:
         "costs": node.costs.report(recent=False)["tasks"],
         "failures": [{**group, "traceback": None} for group in node.history.failures()[:MAX_TASKS]],
     }
+
+
+def _blocking_drivers(pool: str) -> list[str]:
+    found = [str(finding) for finding in blocking_drivers(pool)]
+    for row in INTEGRATIONS["psycopg2"], INTEGRATIONS["mysql"]:
+        if pool in GREEN_POOLS and row.module in sys.modules and registry.is_off(row.name):
+            found.append(f"{row.module}: its integration is off, so queries block; give slow ones isolation = process")
+    return found
 
 
 def _unshared_databases() -> dict[str, str]:

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 MAX_WATCHED = 1_000  # names; tasks may make up a new one for each run
 WORKING_DIRECTORY = "the working directory (os.chdir)"
-MOVE_NOTE = "With isolation = auto, its next runs are in child processes; isolation = green keeps them in the worker"
+MOVE_NOTE = "With isolation = auto, its next runs are in child processes; isolation = green would share it again"
 
 
 class SharedState:

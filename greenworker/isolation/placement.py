@@ -21,7 +21,15 @@ from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.profiles import FAILURES, OVERRULE, SHARED_STATE, Hang, Profile, ProfileFile
+from greenworker.isolation.profiles import (
+    FAILURES,
+    OVERRULE,
+    OVERRULE_IF_SAFE,
+    SHARED_STATE,
+    Hang,
+    Profile,
+    ProfileFile,
+)
 from greenworker.isolation.sizes import ChildSizes
 from greenworker.isolation.symptoms import symptom_of
 from greenworker.isolation.trial import HANG, SAMPLE_WAIT, ChildTrial, Symptom
@@ -407,7 +415,8 @@ class Placement(Middleware):
             return
         profile.announced = profile.moved, profile.pinned
         if profile.moved:
-            logger.info("Task %s moves to child processes: %s%s. %s", profile.name, profile.reason(), note, OVERRULE)
+            advice = OVERRULE_IF_SAFE if profile.needs_own_process else OVERRULE
+            logger.info("Task %s moves to child processes: %s%s. %s", profile.name, profile.reason(), note, advice)
         else:
             logger.info("Task %s moves back from child processes: it no longer blocks other tasks", profile.name)
 

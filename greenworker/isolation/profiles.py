@@ -41,6 +41,7 @@ WAIT, SHARED_STATE = "wait", "shared state"
 FAILURES = "failures"
 LEAK = "leak"
 OVERRULE = "To keep it in the worker, set isolation = green for it"
+OVERRULE_IF_SAFE = "Only once you have removed that cause, set isolation = green for it"
 # Causes that keep a name in child processes, because a child cannot see them end
 PINS = {
     FORK: "a run has forked or used multiprocessing",

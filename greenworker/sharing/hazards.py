@@ -46,7 +46,7 @@ class Hazard(NamedTuple):
         deed = KINDS[self.kind][0].format(self.expression)
         text = f"{self.task} {deed}, at {self.path}:{self.line}. All tasks of a process share it"
         if self.needs_restart:
-            text += ". The worker's own copy may have been left wrong, so restart the worker"
+            text += ". The worker's own copy may have been left wrong, so restart the worker and check recent runs"
         return text
 
     @property

@@ -95,6 +95,7 @@ def run(namespace: argparse.Namespace) -> int:
         print_json({"findings": [asdict(finding) for finding in results], "tasks": tasks, "not_run": not_run})
     else:
         _print_tasks(tasks, not_run)
+        _print_sections({**findings.known_to_share(facts), **tasks})
         _print(results, tasks)
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
 
@@ -214,9 +215,12 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         console.print()
     if not_run:
         console.print(f"Not run yet, and so not watched: {', '.join(not_run)}", "")
+
+
+def _print_sections(tasks: Mapping[str, Mapping[str, Any]]) -> None:
     sections = [_section(name, task) for name, task in tasks.items() if _needs_section(task)]
     if sections:
-        console.print(multiline("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
+        Console().print(multiline("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
 
 
 def _describe_watch(task: Mapping[str, Any]) -> str:

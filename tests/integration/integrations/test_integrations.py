@@ -21,7 +21,7 @@ def test_doctor_lists_active_disabled_and_declined_integrations(open_scene):
     shop = Shop(open_scene("redis", results="redis"))
     (shop.scene.folder / "grpc.py").write_text("")
     (shop.scene.folder / "drivers.py").write_text(DRIVERS)
-    settings = {"include": "drivers", "disabled_integrations": "sqlite, http, django"}
+    settings = {"include": "drivers, psycopg2", "disabled_integrations": "sqlite, http, django, psycopg2"}
     with Service(capacity=0).running() as host, shop.worker(worker=settings) as worker:
         for place in "green", "child":
             assert shop.run(f"{place}.fetch", f"http://{host}/", "requests") == [503]
@@ -31,7 +31,8 @@ def test_doctor_lists_active_disabled_and_declined_integrations(open_scene):
     active, disabled, declined = (each["text"] for each in findings if each["check"] == "integrations")
     assert active.startswith("Active: ")
     assert {"certificates", "django_cache", "httpx", "redis"} <= set(active.replace(",", "").split())
-    assert disabled == "Disabled: django, http, sqlite"
+    assert disabled == "Disabled: django, http, psycopg2, sqlite"
+    assert any("psycopg2: its integration is off" in each["text"] for each in findings)
     assert declined.startswith("The grpc integration does not fit")
     assert worker.output.count("Cannot adapt") == 1
 

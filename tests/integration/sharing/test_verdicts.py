@@ -105,6 +105,7 @@ def test_verdict_outlasts_a_deploy_until_its_function_changes(open_scene: OpenSc
 
     (scene.folder / "search.py").write_text(deployed := "\n\n" + SEARCH.replace('"draft"', '"preview"'))
     with scene.worker("second") as worker:
+        assert "[task search.export]\nisolation = process" in doctor(scene), "although it has not run since"
         assert scene.run("search.export", "eu") != worker.pid
         (finding,) = scene.client.control.inspect(limit=1, timeout=20).isolation().popitem()[1]["shared_state"]
     line = deployed.splitlines().index('    os.environ["REGION"] = name') + 1
@@ -200,9 +201,9 @@ def test_children_see_a_library_change_the_environment_in_each_run(open_scene: O
     (scene.folder / "environment.py").write_text(load_program("sharing/environment"))
     with scene.worker(arguments=["-c", "2", "--isolation", "process", "-I", "environment"]):
         for _ in range(4):
-            scene.run("through_proxy")
-            scene.run("set_up_once")
+            scene.run("search.through_proxy")
+            scene.run("search.set_up_once")
         tasks = json.loads(doctor(scene, "--json"))["tasks"]
-    assert list(tasks["through_proxy"]["shares"]) == ["os.environ['ftp_proxy']"]
-    assert tasks["through_proxy"]["suits"] != "green"
-    assert not tasks["set_up_once"]["shares"]
+    assert list(tasks["search.through_proxy"]["shares"]) == ["os.environ['ftp_proxy']"]
+    assert tasks["search.through_proxy"]["suits"] != "green"
+    assert not tasks["search.set_up_once"]["shares"]
