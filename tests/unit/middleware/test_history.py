@@ -23,7 +23,9 @@ def request(task_id: str, *args: Any) -> Any:
         SimpleNamespace(name="shop.add"),
         SimpleNamespace(queue="q"),
     )
-    return SimpleNamespace(id=task_id, message=message, task=task, delivery=delivery, runtime=0.1, started_at=1.0)
+    return SimpleNamespace(
+        id=task_id, message=message, task=task, delivery=delivery, runtime=0.1, started_at=1.0, stopping=None
+    )
 
 
 def test_arguments_results_and_exceptions_are_not_kept() -> None:
