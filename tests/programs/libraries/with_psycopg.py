@@ -1,6 +1,6 @@
 import sys
 import threading
-import time
+from unittest import mock
 
 import greenlet
 import psycopg
@@ -43,9 +43,8 @@ def copy_and_pipeline():
 def notifies_keeps_its_timeout():
     if not psycopg.__version__.startswith("3.1."):
         connection = connect()
-        began = time.monotonic()
-        assert list(connection.notifies(timeout=0.05)) == []
-        assert time.monotonic() - began < 4.5, "it has waited for the next of a query's rare wake-ups"
+        with mock.patch("greenworker.integrations.psycopg.WAKE_INTERVAL", 3600):  # waiting for that would hang
+            assert list(connection.notifies(timeout=0.05)) == []
 
 
 def closed_by_another_thread():

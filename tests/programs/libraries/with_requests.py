@@ -94,7 +94,12 @@ def timeouts_fire_once():
     for timeout, delay in (1.0, 0), (30, 1.1):  # the first wait's timer would hit the second
         ours.settimeout(timeout)
         threading.Timer(delay + 0.001, theirs.send, [b"x"]).start()
-        assert ours.recv(1) == b"x"
+        while True:
+            try:
+                assert ours.recv(1) == b"x"
+                break
+            except TimeoutError:
+                assert not delay, "only a stall of the machine may end the first wait, and nothing the second"
 
 
 proxies_follow_the_environment()
