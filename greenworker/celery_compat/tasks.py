@@ -26,7 +26,7 @@ from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.consumer.strategy import DefaultStrategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
+from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws, roll_back_stopped
 from greenworker.middleware.hooks import before_start_timed_out
 from greenworker.settings.named import ISOLATIONS
 from greenworker.worker.timer import UserCall
@@ -116,13 +116,15 @@ def make_interruptible(task: Any, timed: Callable[[float | None], TimedCalls], c
     a hook's timeout. ``coroutines`` runs the coroutine of an ``async def`` task, which Celery's tracer would
     otherwise treat as the result.
     """
-    task.run = _interruptible(task, task.run, coroutines if inspect.iscoroutinefunction(task.run) else None)
+    task.run = _interruptible(task, task.run, timed, coroutines if inspect.iscoroutinefunction(task.run) else None)
     for name in HOOKS:
         if task_has_custom(task, name):
             setattr(task, name, _with_timeout(name, getattr(task, name), timed))
 
 
-def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRunner | None) -> Callable[..., Any]:
+def _interruptible(
+    task: Any, body: Callable[..., Any], timed: Callable[[float], TimedCalls], coroutines: CoroutineRunner | None
+) -> Callable[..., Any]:
     """Wrap ``body`` so that a time limit, a revoke or a shutdown can raise exceptions in it."""
 
     @functools.wraps(body)
@@ -132,10 +134,15 @@ def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRun
         if not isinstance(request, CeleryRequest) or not request.is_about_to_run(task):
             return body(*args, **kwargs)
         try:
-            request.begin_body()
-            return body(*args, **kwargs) if coroutines is None else coroutines.run(body(*args, **kwargs))
-        finally:
-            request.end_body()
+            try:
+                request.begin_body()
+                return body(*args, **kwargs) if coroutines is None else coroutines.run(body(*args, **kwargs))
+            finally:
+                request.end_body()
+        except (StopTask, SystemExit):
+            assert request.run is not None
+            roll_back_stopped(request.run, timed)  # now, because a receiver of task_postrun may commit
+            raise
 
     return interruptible
 

@@ -16,6 +16,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,7 @@ from greenworker.broker.delivery import ACK, Settlement
 from greenworker.errors import EncodeError, Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution import coroutines
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.interruption import OnOverdue, OnStuck, TimeLimits
+from greenworker.execution.interruption import OnOverdue, OnStuck, TimedCalls, TimeLimits, roll_back_stopped
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import HookLists, MiddlewareStack
 from greenworker.execution.outcome import (
@@ -223,6 +224,8 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
+        if isinstance(run.interrupted, (StopTask, SystemExit)):
+            roll_back_stopped(run, partial(TimedCalls, self._timer, limits=self._limits))
         if request.task.run_checkpoints.used:
             outcome = _after_checkpoints(request, outcome)
         if hooks.after_run:  # otherwise the settler finds out in time, without encoding the value twice

@@ -25,10 +25,12 @@ from greenworker.errors import SoftTimeLimitExceeded, StopTask, TerminateTask
 from greenworker.execution.outcome import Outcome, Requeued, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.execution.subprocesses import kill_subprocesses
+from greenworker.green.rollback import rollbacks_of
 from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)
 
+ROLLBACK_TIMEOUT = 5.0  # seconds
 SETTLE_DELAY = 0.1  # seconds after the hard limit; nearly all bodies have exited by then
 CLEANUP_TIMEOUT = 1.0  # seconds after the hard limit, for a CPU-bound body
 LOCKING_TIMEOUT = 1.0  # seconds by which a limit is postponed while the body may hold a shared lock
@@ -254,6 +256,17 @@ class TimedCalls:
             if entry is not None:
                 entry.cancel()
             discard_pending_throws()
+
+
+def roll_back_stopped(run: Run, timed: Callable[[float], TimedCalls]) -> None:
+    """Roll back what a body has left open, if it has ended in a way that would end its process in prefork."""
+    cause = run.interrupted
+    for roll_back in rollbacks_of(run):
+        try:
+            timed(ROLLBACK_TIMEOUT).call(roll_back, run)
+        except BaseException as exc:  # nothing may change the task's outcome
+            logger.warning("Task %s was stopped, and its open transaction cannot be rolled back: %r", run.subject, exc)
+    run.interrupted = cause
 
 
 def discard_pending_throws() -> None:

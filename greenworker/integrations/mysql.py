@@ -11,6 +11,7 @@ from MySQLdb import OperationalError
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
+from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import note_connection
 from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 
@@ -37,11 +38,12 @@ def install(threads: DriverThreads) -> None:
 
     @wraps(original)
     def connect(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        threads.connect(partial(original, self, *args, **kwargs))
+        threads.connect(partial(original, self, *args, **kwargs), self.close)
         note_connection(self)
         self.greenworker_session = MySQLSession(
             threads, partial(_cancel, partial(Connection, *args, **kwargs)), OperationalError
         )
+        roll_back_on_stop(self, self.greenworker_session.owner, Connection.rollback)
 
     Connection.__init__ = connect
     for name, is_open in ("query", True), ("commit", False), ("rollback", False):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
+from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
 from greenworker.integrations.drivers.transactions import TransactionOwner, is_open
@@ -13,6 +16,8 @@ from greenworker.integrations.drivers.transactions import TransactionOwner, is_o
 # psycopg wakes every 0.1 s to notice signals, which the hub does anyway. Beside a busy loop, most of a slow query's
 # time would then count as waiting for the loop. This only notices that another task has closed the connection.
 WAKE_INTERVAL = 5.0  # seconds
+CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
+ACTIVE = 1  # libpq's status during a query
 
 
 class PsycopgLock:
@@ -33,6 +38,29 @@ class PsycopgLock:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._lock, name)
+
+
+def cancel_query(connection: Any) -> None:
+    """Stop an interrupted query, and read its reply. If that fails, the connection's next use raises an error."""
+    if hasattr(connection, "cancel_safe"):  # since 3.2
+        connection.cancel_safe(timeout=CANCEL_TIMEOUT)
+    else:
+        connection.cancel()
+    deadline, pgconn = time.monotonic() + CANCEL_TIMEOUT, connection.pgconn
+    while pgconn.transaction_status == ACTIVE and time.monotonic() < deadline:
+        time.sleep(CANCEL_INTERVAL)
+        pgconn.consume_input()
+        if not pgconn.is_busy():
+            pgconn.get_result()
+
+
+def _roll_back(connection: Any) -> None:
+    if connection.closed:
+        return
+    if connection.pgconn.transaction_status == ACTIVE:
+        cancel_query(connection)
+    with suppress(connection.ProgrammingError):  # a ``transaction`` block is around the task, and is about to do it
+        connection.rollback()
 
 
 def _wait_in_hub(waiting: Any) -> None:
@@ -90,6 +118,7 @@ def install(threads: Any) -> None:
         if hasattr(self, "lock"):  # it is not documented
             owner = TransactionOwner(threads.can_wait, psycopg.OperationalError)
             self.lock = PsycopgLock(self.lock, self.pgconn, owner)
+            roll_back_on_stop(self, owner, _roll_back)
 
     connection_class.__init__ = initialize
     if hasattr(connection_class, "wait"):  # it is not documented

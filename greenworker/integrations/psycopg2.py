@@ -16,9 +16,10 @@ from typing import Any
 import psycopg2
 from psycopg2 import extensions
 
+from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
-from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, Fields, fields_of
+from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, ConnectionFields, fields_of
 from greenworker.integrations.drivers.subclasses import with_base
 from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 from greenworker.integrations.drivers.transactions import is_open
@@ -88,18 +89,18 @@ class PostgresSession(Session):
         if is_unready or self._fields is None:
             return False
         if isinstance(function, EndTransaction) and self._is_simple:
-            self._send_control(connection, self._fields, function.func.__name__.upper())
+            self._begin_or_end(connection, self._fields, function.func.__name__.upper())
             return True
         if not isinstance(function, ShortQuery):
             return False
         if is_outside_transaction and (self.is_entered or not connection.autocommit):
             if (connection.isolation_level, connection.readonly, connection.deferrable) != (None, None, None):
                 return False
-            self._send_control(connection, self._fields, "BEGIN")
+            self._begin_or_end(connection, self._fields, "BEGIN")
         self._finish(connection, AsyncQuery(connection, self._fields, self._waits, function))
         return True
 
-    def _send_control(self, connection: Any, fields: Fields, statement: str) -> None:
+    def _begin_or_end(self, connection: Any, fields: ConnectionFields, statement: str) -> None:
         """Begin or end a transaction, which psycopg2 itself does only synchronously."""
         cursor = extensions.cursor(connection)  # the connection has only a weak reference to it
         try:
@@ -110,6 +111,12 @@ class PostgresSession(Session):
 
     def in_transaction(self, connection: Any) -> bool:
         return not connection.closed and is_open(connection.get_transaction_status())
+
+
+def _roll_back(connection: Any) -> None:
+    if connection.status == extensions.STATUS_READY:  # the task has sent its own BEGIN, in autocommit mode
+        connection.cursor().execute("ROLLBACK")
+    connection.rollback()
 
 
 def _cancel(connection: Any) -> None:
@@ -144,11 +151,12 @@ class Connection(extensions.connection):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         connect = partial(super().__init__, *args, **kwargs)
         if extensions.get_wait_callback() is None:
-            self.threads.connect(connect)
+            self.threads.connect(connect, super().close)
         else:
             connect()
         note_connection(self)
         self.greenworker_session = PostgresSession(self.threads, self)
+        roll_back_on_stop(self, self.greenworker_session.owner, _roll_back)
 
     def commit(self) -> None:
         self.greenworker_session.call(self, EndTransaction(super().commit))

@@ -16,6 +16,7 @@ from functools import partial, wraps
 from itertools import chain, islice
 from typing import Any
 
+from greenworker.green.rollback import roll_back_on_stop
 from greenworker.integrations.drivers.subclasses import with_base
 from greenworker.integrations.drivers.threads import DriverThreads
 from greenworker.integrations.drivers.transactions import TransactionOwner
@@ -48,6 +49,7 @@ class Connection(sqlite3.Connection):
         super().__init__(*args, **kwargs)
         # A transaction that writes locks the whole file, and children would fail where tasks now wait.
         self._owner = TransactionOwner(self.threads.can_wait, sqlite3.OperationalError, children_help=False)
+        roll_back_on_stop(self, self._owner, _roll_back)
         self.take_over_timeout()
 
     def take_over_timeout(self) -> None:
@@ -181,6 +183,11 @@ class Cursor(sqlite3.Cursor):
 
     def __next__(self) -> Any:
         return super().__next__() if self._rows is None else next(self._rows)
+
+
+def _roll_back(connection: Connection) -> None:
+    with suppress(sqlite3.ProgrammingError):  # it is closed
+        connection.rollback()
 
 
 def _is_locked(exc: sqlite3.Error) -> bool:

@@ -48,6 +48,7 @@ from greenworker.integrations.django.database_pool import (
 )
 from greenworker.integrations.django.database_servers import DjangoHeadroom, kept_connections
 from greenworker.integrations.django.limited_connections import BY_SETTING, LimitedConnection, UnsharedConnection
+from greenworker.integrations.psycopg import cancel_query
 from greenworker.settings.baseline import Baseline
 from greenworker.settings.kinds import ALWAYS
 
@@ -55,7 +56,6 @@ logger = logging.getLogger("greenworker.middleware.django_connections")  # the r
 
 POLL_AFTER = 0.002  # seconds of idleness after which a session's socket is checked for the server's goodbye
 PING_AFTER = 1.0  # seconds of idleness after which a session is tested before it is used
-CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 MIN_STREAK = 10  # sessions in a row that the same code must touch to be reported
 
 SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
@@ -546,13 +546,7 @@ class PooledConnection(LimitedConnection):
         if not hasattr(connection, "cancel_safe"):  # psycopg 3; with the other drivers, the call has ended
             return
         try:
-            connection.cancel_safe(timeout=CANCEL_TIMEOUT)
-            deadline, pgconn = time.monotonic() + CANCEL_TIMEOUT, connection.pgconn
-            while pgconn.transaction_status == ACTIVE and time.monotonic() < deadline:
-                time.sleep(CANCEL_INTERVAL)
-                pgconn.consume_input()
-                if not pgconn.is_busy():
-                    pgconn.get_result()
+            cancel_query(connection)
         except self.Database.Error as exc:
             logger.warning("Cannot cancel an interrupted query on database %r: %s", self.alias, exc)
 

@@ -29,7 +29,7 @@ POLL_INTERVAL = 0.1  # seconds; the socket does not show what the TLS library ha
 IDLE_INTERVAL = 5.0  # seconds, while nothing has come. Each wake-up counts some of the query's time for the event loop
 
 
-class Fields:
+class ConnectionFields:
     """The read-only attributes of a connection that are written here. Use them only while the connection lives."""
 
     def __init__(self, connection: Any, async_offset: int, status_offset: int) -> None:
@@ -37,13 +37,13 @@ class Fields:
         self.status = ctypes.c_int.from_address(id(connection) + status_offset)
 
 
-def fields_of(connection: Any) -> Fields | None:
+def fields_of(connection: Any) -> ConnectionFields | None:
     """Return None if this version of psycopg2 is not known."""
     async_offset = _offset_of("async_", ctypes.c_long)
     status_offset = _offset_of("status", ctypes.c_int)
     if async_offset is None or status_offset is None:
         return None
-    return Fields(connection, async_offset, status_offset)
+    return ConnectionFields(connection, async_offset, status_offset)
 
 
 @functools.cache
@@ -65,7 +65,7 @@ def _offset_of(name: str, kind: Any) -> int | None:
 class AsyncQuery:
     """A query in progress, like a ThreadCall. Nothing else may use the connection until it has ended."""
 
-    def __init__(self, connection: Any, fields: Fields, waits: Waits, execute: Callable[[], object]) -> None:
+    def __init__(self, connection: Any, fields: ConnectionFields, waits: Waits, execute: Callable[[], object]) -> None:
         """The first ``wait`` calls ``execute``, so that whoever handles an interruption of the wait can cancel."""
         self._unsent = [execute]
         self._connection = connection

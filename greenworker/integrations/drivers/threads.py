@@ -76,14 +76,28 @@ class DriverThreads:
         inbox.put(call)
         return call
 
-    def connect(self, function: Callable[[], object]) -> None:
-        """Call ``function``, which opens a connection. If the caller is interrupted, the thread finishes alone."""
-        if self.can_wait():
-            call = self.start(function)
-            call.wait()
-            call.result()
-        else:
+    def connect(self, function: Callable[[], object], close: Callable[[], object]) -> None:
+        """Call ``function``, which opens a connection. If the caller is interrupted, ``close`` follows it."""
+        if not self.can_wait():
             function()
+            return
+        first = self.native_lock()  # taken by the thread once it has connected, or by the caller once it has left
+
+        def close_if_second() -> None:
+            if not first.acquire(blocking=False):
+                close()
+
+        def open_connection() -> None:
+            function()
+            close_if_second()
+
+        call = self.start(open_connection)
+        try:
+            call.wait()
+        except BaseException:  # its traceback would keep the connection open until a garbage collection
+            close_if_second()
+            raise
+        call.result()
 
     def _serve(self, inbox: Any, caller: HubCaller) -> None:
         while True:

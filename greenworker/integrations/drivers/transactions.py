@@ -28,6 +28,7 @@ class TransactionOwner:
         self._error = error
         self._is_global = current_run() is None  # it was opened outside any task
         self._owner: CurrentRun | None = None
+        self._is_in_slot = True  # otherwise a thread that the owner has started has begun the transaction
         self._queue = threading.Lock()  # held by the first in line
         self._released: threading.Event | None = None
         self._max_children = Contention.max_children if children_help else None
@@ -38,11 +39,13 @@ class TransactionOwner:
         run = current_run()
         if run is None or run is self._owner or run.ended or not self._can_wait():
             return
+        is_in_slot = run.frame() is None
         # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
-        if not self._is_global and run.frame() is not None:
+        if not self._is_global and not is_in_slot:
             return
         if self._owner is None and self._contention is None:  # no task has ever had to wait
             self._owner = run
+            self._is_in_slot = is_in_slot
             return
         began = time.monotonic()
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
@@ -52,6 +55,7 @@ class TransactionOwner:
             if self._owner is not None:
                 self._wait(run)
             self._owner = run
+            self._is_in_slot = is_in_slot
         finally:
             self._queue.release()
         if self._contention is not None and green_run() is not None:
@@ -69,6 +73,10 @@ class TransactionOwner:
                 self._contention = Contention(self._queue.locked, self._max_children)
             self._released = threading.Event()
             self._released.wait(POLL_INTERVAL)
+
+    def belongs_to(self, run: object) -> bool:
+        """False for the transaction of a task's thread, which outlives a stop and may yet complete it."""
+        return self._owner is run and self._is_in_slot
 
     def leave(self, in_transaction: bool) -> None:
         """Let the next task in, unless the call has left a transaction open."""

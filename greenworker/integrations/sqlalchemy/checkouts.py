@@ -28,6 +28,7 @@ from greenworker.base.current import CurrentRun
 from greenworker.green.shared import discard_thread_locals
 from greenworker.green.task_runs import at_run_end, green_run
 from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_lock, unbind_queue
+from greenworker.integrations.sqlalchemy.sessions import track_users
 
 logger = logging.getLogger("greenworker.green.libraries.checkouts")  # the released name
 
@@ -181,7 +182,8 @@ def _is_waiting(run: CurrentRun) -> bool:
 
 
 def track_scoped_sessions(_threads: object) -> None:
-    """Have each new ``scoped_session`` register itself."""
+    """Have each new ``scoped_session`` register itself, and each Session its users."""
+    track_users(sys.modules["sqlalchemy.orm"].Session)
     scoped_session: Any = sys.modules["sqlalchemy.orm"].scoped_session
     original = scoped_session.__init__
 

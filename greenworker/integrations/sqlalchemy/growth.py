@@ -197,7 +197,7 @@ class EngineGrowth:
         event.listen(pool.QueuePool, "detach", _on_checkin)
 
     def widen_default(self, pool: Any) -> None:
-        """Let a pool whose size nobody has chosen serve as many tasks as prefork would, with one in each child."""
+        """Let a pool of SQLAlchemy's default size serve as many tasks as prefork would, with one in each child."""
         is_default = getattr(pool, "_max_overflow", None) == DEFAULT_OVERFLOW and pool.size() == DEFAULT_SIZE
         if is_default:
             pool._max_overflow = max(DEFAULT_OVERFLOW, self._baseline - DEFAULT_SIZE)

@@ -37,7 +37,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
         "row_lock shared_connection copy_and_large_objects factories_and_errors forked_process psycogreen",
         "without_threads slow_query_wakes_once refused_copy shared_with_native_threads",
         "transactions_without_threads transactions_as_in_the_plain_driver",
-        "connect_timeout time_limit time_limit_with_a_silent_server",
+        "connect_timeout time_limit time_limit_while_connecting time_limit_with_a_silent_server",
     ],
     ids=["features", "short-queries", "transactions", "timeouts"],
 )

@@ -13,6 +13,7 @@ from celery import Celery
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 from tests.support.worker import Worker
@@ -128,3 +129,32 @@ def test_connections_that_tasks_drop_are_collected_as_soon_as_in_celery(redis_ur
     worker = Worker(tmp_path, app="project", files=files, environ={"BROKER": redis_url}, arguments=("-P", "gevent"))
     with worker, celery_client(redis_url, redis_url) as client:
         assert client.send_task("project.peak_pools").get(timeout=30) < 50
+
+
+@pytest.mark.parametrize(
+    ("driver", "kind", "arguments"),
+    [
+        ("psycopg2", "signal", []),
+        pytest.param("psycopg", "celery", [], marks=pytest.mark.full),
+        pytest.param("session", "signal", [], marks=pytest.mark.full),
+        pytest.param("sqlite3", "celery", [], marks=pytest.mark.full),
+        pytest.param("psycopg2", "app", ["-P", "eventlet"], marks=pytest.mark.full),
+        pytest.param("psycopg2", "celery", ["--isolation", "process"], marks=pytest.mark.full),
+    ],
+)
+def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, driver, kind, arguments):
+    scene = open_scene("redis", results="redis", app="stopped")
+    (scene.folder / "stopped.py").write_text(load_program("shared_connection/stopped"))
+    server.execute("DELETE FROM notes")
+    with closing(sqlite3.connect(scene.folder / "notes.db")) as file:
+        file.execute("CREATE TABLE notes (number)")
+    environ = {"DRIVER": driver, "KIND": kind, "DATABASE": "notes.db" if driver == "sqlite3" else server.url()}
+    with scene.worker(arguments=arguments, environ=environ) as worker:
+        for number, (then, time_limit) in enumerate([("sleep", None), ("exit", None), ("query", 2)]):
+            result = scene.call("begin", number, then, time_limit=time_limit)
+            if then == "sleep":
+                wait_until((scene.folder / f"inserted-{number}").exists, 30.0)
+                scene.client.control.revoke(result.id, terminate=True)
+            result.get(timeout=30, propagate=False)
+            assert scene.run("count", number) == 0, then
+    assert "cannot be rolled back" not in worker.output

@@ -248,6 +248,19 @@ def connect_timeout():
         assert accepted, "the hub was blocked"
 
 
+def time_limit_while_connecting():
+    kept = []  # as the traceback keeps it
+
+    class Kept(psycopg2.extensions.connection):
+        def __init__(self, *args, **kwargs):
+            kept.append(self)
+            super().__init__(*args, **kwargs)
+
+    slow_login = "-c post_auth_delay=1"
+    interrupt(lambda: psycopg2.connect(URL, connection_factory=Kept, options=slow_login), when=lambda: kept)
+    until(lambda: kept[0].closed == 1)
+
+
 def time_limit():
     connection = psycopg2.connect(URL)
     for statement in (

@@ -1,0 +1,71 @@
+"""A project that keeps its connection or Session in a global, and commits after each task."""
+
+import importlib
+import os
+import sys
+import time
+from pathlib import Path
+
+import celery.signals
+import sqlalchemy
+from sqlalchemy import orm
+
+import greenworker
+
+DRIVER, DATABASE = os.environ["DRIVER"], os.environ["DATABASE"]
+app = greenworker.App("own") if os.environ["KIND"] == "app" else celery.Celery()
+shared = {}
+
+
+class Note(orm.declarative_base()):
+    __tablename__ = "notes"
+    number = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+
+
+def database():
+    if not shared and DRIVER == "session":
+        url = sqlalchemy.make_url(DATABASE).set(drivername="postgresql+psycopg2")
+        shared["database"] = orm.Session(sqlalchemy.create_engine(url))
+    elif not shared:
+        options = {"check_same_thread": False} if DRIVER == "sqlite3" else {}
+        shared["database"] = importlib.import_module(DRIVER).connect(DATABASE, **options)
+    return shared["database"]
+
+
+def execute(statement):
+    if DRIVER == "session":
+        return database().execute(sqlalchemy.text(statement))
+    cursor = database().cursor()
+    cursor.execute(statement)
+    return cursor
+
+
+@celery.signals.task_postrun.connect
+def commit(**kwargs):
+    if os.environ["KIND"] == "signal":
+        database().commit()
+
+
+@app.task(name="tests.begin")
+def begin(number, then):
+    try:
+        execute(f"INSERT INTO notes VALUES ({number})")
+        if DRIVER == "session":
+            database().add(Note(number=number))
+        Path(f"inserted-{number}").touch()
+        if then == "exit":
+            sys.exit(1)
+        if then == "query" and DRIVER != "sqlite3":
+            execute("SELECT pg_sleep(600)")
+        time.sleep(600)
+    except Exception:
+        database().rollback()
+        raise
+
+
+@app.task(name="tests.count")
+def count(number):
+    database().commit()
+    (rows,) = execute(f"SELECT count(*) FROM notes WHERE number = {number}").fetchone()
+    database().commit()
+    return rows
