@@ -25,7 +25,7 @@ class CeleryDefault:
 
 CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     # The project's tasks and services have only been tried at prefork's concurrency.
-    ("worker", "concurrency"): CeleryDefault(AutoSlots(1_000)),
+    ("worker", "concurrency"): CeleryDefault(AutoSlots(1_000), "{}, or one per core with the threads pool"),
     ("worker", "queues"): CeleryDefault(wording="the project's task_queues, or else its task_default_queue"),
     # Celery's shutdown waits for these tasks indefinitely, and they are lost if they do not finish.
     ("worker", "shutdown_timeout"): CeleryDefault(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -21,7 +20,7 @@ from greenworker.celery_compat.config.settings import (
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.service.early_signals import term_means_quit
 from greenworker.settings.model import Settings
-from greenworker.settings.named import GREEN, PROCESS
+from greenworker.settings.named import GREEN
 from greenworker.settings.printing import shown_values
 from greenworker.settings.urls import broker_of
 
@@ -62,13 +61,6 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield (
             "With REMAP_SIGTERM=SIGQUIT, each deploy loses the running tasks that were acknowledged early, and "
             "automatic concurrency runs more of them than Celery would. Remove that variable, use acks_late, or pass -c"
-        )
-    if _has_default_slots(settings):
-        yield (
-            f"Up to {settings.worker.concurrency} tasks run at once, because no concurrency is set; Celery would run "
-            f"{os.cpu_count() or 2}, one per CPU. Tasks that compete for the same rows or files will collide more "
-            "often. Choose a number with -c or worker_concurrency, limit single tasks with max_running, or use "
-            "--isolation process"
         )
     per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
     if per_child and settings.task.isolation == GREEN:
@@ -118,14 +110,6 @@ def _connection_note(settings: Settings, limit: Any) -> Iterator[str]:
         f"connections to RabbitMQ (1 to consume, {publishing} to publish tasks, {listening + broadcasts} for remote "
         "control and events), and briefly more when it connects. Beat and each child process that sends tasks add one"
     )
-
-
-def _has_default_slots(settings: Settings) -> bool:
-    """Return whether tasks run concurrently, without pacing, and nobody chose how many."""
-    worker = settings.worker
-    if settings.task.isolation == PROCESS:
-        return False
-    return settings.origin("worker", "concurrency").is_default and worker.autoscale is None and worker.pool == "threads"
 
 
 def _some_ack_early(celery: Any) -> bool:

@@ -6,6 +6,7 @@ them to explain a project's settings. In a name, * is a wildcard.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 from types import MappingProxyType
@@ -269,9 +270,8 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     _add_isolation(merged)
     if merged.settings.celery_pool not in PATCHED_POOLS:
         merged.put_default("worker", "keep_context")
-    if ("worker", "concurrency") not in merged.origins:  # its origin stays the default
-        worker = merged.settings.worker
-        merged.settings = replace(merged.settings, worker=replace(worker, concurrency=AutoSlots(worker.concurrency)))
+    if ("worker", "concurrency") not in merged.origins:
+        _add_concurrency(merged)
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
         merged.take(next(mapping for mapping in MAPPED if mapping.name == "timezone"), celery.conf.timezone)
     if (limit := project.get("broker_pool_limit", conf.UNSET)) is not conf.UNSET:
@@ -303,6 +303,15 @@ def _celery_pool(merged: _Merged, project: Any) -> str:
         return merged.settings.worker.pool
     name = pool_name(project.get("worker_pool") or PREFORK)
     return PREFORK if name in PROCESS_POOLS else name
+
+
+def _add_concurrency(merged: _Merged) -> None:
+    """Choose the default concurrency. Its origin stays the default."""
+    worker = merged.settings.worker
+    concurrency: int = AutoSlots(worker.concurrency)
+    if worker.pool == "threads":  # it has no automatic limits, so all of its slots would fill at once
+        concurrency = max(worker.min_concurrency or os.cpu_count() or 2, worker.processes or 1)
+    merged.settings = replace(merged.settings, worker=replace(worker, concurrency=concurrency))
 
 
 def _add_isolation(merged: _Merged) -> None:

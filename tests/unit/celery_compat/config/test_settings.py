@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import billiard
 import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
@@ -317,9 +318,7 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     early, pool, idle = startup_notes(merged(app), app)
     assert merged(app).worker.has_auto_concurrency
     assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
-    _, many, *_ = startup_notes(merged(app, environ={"GREENWORKER_WORKER_POOL": "threads"}), app)
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
-    assert many.startswith("Up to 1000 tasks run at once") and "max_running" in many
     assert "-P eventlet" in pool
     assert idle.startswith("No effect here: worker_state_db (")
     [vain] = startup_notes(
@@ -327,6 +326,12 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
         project(),
     )
     assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
+
+
+def test_the_threads_pool_is_as_large_as_celerys() -> None:
+    environ = {"GREENWORKER_WORKER_POOL": "threads"}
+    assert merged(project(), environ=environ).worker.slots.maximum == billiard.cpu_count()
+    assert merged(project(worker_concurrency=77), environ=environ).worker.slots.maximum == 77
 
 
 def test_startup_note_names_the_keys_that_celerys_senders_do_not_read(tmp_path: Path) -> None:
