@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import billiard
+from celery import VERSION as CELERY_VERSION
 from celery import signals as celery_signals
 from celery.app import defaults
 from celery.app.log import TaskFormatter
@@ -253,7 +254,7 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
 
     No log record is duplicated or lost, whatever the project does with the handlers. As in Celery, loggers from
     ``get_task_logger`` have their own handlers and do not propagate to the root logger. Exceptions from
-    setup_logging receivers are re-raised.
+    setup_logging receivers are re-raised if Celery would do so. Before 5.7, it only logs them.
     """
     handler = logging.lastResort
     if not isinstance(handler, LogHandler):  # the worker is embedded in a program that configures logging itself
@@ -265,7 +266,7 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
     formats = celery.conf.worker_log_format, celery.conf.worker_task_log_format
     if celery_signals.setup_logging.has_listeners(None):
         for _, response in celery_signals.setup_logging.send(sender=None, format=formats[0], **signal_args):
-            if isinstance(response, Exception):
+            if isinstance(response, Exception) and CELERY_VERSION >= (5, 7):
                 raise response
         if not _has_handlers(root):
             handler.addFilter(UnhandledRecords())

@@ -58,3 +58,13 @@ def logs() -> Mapping[str, list[tuple[str, str]]]:
 def test_each_line_is_logged_once(project: str, formats: list, logs: Mapping[str, list[tuple[str, str]]]) -> None:
     """None stands for an INFO line of celery.app.trace after dictConfig has disabled it, which Celery omits too."""
     assert logs[project] == [(kind, line) for kind, line in zip(formats, LINES, strict=True) if kind]
+
+
+@pytest.mark.full
+def test_a_broken_setup_logging_receiver_is_fatal_only_if_it_is_in_celery() -> None:
+    broken = "signals.setup_logging.connect(lambda **_: 1 / 0, weak=False)"
+    older = "sys.modules[set_up_project_logging.__module__].CELERY_VERSION = (5, 6, 3)"
+    program = [sys.executable, "-c", PROGRAM, json.dumps({"5.7": broken, "5.6": f"{broken}; {older}"})]
+    new, old = subprocess.run(program, capture_output=True, text=True, timeout=30, check=True).stderr.split("# 5.6")
+    assert "ZeroDivisionError" in old
+    assert ['"message": "shop"' in output for output in (new, old)] == [False, True]
