@@ -189,45 +189,23 @@ def abandoned_by(message: TaskMessage, outcome: Outcome) -> list[TaskMessage]:
     return [] if skipped and not any(task.chord for task in tasks) else tasks
 
 
-def later_tasks(signatures: Iterable[Any]) -> list[TaskMessage]:
-    """Return the tasks with an id in ``signatures`` and in the chains that follow them. Of a chord, only the body."""
+def later_tasks(signatures: Iterable[Any], *, with_headers: bool = False) -> list[TaskMessage]:
+    """Return the tasks with an id in ``signatures`` and in the chains that follow them.
+
+    Of a chord, return only the body, unless ``with_headers``.
+    """
     found: dict[str, TaskMessage] = {}
     pending = deque(signatures)
     while pending:
         signature = pending.popleft()
         task, members = as_message(signature), members_of(signature)
-        if task.id not in found:
+        if members is not None and with_headers:
+            kwargs = _field(signature, "kwargs", dict) or {}
+            pending += _field(kwargs, "header", list | tuple) or [kwargs.get("header")]
+        if task.id not in found or (members and with_headers):
             pending += [*(members or ()), *(task.chain or ())]
         if task.id and members is None:
             found.setdefault(task.id, task)
-    return list(found.values())
-
-
-def unsent_calls(signatures: Iterable[Any]) -> list[TaskMessage]:
-    """Like ``later_tasks``, but with the headers of chords, and with arguments that are only for display."""
-    found: dict[str, TaskMessage] = {}
-    pending = deque((signature, True) for signature in signatures)
-    while pending:
-        signature, shows_arguments = pending.popleft()
-        task = as_message(signature)
-        options = _field(signature, "options", Mapping)
-        task.argsrepr = _field(options, "argsrepr", str)
-        task.kwargsrepr = _field(options, "kwargsrepr", str)
-        args = _field(signature, "args", list | tuple) or ()
-        kwargs = _field(signature, "kwargs", dict) or {}
-        members = members_of(signature)
-        if members is not None:
-            header = _field(kwargs, "header", list | tuple) or [kwargs.get("header")]
-            # Its members would inherit these, which may move or hide a secret.
-            is_plain = not args and task.argsrepr is None and task.kwargsrepr is None
-            pending += [(member, shows_arguments and is_plain) for member in (*header, *members)]
-        elif task.id and found.setdefault(task.id, task) is not task:
-            continue
-        elif shows_arguments:
-            # Secrets are masked by position, so the missing result must keep its place.
-            task.args = tuple(args) if _field(signature, "immutable", bool) else ("<result>", *args)
-            task.kwargs = kwargs
-        pending += [(later, shows_arguments) for later in task.chain or ()]
     return list(found.values())
 
 

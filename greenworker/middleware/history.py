@@ -20,7 +20,7 @@ from greenworker.app.task_keys import label_of, named_keys
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage, NotRegistered, UnsignedMessage
-from greenworker.execution.links import abandoned_by, later_tasks, unsent_calls
+from greenworker.execution.links import abandoned_by, later_tasks
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
@@ -137,19 +137,20 @@ class TaskHistory(Middleware):
         """Record the tasks that will not run because of ``cause``: its ``chain``, and the bodies of their chords."""
         error = shorten(f"not run, because task {cause.id} ended with {cause.exception}", MAX_ERROR_CHARS)
         follower = PastTask("", "", "", cause.state, 1, cause.at, parent=cause.id, error=error)
-        for task in unsent_calls(message.chain or ()) if chain else ():
-            self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception), task)
+        for task in later_tasks(message.chain or (), with_headers=True) if chain else ():
+            self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception))
         parts = [message, *chain]
         while parts:
             part = parts.pop()
             if part.chord and part.group not in self._failed_chords:
                 self._failed_chords.append(part.group)
                 parts += later_tasks([part.chord])
-                for task in unsent_calls([part.chord]):
+                for task in later_tasks([part.chord], with_headers=True):
                     body = follower._replace(id=task.id, name=task.task, state=FAILURE, exception="ChordError")
-                    self._add_never_run(body, task)
+                    self._add_never_run(body)
 
-    def _add_never_run(self, task: PastTask, call: TaskMessage | None) -> None:
+    def _add_never_run(self, task: PastTask, call: TaskMessage | None = None) -> None:
+        """A task that was never sent has no ``call``: its sender has had no chance to hide secret arguments."""
         task = task._replace(id=bounded_text(task.id, MAX_ERROR_CHARS), name=bounded_text(task.name, MAX_ERROR_CHARS))
         self._never_run.append(task)
         self.on_never_run(task, call)

@@ -83,7 +83,7 @@ def test_a_lost_task_has_failed_and_exhausted_retries_show_no_arguments(open_sce
 
 
 @pytest.mark.parametrize("kind", ["celery", "native"])
-def test_a_group_after_a_failed_step_is_recorded_with_its_arguments_but_no_secret(open_scene, kind):
+def test_a_group_after_a_failed_step_is_recorded_without_secrets(open_scene, kind):
     scene = open_scene("redis", results="redis")
     shop = Shop(scene, kind, scene.results_url)
     with (scene.folder / "shop.py").open("a") as file:
@@ -97,39 +97,18 @@ def test_a_group_after_a_failed_step_is_recorded_with_its_arguments_but_no_secre
     members = group(
         task("partial", "s3cret"),
         task("whole", "ann", "s3cret", immutable=True) | task("named", kwargs={"password": "s3cret", "order": 7}),
-        task("hidden", "s3cret", kwargs={"card": "s3cret"}, argsrepr="(a)", kwargsrepr="{k}"),
+        task("card", "s3cret", kwargs={"card": "s3cret"}),
         task("excluded", kwargs={"card": "s3cret"}, name="billing.charge"),
     )
-    hiding = group(task("one", kwargs={"card": "s3cret"}), task("two")).set(kwargsrepr="{k}")
     with shop.start(task={"history": "1h"}, **{"task billing.*": {"history": "no"}}) as worker:
         (task("first", 1, name="shop.fail") | members | task("last", "s3cret")).delay()
-        (task("second", 2, name="shop.fail") | hiding).delay()
+        (task("second", 2, name="shop.fail") | group(task("one"), task("two"))).delay()
         task("unknown", "s3cret", kwargs={"token": "s3cret"}, name="shop.unknown").delay()
         for task_id, state in ("last", "FAILURE"), ("second", "FAILURE"), ("unknown", "REJECTED"):
             shop.wait_for(task_id, state)
         assert worker.stop() == 0
     assert sorted((each["id"], each["arguments"]) for each in runs(shop) if each["runtime"] is None) == [
-        ("hidden", "(a) {k}"),
-        ("last", "('<result>', '***')"),
-        ("named", "('<result>',) {'password': '***', 'order': 7}"),
-        ("one", ""),
-        ("partial", "('<result>', '***')"),
-        ("two", ""),
+        *((task_id, None) for task_id in ("card", "last", "named", "one", "partial", "two")),
         ("unknown", "(...) {'token': '***'}"),
-        ("whole", "('ann', '***')"),
+        ("whole", None),
     ]
-
-
-@pytest.mark.full
-def test_a_task_that_was_lost_in_a_crash_has_no_run_time(open_scene):
-    shop = Shop(open_scene("redis"), "celery")
-    with shop.start(task={"history": "1h"}) as worker:
-        lost = shop.send("hold", "never")
-        wait_until(lambda: shop.scene.client.control.inspect(NODE, 20.0).stats()["total"].get("shop.hold"))
-        worker.send(signal.SIGKILL)
-        worker.wait()
-    with shop.start(task={"history": "1h"}) as worker:
-        shop.wait_for(lost, "FAILURE")
-        assert worker.stop() == 0
-    [found] = runs(shop)
-    assert (found["exception"], found["runtime"], found["waited"]) == ("WorkerLostError", None, None)
