@@ -217,7 +217,8 @@ def _check_blocking(facts: Facts) -> Issues:
         if task["behavior"] == "blocks" and task["isolation"] == GREEN:
             text = f"{name} kept other tasks from running for {task['longest_block']:.1f}s, at {task['blocks_at']}"
             isolation = AUTO if task["suits"] == UNKNOWN else task["suits"]
-            yield WARNING, text, f"set isolation = {isolation} in its options or in [task {name}]"
+            fix = f"set isolation = {isolation} in its options or in [task {name}]"
+            yield WARNING, text, f"{fix}, if you have the memory: each child process takes about as much as the worker"
 
 
 def _check_isolation(facts: Facts) -> Issues:

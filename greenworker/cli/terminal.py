@@ -170,9 +170,12 @@ class Console:
             self._codes = EFFECTS if os.environ.get("NO_COLOR") else EFFECTS | COLORS
 
     @property
+    def has_width(self) -> bool:
+        return self._file.isatty() or "COLUMNS" in os.environ
+
+    @property
     def width(self) -> int:
-        is_known = self._file.isatty() or "COLUMNS" in os.environ
-        return self._width or (shutil.get_terminal_size().columns if is_known else PIPED_WIDTH)
+        return self._width or (shutil.get_terminal_size().columns if self.has_width else PIPED_WIDTH)
 
     @property
     def height(self) -> int:

@@ -14,11 +14,12 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import greenworker
-from greenworker.app.services import driver_for, publisher_options
+from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, resident_bytes
 from greenworker.control.long_runs import LongRuns
@@ -186,7 +187,15 @@ class Vitals:
             "shared_state": children["shared_state"][:MAX_TASKS],
             "swallowed": node.scheduler.statistics.policy.swallowed(now),
             "outages": self._outages(now),
+            "has_limit_store": self._has_limit_store,
         }
+
+    @cached_property
+    def _has_limit_store(self) -> bool:
+        store = limit_store(self._node.settings)
+        if store is not None:
+            store.close()
+        return store is not None
 
     def _outages(self, now: float) -> dict[str, dict[str, Any]]:
         outages = self._node.scheduler.statistics.policy.outages(now)

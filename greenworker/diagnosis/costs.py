@@ -21,15 +21,15 @@ ADVICE = {
         "it connects for each run, reuse the connection."
     ),
     "loop": (
-        "It waits for the event loop for {share}, and {heaviest} uses the most CPU time. If there are idle cores, "
-        "raise --processes."
+        "It waits for the event loop for {share}, on which {heaviest} uses the most CPU time. If there are idle "
+        "cores, raise --processes."
     ),
     "core": "It waits for a core for {share}. Add cores or raise the CPU limit; more tasks at once cannot help.",
     REST: "It spends {share} on what is not measured, such as sleeping, locks, Redis, subprocesses or downloads.",
 }
 
 
-def explain(task: Row, tasks: Sequence[Row]) -> str | None:
+def explain(task: Row, green_tasks: Sequence[Row]) -> str | None:
     """Return a sentence or two about one of the rows of ``describe_tasks``, or None if no part stands out."""
     is_measured = any(task["parts"][part] is not None for part in PARTS)
     if not is_measured or task["runs"] < MIN_RUNS or task["seconds"] < task["runs"] * MIN_RUN_TIME:
@@ -39,7 +39,7 @@ def explain(task: Row, tasks: Sequence[Row]) -> str | None:
         return None
     if part == REST and task["parts"]["calls"] is None:
         return None  # the rest may well be calls
-    heaviest = max(tasks, key=lambda each: each["parts"]["cpu"] or 0.0)
+    heaviest = max([task, *green_tasks], key=lambda each: each["parts"]["cpu"] or 0.0)
     host, host_seconds = next(iter(task["hosts"].items()), ("", 0.0))
     return ADVICE[part].format(
         share=f"{100 * min(1.0, seconds / task['seconds']):.0f} % of its time",

@@ -9,6 +9,7 @@ from greenworker.diagnosis.model import WARNING, Deployment, Finding, Row, listi
 
 HEADROOM = 0.8  # of what the service has accepted
 MAX_TASKS = 5  # for which a section is printed
+NEEDS_STORE = "# This also needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
 
 
 def _by_host(found: Deployment, key: str) -> dict[str, list[Row]]:
@@ -19,8 +20,15 @@ def _by_host(found: Deployment, key: str) -> dict[str, list[Row]]:
     return by_host
 
 
+def _with_store(found: Deployment, sections: str) -> str:
+    """Add a comment if a worker would refuse to start with only these sections."""
+    has_store = all(node.get("has_limit_store", True) for node in found.vitals.values())
+    return sections if has_store else f"{sections}\n{NEEDS_STORE}"
+
+
 def check_outages(found: Deployment) -> Iterator[Finding]:
     protected = {breaker["name"] for breaker in found.breakers}
+    swallowed = _by_host(found, "swallowed")
     for host, rows in _by_host(found, "outages").items():
         tasks = sorted({task for row in rows for task in row["tasks"]} - protected)
         if not tasks:
@@ -30,8 +38,11 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
         sections = "\n".join(_breaker_section(task, rows[0]) for task in tasks[:MAX_TASKS])
         fix = (
             "repair the service. So that an outage does not use up the backlog, add a circuit breaker, which counts "
-            f"the runs that raise or retry. If the task has a section already, add the line there:\n{sections}"
+            "the runs that raise or retry."
         )
+        if catching := [task for row in swallowed.get(host, ()) for task in row["runs"] if task in tasks]:
+            fix += f" First change {listing(catching)} to do so, because such runs now succeed."
+        fix += f" If the task has a section already, add the line there:\n{_with_store(found, sections)}"
         yield Finding(WARNING, "outages", text, fix, "service_down", host)
 
 
@@ -53,10 +64,10 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
             f"({rows[0]['refusal']}), so their work may be lost"
         )
         tasks = [task for task, _ in runs.most_common(MAX_TASKS)]
-        yield Finding(WARNING, "refusals", text, _fix(tasks, rows), "refused_calls", host)
+        yield Finding(WARNING, "refusals", text, _fix(found, tasks, rows), "refused_calls", host)
 
 
-def _fix(tasks: Sequence[str], rows: Sequence[Row]) -> str:
+def _fix(found: Deployment, tasks: Sequence[str], rows: Sequence[Row]) -> str:
     """Return the advice, with sections that divide what the service has accepted among the tasks."""
     if all(row.get("is_one_of_many") for row in rows):
         return "have the task retry a refused call. Most runs call other hosts, so do not limit the whole task"
@@ -72,4 +83,6 @@ def _fix(tasks: Sequence[str], rows: Sequence[Row]) -> str:
             "have the task retry a refused call. No limit would help: the service also refuses with few calls at once"
         )
     sections = "\n".join(f"[limit {task}]\n{keys}" for task in tasks)
+    if per_minute < 1:  # without a store, workers divide a rate among them
+        sections = _with_store(found, sections)
     return f"have the task retry a refused call, or stay within what the service has accepted:\n{sections}"

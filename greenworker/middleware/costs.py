@@ -75,8 +75,10 @@ class TaskCosts(Middleware):
             costs = self._totals.setdefault(request.message.task, defaultdict(float))
         if kind is not Succeeded and kind in _COUNTED:
             costs[_COUNTED[kind]] += 1
-        costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
-        costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
+        has_not_run = kind is Failed and type(request.stopping) is Failed  # as one that was lost in a crash
+        if not has_not_run:
+            costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
+            costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
         if type(request.message.sent_at) is int:
             costs["stamped"] += 1
         if is_brief and "cpu" in costs:

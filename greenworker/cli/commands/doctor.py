@@ -39,6 +39,7 @@ SUMMARY = "Check the broker, the result backend and the workers, and suggest fix
 EXIT_PROBLEM = 1
 PROBE_ID = "00000000-0000-0000-0000-000000000000"  # a task id that has no result; some backends accept only UUIDs
 MAX_TASKS = 30  # rows
+MAX_NOT_RUN = 12
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
 ALL_CLEAR = {
@@ -104,9 +105,11 @@ def _add_costs(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
     """Give each task its ``costs``, and a sentence on what it is ``limited_by``. Either may be None."""
     rows = describe_tasks(sum_by_name(node.get("costs", {}) for node in facts.values()))  # 0.6.0 has none
     by_name = {row["name"]: row for row in rows}
+    in_children = {name for name, task in tasks.items() if task["in_children"] or task["isolation"] == PROCESS}
+    green_rows = [row for row in rows if row["name"] not in in_children]
     for name, task in tasks.items():
         task["costs"] = by_name.get(name)
-        task["limited_by"] = task["costs"] and explain(task["costs"], rows)
+        task["limited_by"] = task["costs"] and explain(task["costs"], green_rows)
         if task["costs"] and task["behavior"] == "mostly waits" and not task["in_children"] and computes(task["costs"]):
             task["behavior"] = "computes and yields"
 
@@ -214,7 +217,8 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has all")
         console.print()
     if not_run:
-        console.print(f"Not run yet, and so not watched: {', '.join(not_run)}", "")
+        more = f" and {len(not_run) - MAX_NOT_RUN} more; --json has all" if len(not_run) > MAX_NOT_RUN else ""
+        console.print(f"Not run yet, and so not watched: {', '.join(not_run[:MAX_NOT_RUN])}{more}", "")
 
 
 def _print_sections(tasks: Mapping[str, Mapping[str, Any]]) -> None:

@@ -33,7 +33,7 @@ MAX_LISTED_DEPLOYS = 10
 NOTABLE = 0.05  # the share of a run from which a part is compared
 REFRESH_INTERVAL = 1.0  # seconds, besides the timeout for which it waits for the nodes
 BAR_WIDTH = 20
-MIN_WIDTH_FOR_SHARES = 150  # columns of the terminal
+MIN_WIDTH_FOR_SHARES = 175  # columns of the terminal, of which the figures take about 150
 MIN_WIDTH_FOR_QUERIES = 110
 OTHER_LINES = 6  # on the screen, besides the rows
 # Each part has its own character too, so that the bar can be read without colours.
@@ -103,6 +103,8 @@ def _show(namespace: argparse.Namespace) -> int:
             return EXIT_NO_WORKERS
         if namespace.json:
             print_json(report)
+        elif not console.has_width:
+            console.print(_screen(report, namespace.total, MIN_WIDTH_FOR_SHARES), soft_wrap=True)
         elif namespace.once or not console.is_terminal:
             console.print(_screen(report, namespace.total, console.width))
         else:

@@ -126,6 +126,7 @@ def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
     assert findings["refused_calls"]["text"].startswith(f"25 run(s) of shop.deliver succeeded although {broken}")
     assert "[limit" not in findings["refused_calls"]["fix"]
     assert findings["service_down"]["fix"].endswith("per argument NAME")
+    assert "First change shop.deliver" in findings["service_down"]["fix"], "it catches the error"
 
 
 def test_the_advised_circuit_breaker_has_the_key_of_the_tasks_limit(shop):
@@ -134,3 +135,13 @@ def test_the_advised_circuit_breaker_has_the_key_of_the_tasks_limit(shop):
         run_all(shop, worker, "deliver", [*[(healthy,)] * 7, (broken,)] * 25)
     (finding,) = (each for each in doctor(shop)["findings"] if each["kind"] == "service_down")
     assert finding["fix"].endswith("pause_after = 5 failures in 1m per argument host")
+
+
+def test_advice_says_if_a_limit_needs_a_store(open_scene):
+    shop = Shop(open_scene("rabbitmq"), "celery")
+    (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/crowded"))
+    worker = start(shop)
+    with closed_port() as broken:
+        run_all(shop, worker, "deliver", [(broken,)] * 25)
+    (finding,) = (each for each in doctor(shop)["findings"] if each["kind"] == "service_down")
+    assert "also needs [cluster] store_url" in finding["fix"]

@@ -3,6 +3,7 @@
 import pytest
 
 from greenworker.broker.health import ServerHealth
+from greenworker.cli.commands.doctor import _add_costs
 from greenworker.cli.findings import check_server, check_workers
 from greenworker.diagnosis.costs import computes
 from greenworker.diagnosis.model import Deployment
@@ -78,3 +79,10 @@ def test_a_process_that_starts_or_retires_beside_a_consumer_is_no_problem(state,
 @pytest.mark.parametrize(("core", "expected"), [(5.0, True), (0.0, False)])
 def test_waits_for_a_core_do_not_make_a_task_one_that_waits(core, expected):
     assert computes({"runs": 9, "seconds": 10.0, "parts": {"cpu": 2.0, "loop": 2.0, "core": core}}) is expected
+
+
+def test_a_task_in_children_is_not_blamed_for_the_event_loop():
+    costs = {"crop": {"runs": 9, "seconds": 9, "loop": 7, "cpu": 1}, "render": {"runs": 9, "seconds": 9, "cpu": 9}}
+    tasks = {"crop": {**TASK, "behavior": "blocks"}, "render": {**TASK, "behavior": "CPU-bound", "in_children": True}}
+    _add_costs(tasks, {"node": {"costs": costs}})
+    assert "on which crop uses the most CPU time" in tasks["crop"]["limited_by"]

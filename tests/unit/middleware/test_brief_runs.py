@@ -7,12 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from greenworker.base.stopwatch import Stopwatch
-from greenworker.execution.outcome import Succeeded
+from greenworker.execution.outcome import Failed, Succeeded
 from greenworker.middleware.costs import TaskCosts
+from greenworker.protocol.costs import describe_tasks
 from greenworker.protocol.message import TaskMessage
 
 
-def run(costs, runtime, *, queries=0, has_switched=False):
+def run(costs, runtime, *, queries=0, has_switched=False, stopping=None):
     """Report a run whose CPU clock stands still, and return its breakdown."""
     stopwatch = Stopwatch(lambda: 0.0, lambda at_most: 0.0)
     stopwatch.suspended_at = float(has_switched)
@@ -26,8 +27,9 @@ def run(costs, runtime, *, queries=0, has_switched=False):
         received_at=1.0,
         started_at=1.0,
         runtime=runtime,
+        stopping=stopping,
     )
-    costs.on_outcome(request, Succeeded(None))
+    costs.on_outcome(request, stopping or Succeeded(None))
     return request.breakdown
 
 
@@ -40,3 +42,10 @@ def test_only_brief_runs_that_did_not_wait_go_without_a_breakdown():
     assert run(costs, 1.0) is not None
     totals = costs.totals()["shop.ping"]
     assert [totals[key] for key in ("runs", "queries", "cpu", "seconds")] == pytest.approx([5, 2, 0.0001, 1.0004])
+
+
+def test_reporting_a_lost_task_is_not_a_run_time():
+    costs = TaskCosts(None, None)
+    run(costs, 0.004, stopping=Failed(RuntimeError("its worker has died"), ""))
+    (row,) = describe_tasks(costs.totals())
+    assert (row["failed"], row["run_p50"], row["wait_p95"]) == (1, None, None)

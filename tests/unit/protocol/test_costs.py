@@ -58,7 +58,7 @@ def test_waiting_since_holds_for_one_attempt():
         ({"database": 8, "queries": 10}, "missing indexes"),
         ({"calls": 8, "host:{x}:443": 7, "host:b:80": 1}, "in calls, mostly to {x}:443."),
         ({"connection": 6, "database": 2}, "enlarge the pool"),
-        ({"loop": 7, "cpu": 1}, "and hog uses the most CPU time"),
+        ({"loop": 7, "cpu": 1}, "on which hog uses the most CPU time"),
         ({"cpu": 1, "calls": 0}, "not measured"),
         ({"cpu": 1}, None),
         ({"cpu": 3, "calls": 3, "database": 3}, None),
