@@ -13,6 +13,7 @@ from greenworker.integrations.calls.hooks import Method, MethodHook, install_hoo
 from greenworker.integrations.pools import PoolState, with_reported_wait, with_waiting
 from greenworker.integrations.sqlalchemy.checkouts import Checkouts
 from greenworker.integrations.sqlalchemy.growth import growth
+from greenworker.integrations.sqlalchemy.sessions import invalidate
 
 ANY_LOOP_DRIVERS = ("psycopg", "aiosqlite")  # their connections are not bound to an event loop
 
@@ -47,6 +48,7 @@ def install(threads: Any) -> None:
         return original(engine, *args, **kwargs)
 
     install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect_with_permit))
+    install_hooks("sqlalchemy.engine", MethodHook("Connection", "invalidate", invalidate))
 
 
 def _take_turns_with_async_engines(sqlalchemy: Any, can_wait: Callable[[], bool]) -> None:

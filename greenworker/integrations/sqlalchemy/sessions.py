@@ -9,6 +9,7 @@ from typing import Any
 from greenworker.base.current import CurrentRun
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
+from greenworker.integrations.calls.hooks import Method
 
 
 class SessionUsers:
@@ -36,7 +37,14 @@ def track_users(session_class: type) -> None:
         event.listen(session_class, name, _on_use)
 
 
-def _on_use(session: Any, _subject: object) -> None:
+def invalidate(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """SQLAlchemy calls this when a query is interrupted. The Connection then refuses all work until a rollback."""
+    if hasattr(connection, "rollback"):  # since 2.0
+        _on_use(connection)
+    return original(connection, *args, **kwargs)
+
+
+def _on_use(session: Any, _subject: object = None) -> None:
     run = run_of_slot()
     if run is None or asyncio._get_running_loop() is not None:  # an AsyncSession's rollback has to be awaited
         return

@@ -137,6 +137,7 @@ def test_connections_that_tasks_drop_are_collected_as_soon_as_in_celery(redis_ur
         ("psycopg2", "signal", []),
         pytest.param("psycopg", "celery", [], marks=pytest.mark.full),
         pytest.param("session", "signal", [], marks=pytest.mark.full),
+        pytest.param("core", "signal", [], marks=pytest.mark.full),
         pytest.param("sqlite3", "celery", [], marks=pytest.mark.full),
         pytest.param("psycopg2", "app", ["-P", "eventlet"], marks=pytest.mark.full),
         pytest.param("psycopg2", "celery", ["--isolation", "process"], marks=pytest.mark.full),

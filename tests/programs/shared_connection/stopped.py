@@ -13,6 +13,7 @@ from sqlalchemy import orm
 import greenworker
 
 DRIVER, DATABASE = os.environ["DRIVER"], os.environ["DATABASE"]
+SQLALCHEMY = {"session": orm.Session, "core": sqlalchemy.Engine.connect}
 app = greenworker.App("own") if os.environ["KIND"] == "app" else celery.Celery()
 shared = {}
 
@@ -23,9 +24,9 @@ class Note(orm.declarative_base()):
 
 
 def database():
-    if not shared and DRIVER == "session":
+    if not shared and DRIVER in SQLALCHEMY:
         url = sqlalchemy.make_url(DATABASE).set(drivername="postgresql+psycopg2")
-        shared["database"] = orm.Session(sqlalchemy.create_engine(url))
+        shared["database"] = SQLALCHEMY[DRIVER](sqlalchemy.create_engine(url))
     elif not shared:
         options = {"check_same_thread": False} if DRIVER == "sqlite3" else {}
         shared["database"] = importlib.import_module(DRIVER).connect(DATABASE, **options)
@@ -33,7 +34,7 @@ def database():
 
 
 def execute(statement):
-    if DRIVER == "session":
+    if DRIVER in SQLALCHEMY:
         return database().execute(sqlalchemy.text(statement))
     cursor = database().cursor()
     cursor.execute(statement)
