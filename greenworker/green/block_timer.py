@@ -14,6 +14,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from time import monotonic, thread_time
 from typing import Any
@@ -25,6 +26,9 @@ from greenworker.green.base import Backend
 MIN_BLOCK = 0.03  # seconds; shorter ones do not count
 SATURATED = 0.8  # the event loop counts as saturated if ``busy_time`` grows by this share of the time
 RECENT_BLOCKS = 100
+THREADS_INTERVAL = 0.25  # seconds between two readings of how long the other threads have waited for a CPU
+THREADS_TIMEOUT = 60.0  # seconds after the last wait inside C, when those readings stop
+MAX_THREADS = 32
 
 OnBlock = Callable[[object, float], None]
 
@@ -95,6 +99,7 @@ class HubBlockTimer(BlockTimer):
         self._collecting_since = 0.0  # CPU time at the start of a collection
         self._check_at = float("inf")  # reading the CPU wait takes 10 us, so it is only done every MIN_BLOCK
         self._cpu_wait = self._sampled_cpu = 0.0
+        self._other_threads = OtherThreads()
 
     def start(self) -> None:
         self._thread, self._cpu_wait = self._get_ident(), cpu_wait()
@@ -163,7 +168,41 @@ class HubBlockTimer(BlockTimer):
             if own > MIN_BLOCK and greenlet.gr_context is not None:
                 cpu = new.ru_utime + new.ru_stime - old.ru_utime - old.ru_stime
                 waits = cpu < own / 2 and new.ru_inblock == old.ru_inblock
-                (self._on_wait if waits else self._on_block)(greenlet.gr_context.get(self._owner), own)
+                if not waits:
+                    self._on_block(greenlet.gr_context.get(self._owner), own)
+                elif not self._other_threads.explain(own - cpu, now):
+                    self._on_wait(greenlet.gr_context.get(self._owner), own)
+        self._other_threads.refresh(now)
+
+
+class OtherThreads:
+    """A thread that waits for a CPU may hold the GIL. To the event loop, that looks like a wait inside C.
+
+    Reading costs three system calls for each thread. So it begins with the first such wait, which goes unexplained.
+    """
+
+    def __init__(self) -> None:
+        self._read_at = self._read_until = 0.0
+        self._waits: dict[str, float] = {}
+
+    def explain(self, seconds: float, now: float) -> bool:
+        """Return whether they have just waited at least that long for a CPU."""
+        self._read_until = now + THREADS_TIMEOUT
+        before = self._waits
+        self._read(now)
+        return sum(waited - before.get(thread, waited) for thread, waited in self._waits.items()) >= seconds
+
+    def refresh(self, now: float) -> None:
+        if now > self._read_until:
+            self._waits.clear()
+        elif now > self._read_at + THREADS_INTERVAL:
+            self._read(now)
+
+    def _read(self, now: float) -> None:
+        self._read_at = now
+        with suppress(OSError):  # there is no /proc
+            threads = set(posix.listdir("/proc/self/task")[:MAX_THREADS]) - {str(threading.get_native_id())}
+            self._waits = {thread: cpu_wait(f"self/task/{thread}") for thread in threads}
 
 
 def call_uncounted(function: Callable[[], Any]) -> Any:

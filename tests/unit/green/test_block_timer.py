@@ -1,5 +1,8 @@
 """What counts as a task's own blocking time."""
 
+import pytest
+
+from greenworker.isolation.profiles import WAITING_RUNS
 from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program
@@ -9,3 +12,9 @@ def test_waiting_for_a_cpu_during_garbage_collection_is_subtracted_once() -> Non
     blocks = run_patched("gevent", load_program("isolation/collects_garbage")).split()
     assert len(blocks) == 1
     speed.at_most(abs(float(blocks[0]) - 0.15), 0.1, "seconds by which the measured block is off")
+
+
+@pytest.mark.full
+def test_waiting_for_a_starved_thread_is_not_a_wait_inside_c() -> None:
+    waits = int(run_patched("gevent", load_program("isolation/starved_thread")))
+    speed.at_most(waits, WAITING_RUNS - 1, "waits that were reported")
