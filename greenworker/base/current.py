@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from types import FrameType
 from typing import Any, Protocol
 
@@ -29,6 +29,18 @@ def current_run() -> CurrentRun | None:
     while hasattr(type(current), "outer"):
         current = current.outer
     return getattr(current, "run", None)
+
+
+def context_for_thread() -> Context:
+    """Return a copy of the caller's context for a new thread, without asgiref's variables.
+
+    Those hold what Django keeps for each thread, such as its caches. asgiref 3.11 does not notice another thread.
+    """
+    context = Context()
+    for variable, value in copy_context().items():
+        if not variable.name.startswith("asgiref."):
+            context.run(variable.set, value)
+    return context
 
 
 def for_current_task(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import _thread
 import contextlib
-import contextvars
 import os
 import sys
 import threading
@@ -29,6 +28,7 @@ import eventlet.semaphore
 from eventlet import patcher
 from greenlet import getcurrent
 
+from greenworker.base.current import context_for_thread
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
@@ -293,7 +293,7 @@ def inheriting_init(original: Callable[..., None]) -> Callable[..., None]:
 
     def init(self: Any, parent: Any) -> None:
         original(self, parent)
-        self.gr_context = contextvars.copy_context()
+        self.gr_context = context_for_thread()
 
     return init
 
@@ -303,7 +303,7 @@ def inheriting_spawn_n(original: Callable[..., Any]) -> Callable[..., Any]:
 
     def spawn_n(seconds: float, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         timer, spawned = original(seconds, func, args, kwargs)
-        spawned.gr_context = contextvars.copy_context()
+        spawned.gr_context = context_for_thread()
         return timer, spawned
 
     return spawn_n

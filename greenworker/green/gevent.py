@@ -6,7 +6,6 @@ Rule: only the hub switches to another greenlet, because no other greenlet is ru
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import queue
 import select
 import threading
@@ -27,6 +26,7 @@ from gevent import get_hub
 from gevent._hub_local import set_hub
 from greenlet import getcurrent, greenlet
 
+from greenworker.base.current import context_for_thread
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
@@ -262,7 +262,7 @@ def _use_hub(hub: Any) -> Iterator[None]:
 
 def inherit_context(spawned: greenlet) -> None:
     """Give the unstarted greenlet ``spawned`` a copy of the current context."""
-    spawned.gr_context = contextvars.copy_context()
+    spawned.gr_context = context_for_thread()
 
 
 BACKEND = GeventBackend()

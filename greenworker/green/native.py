@@ -7,11 +7,11 @@ import select
 import sys
 import threading
 from collections.abc import Callable
-from contextvars import copy_context
 from functools import partial
 from types import FrameType
 from typing import Any
 
+from greenworker.base.current import context_for_thread
 from greenworker.base.threads import without_gc
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
@@ -129,7 +129,9 @@ def inherit_context() -> None:
         return
     name = "_start_new_thread" if sys.version_info < (3, 13) else "_start_joinable_thread"
     start = getattr(threading, name)
-    setattr(threading, name, lambda run, *args, **kwargs: start(partial(copy_context().run, run), *args, **kwargs))
+    setattr(
+        threading, name, lambda run, *args, **kwargs: start(partial(context_for_thread().run, run), *args, **kwargs)
+    )
 
 
 BACKEND = NativeBackend()

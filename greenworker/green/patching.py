@@ -438,8 +438,9 @@ def inherit_context_in_threads() -> None:
 
     Up to Python 3.13 a green thread inherits them from its greenlet. Later versions default to an empty context.
     """
-    import contextvars  # neither of these may be imported before patching
-    import threading
+    import threading  # neither of these may be imported before patching
+
+    from greenworker.base.current import context_for_thread
 
     start: Any = threading.Thread.start
     if sys.version_info < (3, 14) or hasattr(start, "greenworker_inherits"):
@@ -448,7 +449,7 @@ def inherit_context_in_threads() -> None:
     @functools.wraps(start)
     def inheriting(thread: Any) -> None:
         if thread._context is None:
-            thread._context = contextvars.copy_context()
+            thread._context = context_for_thread()
         start(thread)
 
     inheriting.greenworker_inherits = True
