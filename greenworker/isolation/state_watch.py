@@ -10,11 +10,13 @@ from functools import partial
 
 from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.request import Request, running_request
+from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.channel import WatchResult
 from greenworker.isolation.profiles import Profile
 from greenworker.sharing.environment import EnvironmentWatch
 from greenworker.sharing.hazards import Hazard, Hazards
 from greenworker.sharing.rules import WatchedRun
+from greenworker.sharing.sessions import check_session
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import FIRST_RUNS, MONITORING, Watch, thread_waits
 
@@ -45,6 +47,7 @@ class WorkerWatch(Middleware):
 
     def start(self) -> None:
         """Watch green runs from now on, if that is possible."""
+        SessionUsers.on_reuse = partial(check_session, self._watch.rules.project, report=self._report)
         self._is_monitoring = self._watch.start_monitoring()
         if not self._is_monitoring:
             reason = "that needs Python 3.12" if MONITORING is None else "other tools occupy sys.monitoring"
@@ -112,6 +115,11 @@ class ChildWatch:
         self._run: WatchedRun | None = None
         self._watch = Watch(project, self._current)
         EnvironmentWatch(project, self._current).start()
+        SessionUsers.on_reuse = self._check_session
+
+    def _check_session(self, session: object, task: str) -> None:
+        if self._run is not None:
+            check_session(self._watch.rules.project, session, task, self._run.report)
 
     def _current(self) -> WatchedRun | None:
         return self._run if running_request() is not None else None

@@ -11,6 +11,7 @@ from greenworker.sharing.source import find_functions, find_module
 MAX_PER_TASK = 10  # tasks may make up a new name for each run
 RESTORED, TEMPORARY, OVERLAPPING = "restored", "temporary", "overlapping"
 OVERWRITTEN, FILLED = "overwritten", "filled"
+SESSION = "session"
 PASS_IT = "pass the value as an argument, or keep it in a ContextVar"
 # What a task does with the expression, and the cure
 KINDS = {
@@ -18,6 +19,7 @@ KINDS = {
     TEMPORARY: ("sets {} around a wait", PASS_IT),
     OVERLAPPING: ("sets {} while another running task relies on its own value", PASS_IT),
     OVERWRITTEN: ("overwrites {} in each run", PASS_IT),
+    SESSION: ("uses the SQLAlchemy Session {}", "use a scoped_session, or open a Session in each run"),
     FILLED: ("fills and empties {}", "give each run its own, in a local variable"),
 }
 

@@ -1,26 +1,37 @@
-"""Notes which tasks use each Session, so that it does not keep the pending objects of one that was stopped."""
+"""Notes which runs use each Session, to roll back for one that is stopped, and for the watch for shared state."""
 
 from __future__ import annotations
 
-import asyncio
+import sys
+from collections.abc import Callable
 from operator import methodcaller
-from typing import Any
+from typing import Any, ClassVar
 
 from greenworker.base.current import CurrentRun
+from greenworker.execution.request import Request, running_request
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
-from greenworker.integrations.calls.hooks import Method
 
 
 class SessionUsers:
     """The runs that have begun a transaction in one Session, or added objects to it."""
 
-    def __init__(self) -> None:
-        self._runs: list[CurrentRun] = []
+    on_reuse: ClassVar[Callable[[Any, str], object] | None] = None  # gets the Session, once for each task name
 
-    def add(self, run: CurrentRun) -> None:
-        if run not in self._runs:
+    def __init__(self, first_task_id: str) -> None:
+        self._first_task_id = first_task_id
+        self._later_names: set[str] = set()
+        self._runs: list[CurrentRun] = []  # the green ones
+
+    def add(self, session: Any, request: Request) -> None:
+        run = run_of_slot()
+        # An AsyncSession's rollback would have to be awaited.
+        if run is not None and run not in self._runs and sys.modules["asyncio"]._get_running_loop() is None:
             self._runs = [*self._running(), run]
+        if request.id != self._first_task_id and request.name not in self._later_names:
+            self._later_names.add(request.name)
+            if SessionUsers.on_reuse is not None:
+                SessionUsers.on_reuse(session, request.name)
 
     def belongs_to(self, run: object) -> bool:
         """False if another running task uses it too, whose objects a rollback would drop without an error."""
@@ -37,7 +48,7 @@ def track_users(session_class: type) -> None:
         event.listen(session_class, name, _on_use)
 
 
-def invalidate(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+def invalidate(original: Callable[..., Any], connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     """SQLAlchemy calls this when a query is interrupted. The Connection then refuses all work until a rollback."""
     if hasattr(connection, "rollback"):  # since 2.0
         _on_use(connection)
@@ -45,10 +56,10 @@ def invalidate(original: Method, connection: Any, /, *args: Any, **kwargs: Any) 
 
 
 def _on_use(session: Any, _subject: object = None) -> None:
-    run = run_of_slot()
-    if run is None or asyncio._get_running_loop() is not None:  # an AsyncSession's rollback has to be awaited
+    request = running_request()
+    if request is None:
         return
     if not hasattr(session, "greenworker_users"):
-        session.greenworker_users = SessionUsers()
+        session.greenworker_users = SessionUsers(request.id)
         roll_back_on_stop(session, session.greenworker_users, methodcaller("rollback"))
-    session.greenworker_users.add(run)
+    session.greenworker_users.add(session, request)

@@ -207,3 +207,18 @@ def test_children_see_a_library_change_the_environment_in_each_run(open_scene: O
     assert list(tasks["search.through_proxy"]["shares"]) == ["os.environ['ftp_proxy']"]
     assert tasks["search.through_proxy"]["suits"] != "green"
     assert not tasks["search.set_up_once"]["shares"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("arguments", [[], ["-c", "2", "--isolation", "process"]], ids=["default", "children"])
+def test_only_a_global_session_needs_children(open_scene: OpenScene, arguments: list[str]) -> None:
+    scene = search_scene(open_scene)
+    (scene.folder / "sessions.py").write_text(load_program("sharing/sessions"))
+    names = [f"sessions.in_{place}" for place in ("global", "class", "scope", "thread_local")]
+    with scene.worker(arguments=[*arguments, "-I", "sessions"]) as worker:
+        for name in names * 3:
+            scene.run(name)
+        assert scene.run("sessions.in_global") != worker.pid
+        tasks = json.loads(doctor(scene, "--json"))["tasks"]
+    assert [list(tasks[name]["shares"]) for name in names] == [["session"], ["Database.session"], [], []]
+    assert tasks["sessions.in_global"]["suits"] == "process"
