@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
+from greenworker.errors import StopTask
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
@@ -96,7 +97,13 @@ def _waking_rarely(original: Callable[..., Any]) -> Callable[..., Any]:
     def wait(self: Any, gen: Any, *args: Any, **kwargs: Any) -> Any:
         if args or kwargs:  # ``notifies`` has a timeout
             return original(self, gen, *args, **kwargs)
-        return original(self, gen, WAKE_INTERVAL)
+        try:
+            return original(self, gen, WAKE_INTERVAL)
+        except StopTask:  # a pool is about to drop the connection, and the query would go on with its locks
+            if hasattr(self, "cancel_safe"):
+                with suppress(self.Error):  # the server is gone, and the task must stop anyway
+                    cancel_query(self)
+            raise
 
     return wait
 

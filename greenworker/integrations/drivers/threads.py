@@ -224,7 +224,10 @@ class Session:
                     duplicate.shutdown(_socket.SHUT_RDWR)
                     duplicate.close()
                 call.join(CANCEL_TIMEOUT)
-                logger.warning("Closed a database connection whose query could not be cancelled, and may still run")
+                logger.warning(
+                    "Closed a database connection whose query could not be cancelled, and may still run. "
+                    "If your tasks keep that connection and do not reconnect, restart the worker"
+                )
 
 
 def in_session(method: Any, connection_of: Callable[[Any], Any] = lambda self: self, *, blocks: bool = True) -> Any:

@@ -2,10 +2,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from greenworker.errors import StopTask
 from tests.support.patched import POOL
 
 
-class Limit(BaseException):
+class Limit(StopTask):
     """Stands for a hard time limit."""
 
 

@@ -5,7 +5,7 @@ from unittest import mock
 import greenlet
 import psycopg
 
-from tests.programs.libraries.common import concurrently, raises, until
+from tests.programs.libraries.common import concurrently, interrupt, raises, until
 from tests.support.patched import POOL
 
 URL = sys.argv[1]
@@ -61,9 +61,18 @@ def closed_by_another_thread():
     watcher.execute("SELECT pg_terminate_backend(%s)", [backend])
 
 
+def time_limit_cancels_the_query():
+    connection, watcher = connect(), connect()
+    state = f"SELECT wait_event = 'PgSleep' FROM pg_stat_activity WHERE pid = {connection.info.backend_pid}"
+    interrupt(lambda: connection.execute("SELECT pg_sleep(600)"), when=lambda: watcher.execute(state).fetchone()[0])
+    until(lambda: not watcher.execute(state).fetchone()[0])
+
+
 slow_query_wakes_once()
 large_values_both_ways()
 copy_and_pipeline()
 notifies_keeps_its_timeout()
+if not psycopg.__version__.startswith("3.1."):
+    time_limit_cancels_the_query()
 if POOL == "gevent" and not psycopg.__version__.startswith("3.1."):  # elsewhere psycopg does not notice it
     closed_by_another_thread()
