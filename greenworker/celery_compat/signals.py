@@ -254,7 +254,7 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
 
     No log record is duplicated or lost, whatever the project does with the handlers. As in Celery, loggers from
     ``get_task_logger`` have their own handlers and do not propagate to the root logger. Exceptions from
-    setup_logging receivers are re-raised if Celery would do so. Before 5.7, it only logs them.
+    setup_logging receivers are re-raised if Celery would do so. Before 5.7, it ignores them.
     """
     handler = logging.lastResort
     if not isinstance(handler, LogHandler):  # the worker is embedded in a program that configures logging itself
@@ -268,6 +268,8 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
         for _, response in celery_signals.setup_logging.send(sender=None, format=formats[0], **signal_args):
             if isinstance(response, Exception) and CELERY_VERSION >= (5, 7):
                 raise response
+            if isinstance(response, Exception):
+                root.error("A receiver of setup_logging has failed; going on, as Celery does", exc_info=response)
         if not _has_handlers(root):
             handler.addFilter(UnhandledRecords())
             root.addHandler(handler)

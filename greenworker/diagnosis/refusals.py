@@ -42,6 +42,8 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
         )
         if catching := [task for row in swallowed.get(host, ()) for task in row["runs"] if task in tasks]:
             fix += f" First change {listing(catching)} to do so, because such runs now succeed."
+        if "per argument NAME" in sections:
+            fix += " For NAME, put the argument that names the customer."
         fix += f" If the task has a section already, add the line there:\n{_with_store(found, sections)}"
         yield Finding(WARNING, "outages", text, fix, "service_down", host)
 

@@ -264,7 +264,7 @@ class Placement(Middleware):
         profile.failures.postpone(trial, time.monotonic())
         self._save_soon(profile)
         shared = ", ".join(sorted(trial.shared_kinds()))
-        finding = f"it fails there too ({shared})" if shared else trial.describe()
+        finding = f"it raises or catches the same there ({shared})" if shared else trial.describe()
         logger.info("Task %s does no better in child processes: %s", profile.name, finding)
 
     # --- in the timer, while tasks run --------------------------------------------------------------------------

@@ -79,11 +79,11 @@ class TaskCosts(Middleware):
         if not has_not_run:
             costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
             costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
+            add_run_time(costs, request)
         if type(request.message.sent_at) is int:
             costs["stamped"] += 1
         if is_brief and "cpu" in costs:
             costs["cpu"] += request.runtime
-        add_run_time(costs, request)
         costs["runs"] += 1  # last, because readers take it as the sign of a change
 
     def totals(self) -> CostsByName:

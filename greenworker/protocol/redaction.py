@@ -16,6 +16,7 @@ _SECRET_NAME = re.compile(_ENDINGS + "$", re.IGNORECASE)
 _SECRET_LABEL = re.compile(_ENDINGS + r"""(?:['"]: ?|=(?=b?['"]))""", re.IGNORECASE)
 # A string, which may have been cut off, or one character. Celery escapes no backslash, so not every quote ends one.
 _TOKEN = re.compile(r"""'(?:\\+.|.)*?(?:'(?=[,:)\]}])|\Z)|"(?:\\.|[^"])*"?|.""", re.DOTALL)
+_URL_PASSWORD = re.compile(r"""(://[^\s/:@'"]*:)[^\s/'"]+@""")
 _POSSIBLE_END = re.compile(r"\\'[,:)\]}]")  # of one of Celery's strings
 _RETRY_ARGUMENTS = re.compile(r"(Can't retry \S+\]) .*")
 _NOTATION = re.compile(r"[()\[\],]")  # a tuple arrives as a list
@@ -32,8 +33,9 @@ def without_retry_arguments(text: str) -> str:
 
 
 def mask_secrets(text: str, parameters: Sequence[str] = ()) -> str:
-    """Mask the values with names such as ``password``. ``parameters`` name those in the text's leading tuple.
+    """Mask the values with names such as ``password``, and the passwords in URLs.
 
+    ``parameters`` name the values in the text's leading tuple.
     This edits the text, because a new one made from the arguments would show what the sender has hidden.
     """
     secret = [index for index, name in enumerate(parameters) if _SECRET_NAME.search(name)]
@@ -43,7 +45,7 @@ def mask_secrets(text: str, parameters: Sequence[str] = ()) -> str:
     while label := _SECRET_LABEL.search(text, start):
         start = label.end()
         text = text[:start] + MASK + text[_value_end(text, start) :]
-    return text
+    return _URL_PASSWORD.sub(r"\1***@", text)
 
 
 def _mask_positions(text: str, positions: Sequence[int]) -> str:

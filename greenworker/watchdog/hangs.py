@@ -106,7 +106,7 @@ class HangWatch:
         location = next(map(format_frame, stack), "an unknown location")
         self._log(
             logging.WARNING,
-            "%s has blocked the event loop for %.0f s, at %s%s. Set a time_limit to stop such a task. "
+            "%s has blocked the event loop for %.0f s, at %s%s. Such a task is stopped at its time_limit, if any. "
             "After %g s without CPU activity, the process exits",
             self._culprit(),
             seconds,

@@ -75,6 +75,8 @@ class Isolation:
             slots = self._prefork_children or _max_children(settings)
             if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
                 slots = AutoSlots(slots)
+            elif settings.worker.children is None:  # the threads pool has a smaller default
+                slots = min(slots, settings.worker.concurrency)
             settings = replace(settings, worker=replace(settings.worker, concurrency=slots))
         self.settings = settings
         self._app = app

@@ -310,7 +310,7 @@ def _add_concurrency(merged: _Merged) -> None:
     worker = merged.settings.worker
     concurrency: int = AutoSlots(worker.concurrency)
     if worker.pool == "threads":  # it has no automatic limits, so all of its slots would fill at once
-        concurrency = max(worker.min_concurrency or os.cpu_count() or 2, worker.processes or 1)
+        concurrency = max(os.cpu_count() or 2, worker.processes or 1)
     merged.settings = replace(merged.settings, worker=replace(worker, concurrency=concurrency))
 
 

@@ -112,6 +112,9 @@ def _add_costs(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
         task["limited_by"] = task["costs"] and explain(task["costs"], green_rows)
         if task["costs"] and task["behavior"] == "mostly waits" and not task["in_children"] and computes(task["costs"]):
             task["behavior"] = "computes and yields"
+        has_only_failed = task["costs"] and task["costs"]["failed"] + task["costs"]["retried"] >= task["costs"]["runs"]
+        if has_only_failed and task["isolation"] == PROCESS != task["suits"]:  # most of its code may not have run
+            task.update(suits=UNKNOWN, watched_runs=0)
 
 
 def _ask_workers(app: App, found: Survey, timeout: float) -> Facts:

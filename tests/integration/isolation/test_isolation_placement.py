@@ -136,7 +136,7 @@ def test_move_is_reported_survives_a_restart_and_is_tried_again_much_later(
 
 def test_task_with_a_bug_is_tried_once_and_stays(scene: Scene) -> None:
     (worker,) = scene.workers
-    wait_until(lambda: run_all(scene, "has_bug", count=5) and "it fails there too (KeyError)" in worker.output, 60)
+    wait_until(lambda: run_all(scene, "has_bug", count=5) and "the same there (KeyError)" in worker.output, 60)
     ids = scene.send("has_bug", count=10)
     assert {note["pid"] for note in scene.wait_notes(10, *ids, timeout=60)} == {worker.pid}
 

@@ -86,3 +86,10 @@ def test_a_task_in_children_is_not_blamed_for_the_event_loop():
     tasks = {"crop": {**TASK, "behavior": "blocks"}, "render": {**TASK, "behavior": "CPU-bound", "in_children": True}}
     _add_costs(tasks, {"node": {"costs": costs}})
     assert "on which crop uses the most CPU time" in tasks["crop"]["limited_by"]
+
+
+@pytest.mark.parametrize(("failed", "expected"), [(8, "green"), (9, "unknown")])
+def test_runs_that_have_all_failed_do_not_show_that_a_task_is_clean(failed, expected):
+    task = {**TASK, "isolation": "process", "behavior": "short", "suits": "green", "watched_runs": 9}
+    _add_costs({"pay": task}, {"node": {"costs": {"pay": {"runs": 9, "failed": failed}}}})
+    assert task["suits"] == expected

@@ -24,6 +24,7 @@ AWKWARD = st.text("'\"\\,: ()[]{}\na", max_size=5)
         ("{'headers': {'X-Api-Key': 'x'}, 'n': 1}", "{'headers': {'X-Api-Key': '***'}, 'n': 1}"),
         ("{'credentials': {'a': [1, 2]}, 'n': 1}", "{'credentials': '***', 'n': 1}"),
         ("{'accessToken': 'cut, of...", "{'accessToken': '***'"),
+        ("(['https://u:x@y@h/', 'http://h:80/@u'],)", "(['https://u:***@h/', 'http://h:80/@u'],)"),
         ("(Login(password='x', n=1),)", "(Login(password='***', n=1),)"),
     ],
 )
