@@ -421,9 +421,11 @@ def no_limit_store(settings: Settings) -> AppError:
     """Return an error that explains which settings enable shared limits."""
     broker, results = mask_url(settings.broker.url[0]), settings.results.url
     results = NO_RESULTS if results in {None, NO_RESULTS} else mask_url(str(results))
+    fix = "[cluster] store_url to PostgreSQL or Redis"
+    if results == NO_RESULTS:  # otherwise the project may depend on its backend
+        fix = f"[results] url to a Redis server, such as redis://host:6379/0, or {fix}"
     return AppError(
         "debounce, unique, max_running, pause_after and rates per key need a store that all processes can reach, "
         "but neither "
-        f"[broker] url ({broker}) nor [results] url ({results}) provides one: set [results] url to a Redis server, "
-        "such as redis://host:6379/0, or [cluster] store_url to PostgreSQL or Redis"
+        f"[broker] url ({broker}) nor [results] url ({results}) provides one: set {fix}"
     )

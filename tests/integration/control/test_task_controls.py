@@ -121,7 +121,7 @@ def test_terminated_tasks_run_again_only_if_requeued(shop: Incident) -> None:
 def test_max_running_is_set_lowered_and_removed(shop: Incident) -> None:
     scene, gate = shop.scene, shop.gate()
     if scene.url.startswith("amqp"):
-        assert "set [results] url to a Redis server" in shop.control("max_running", EARLY, 3)["error"]
+        assert "[cluster] store_url to PostgreSQL or Redis" in shop.control("max_running", EARLY, 3)["error"]
         return
     assert shop.control("max_running", EARLY, 3) == {"ok": f"{EARLY}: at most 3 at once in the cluster"}
     first = scene.send(EARLY, str(gate), count=3)

@@ -33,4 +33,5 @@ def test_doctor_warns_of_one_hanging_run_and_its_fix_stops_it(open_scene, isolat
     assert "(work)" in finding["text"]
     command = finding["fix"].partition("greenworker ")[2].split()
     assert run(scene.folder, *command, "-C", "client.ini").returncode == 0
-    wait_until(lambda: not hanging(), 30.0)
+    assert task_id in command
+    wait_until(lambda: task_id not in str(hanging()), 30.0)  # on a busy machine, the second run is old by now
