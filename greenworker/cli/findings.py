@@ -224,6 +224,9 @@ def _check_blocking(facts: Facts) -> Issues:
 def _check_isolation(facts: Facts) -> Issues:
     yield from _check_hangs(facts)
     yield from _check_moved(facts)
+    if any(node.get("max_tasks_per_child") == 1 for node in facts.values()):
+        text = "With max_tasks_per_child = 1, a child's every run also imports and connects, and so may look CPU-bound"
+        yield UNKNOWN, text, "if your tasks can share a child, raise --max-tasks-per-child and ask again"
 
 
 def _check_hangs(facts: Facts) -> Issues:

@@ -25,6 +25,7 @@ def facts(node: Node) -> dict[str, Any]:
     timeouts = [spec.arguments.get("x-consumer-timeout") for spec in node.consumer.queues.specs]
     return {
         "slots": node.settings.worker.slots.maximum,
+        "max_tasks_per_child": node.settings.worker.max_tasks_per_child,
         "file_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "open_files": len(list(Path("/proc/self/fd").iterdir())),
         "database_connections": _database_connections(node),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import queue
 import sys
 from typing import Any
 
@@ -32,7 +33,8 @@ def _note_record(log: logging.Logger, record: logging.LogRecord) -> None:
     level = record.levelno or 0
     if level >= logging.WARNING and not str(log.name).startswith(IGNORED_LOGGERS):
         error = sys.exception()
-        if error is not None and (report := current_report()) is not None:
+        is_harmless = isinstance(error, queue.Full)  # urllib3 warns when it closes a surplus connection
+        if error is not None and not is_harmless and (report := current_report()) is not None:
             report(Caught(type(error).__name__))
         if level >= logging.ERROR:
             report_swallowed(is_retry=False)

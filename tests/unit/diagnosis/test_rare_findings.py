@@ -52,6 +52,7 @@ def test_schema(revision, expected):
     ("facts", "expected"),
     [
         ({"tasks": {"pay": {**TASK, "hangs_at": "pay.py:7"}}}, "A run of pay has hung in the worker, at pay.py:7"),
+        ({"max_tasks_per_child": 1}, "unknown: With max_tasks_per_child = 1"),
         ({"unshared_databases": {"default": "SET"}}, "Each task keeps its connection to database 'default'"),
     ],
 )

@@ -82,3 +82,18 @@ def test_an_error_while_reporting_fails_no_task_but_a_time_limit_reaches_it(monk
     copy_context().run(task, ZeroDivisionError)
     with pytest.raises(SoftTimeLimitExceeded):
         copy_context().run(task, SoftTimeLimitExceeded)
+
+
+def test_a_surplus_connection_of_urllib3_is_no_failure_of_the_task(monkeypatch, caplog):
+    seen = []
+    monkeypatch.setattr(logging.Logger, "filter", hooks._wrap(logging.Logger.filter, logs._filter_record))
+
+    def task():
+        CURRENT.set(SimpleNamespace(run=SimpleNamespace(ended=False, observe=seen.append)))
+        urllib3 = pytest.importorskip("urllib3")
+        pool = urllib3.HTTPConnectionPool("127.0.0.1", maxsize=1)
+        urllib3.HTTPResponse(pool=pool, connection=pool.ConnectionCls("127.0.0.1")).release_conn()
+
+    copy_context().run(task)
+    assert "Connection pool is full" in caplog.text
+    assert seen == []
