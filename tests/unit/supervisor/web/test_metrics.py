@@ -36,7 +36,7 @@ class Worker:
         """Record a finished task."""
         message = SimpleNamespace(task=task, eta=None, sent_at=None, headers={})
         times = {"received_at": 5.0, "started_at": 5.5, "runtime": seconds}
-        request: Any = SimpleNamespace(message=message, stopwatch=None, breakdown=None, **times)
+        request: Any = SimpleNamespace(message=message, stopwatch=None, breakdown=None, stopping=None, **times)
         self.measures.on_outcome(request, outcome)
         self.costs.on_outcome(request, outcome)
 
