@@ -48,7 +48,7 @@ def next_number(_):
 
 
 def commit_if_even(number):
-    CURRENT.set(SimpleNamespace(run=JobRun(None, None, None)))
+    CURRENT.set(SimpleNamespace(run=JobRun(SimpleNamespace(frame_of=lambda run: None), None, None)))
     shared.cursor().execute("INSERT INTO numbers VALUES (%s)", (number,))
     time.sleep(0.001)
     (shared.rollback if number % 2 else shared.commit)()
