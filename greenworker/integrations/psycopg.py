@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -12,6 +13,7 @@ from greenworker.errors import StopTask
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
+from greenworker.integrations.drivers.libpq import prepare_cancel
 from greenworker.integrations.drivers.transactions import TransactionOwner, is_open
 
 # psycopg wakes every 0.1 s to notice signals, which the hub does anyway. Beside a busy loop, most of a slow query's
@@ -53,6 +55,25 @@ def cancel_query(connection: Any) -> None:
         pgconn.consume_input()
         if not pgconn.is_busy():
             pgconn.get_result()
+
+
+def _cancelling_in_thread(original: Callable[[Any], None], threads: Any, pq: Any) -> Callable[[Any], None]:
+    """Wrap ``cancel``, which blocks without a timeout. Before libpq 17, ``cancel_safe`` falls back to it."""
+
+    @wraps(original)
+    def cancel(self: Any) -> None:
+        pgconn, send = self.pgconn, None
+        if pgconn.transaction_status != ACTIVE or not threads.can_wait():
+            original(self)
+            return
+        if pq.__impl__ != "python":  # that one releases the GIL by itself
+            send = prepare_cancel(inspect.getfile(pq.PGconn), pgconn.pgconn_ptr)
+        request = threads.start(send or pgconn.get_cancel().cancel)
+        if not request.wait(CANCEL_TIMEOUT):
+            raise self.OperationalError(f"the server has not answered a cancel request within {CANCEL_TIMEOUT:g} s")
+        request.result()
+
+    return cancel
 
 
 def _roll_back(connection: Any) -> None:
@@ -100,9 +121,8 @@ def _waking_rarely(original: Callable[..., Any]) -> Callable[..., Any]:
         try:
             return original(self, gen, WAKE_INTERVAL)
         except StopTask:  # a pool is about to drop the connection, and the query would go on with its locks
-            if hasattr(self, "cancel_safe"):
-                with suppress(self.Error):  # the server is gone, and the task must stop anyway
-                    cancel_query(self)
+            with suppress(self.Error):  # the server is gone, and the task must stop anyway
+                cancel_query(self)
             raise
 
     return wait
@@ -128,5 +148,6 @@ def install(threads: Any) -> None:
             roll_back_on_stop(self, owner, _roll_back)
 
     connection_class.__init__ = initialize
+    connection_class.cancel = _cancelling_in_thread(connection_class.cancel, threads, psycopg.pq)
     if hasattr(connection_class, "wait"):  # it is not documented
         connection_class.wait = _waking_rarely(connection_class.wait)

@@ -7,7 +7,6 @@ two greenlets share a connection. If the project sets one, as psycogreen does, t
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable, Iterable
 from functools import partial, wraps
 from operator import attrgetter
@@ -20,6 +19,7 @@ from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import note_connection
 from greenworker.green.waits import Waits
 from greenworker.integrations.drivers.async_query import MAX_QUERY_SIZE, AsyncQuery, ConnectionFields, fields_of
+from greenworker.integrations.drivers.libpq import prepare_cancel
 from greenworker.integrations.drivers.subclasses import with_base
 from greenworker.integrations.drivers.threads import DriverThreads, Session, in_session
 from greenworker.integrations.drivers.transactions import is_open
@@ -120,15 +120,8 @@ def _roll_back(connection: Any) -> None:
 
 
 def _cancel(connection: Any) -> None:
-    """Like ``connection.cancel()``, which holds the GIL for as long as the server does not answer."""
-    libpq = ctypes.CDLL(psycopg2._psycopg.__file__)
-    if not hasattr(libpq, "PQcancel"):  # it is linked statically
-        connection.cancel()
-        return
-    libpq.PQgetCancel.restype = ctypes.c_void_p
-    request = ctypes.c_void_p(libpq.PQgetCancel(ctypes.c_void_p(connection.pgconn_ptr)))
-    libpq.PQcancel(request, ctypes.create_string_buffer(256), 256)
-    libpq.PQfreeCancel(request)
+    send = prepare_cancel(psycopg2._psycopg.__file__, connection.pgconn_ptr) or connection.cancel
+    send()
 
 
 def _blocking(names: str) -> Callable[[type], type]:

@@ -18,6 +18,7 @@ POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_i
 HABITS = "integration/celery_compat/test_prefork_habits.py"
 LOOPS = "unit/green/aio/test_event_loops.py"
 SESSIONS = "integration/integrations/test_database_sessions.py"
+SHARED = "integration/integrations/test_shared_connection.py"
 PARTS = "integration/diagnosis/test_time_breakdown.py::test_parts_of_100_tasks_at_once[gevent]"
 TESTS = {
     "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
@@ -36,6 +37,7 @@ TESTS = {
     "psycopg[binary]": [
         f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]",
         f"{DRIVERS}::test_psycopg[gevent]",
+        f"{SHARED}::test_cancelling_on_a_frozen_server_blocks_no_other_task[binary]",
     ],
     "psycopg2-binary": [
         f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "transactions", "timeouts")

@@ -543,7 +543,7 @@ class PooledConnection(LimitedConnection):
     def _cancel_query(self) -> None:
         """Stop an interrupted query, and read its reply. If that fails, the session's next use raises an error."""
         connection, self._lease.was_interrupted = self._lease.connection, True
-        if not hasattr(connection, "cancel_safe"):  # psycopg 3; with the other drivers, the call has ended
+        if not hasattr(connection, "pgconn"):  # psycopg 3; with the other drivers, the call has ended
             return
         try:
             cancel_query(connection)

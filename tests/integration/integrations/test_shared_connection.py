@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 from celery import Celery
 
@@ -16,6 +17,7 @@ from tests.support.celery_compat.celery_client import celery_client
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
+from tests.support.servers.proxy import Proxy
 from tests.support.worker import Worker
 
 MOVED = "takes turns with other tasks, because they share a database connection"
@@ -159,3 +161,29 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
             result.get(timeout=30, propagate=False)
             assert scene.run("count", number) == 0, then
     assert "cannot be rolled back" not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("implementation", ["binary", "python"])  # the latter has the system's libpq, often before 17
+def test_cancelling_on_a_frozen_server_blocks_no_other_task(server, open_scene, implementation):
+    scene = open_scene("redis", results="redis", app="stopped")
+    (scene.folder / "stopped.py").write_text(load_program("shared_connection/stopped"))
+    sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+    with Proxy(server.port) as proxy, psycopg.connect(server.url(), autocommit=True) as observer:
+        database = server.url().replace(str(server.port), str(proxy.port))
+        environ = {"DRIVER": "psycopg", "KIND": "celery", "DATABASE": database, "PSYCOPG_IMPL": implementation}
+        earlier = set(observer.execute(sleeping))
+
+        def is_querying():
+            return bool(set(observer.execute(sleeping)) - earlier)
+
+        with scene.worker(environ=environ) as worker:
+            for is_frozen in False, True:
+                wait_until(lambda: not is_querying(), 30.0)
+                result = scene.call("begin", 1, "query")
+                wait_until(is_querying, 30.0)
+                if is_frozen:
+                    proxy.freeze()
+                scene.client.control.revoke(result.id, terminate=True)
+            worker.wait_for_line("was terminated", count=2)
+            assert scene.run("pid") == worker.pid

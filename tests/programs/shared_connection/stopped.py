@@ -70,3 +70,8 @@ def count(number):
     (rows,) = execute(f"SELECT count(*) FROM notes WHERE number = {number}").fetchone()
     database().commit()
     return rows
+
+
+@app.task(name="tests.pid")
+def pid():
+    return os.getpid()
