@@ -170,7 +170,7 @@ class HubBlockTimer(BlockTimer):
                 waits = cpu < own / 2 and new.ru_inblock == old.ru_inblock
                 if not waits:
                     self._on_block(greenlet.gr_context.get(self._owner), own)
-                elif not self._other_threads.explain(own - cpu, now):
+                elif not self._other_threads.have_waited(own - cpu, now):
                     self._on_wait(greenlet.gr_context.get(self._owner), own)
         self._other_threads.refresh(now)
 
@@ -185,7 +185,7 @@ class OtherThreads:
         self._read_at = self._read_until = 0.0
         self._waits: dict[str, float] = {}
 
-    def explain(self, seconds: float, now: float) -> bool:
+    def have_waited(self, seconds: float, now: float) -> bool:
         """Return whether they have just waited at least that long for a CPU."""
         self._read_until = now + THREADS_TIMEOUT
         before = self._waits
