@@ -9,6 +9,7 @@ from functools import partial
 assert "psycopg2" not in sys.modules, "5 MB for an app that may not use it"
 import greenlet
 import psycopg2
+from packaging.version import Version
 from psycopg2 import errors, extras, sql
 
 from tests.programs.libraries.common import concurrently, interrupt, raises, until
@@ -197,6 +198,9 @@ def transactions_as_in_the_plain_driver():
         open_named,
     ]
 
+    # Older drivers read a commit's notifications only with the next query. We read them at once, as newer ones do.
+    notifies_at_commit = Version(psycopg2.__version__.split()[0]) >= Version("2.9.10")
+
     def outcomes(connection, chosen):
         query("CREATE TEMPORARY TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); LISTEN news", connection)
         named = []
@@ -207,7 +211,7 @@ def transactions_as_in_the_plain_driver():
                 result = type(exc)
             status = None if connection.closed else connection.status  # that of a closed one has no effect
             states = status, connection.info.transaction_status, connection.closed
-            yield result, states, len(connection.notifies), len(connection.notices)
+            yield result, states, notifies_at_commit and len(connection.notifies), len(connection.notices)
         connection.close()
 
     sequences = [random.Random(seed).choices(steps, k=40) for seed in range(30)]
