@@ -109,7 +109,7 @@ _ROWS = (
         module="sqlalchemy.orm",
         kind=Kind.GREEN,
         installer="sqlalchemy.checkouts:track_scoped_sessions",
-        change="A `scoped_session` returns its connection when the task ends.",
+        change="A `scoped_session` returns its connection after each task. Tasks take turns with other Sessions.",
         loss="Sessions may keep their connections: name them in [worker] release",
         tested=Versions("sqlalchemy", "2.0", "2.1"),
     ),

@@ -53,9 +53,12 @@ class Hazard(NamedTuple):
 
     @property
     def cure(self) -> str:
+        cure = f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process"
+        if self.kind == SESSION:  # sharing it is never safe
+            return cure
         return (
-            f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process. But if other tasks are meant to "
-            "read the value, keep it with them: end the line with the comment # greenworker: shared"
+            f"{cure}. But if other tasks are meant to read the value, keep it with them: end the line with the "
+            "comment # greenworker: shared"
         )
 
     def in_current_code(self) -> Hazard | None:

@@ -1,9 +1,14 @@
-"""Notes which runs use each Session, to roll back for one that is stopped, and for the watch for shared state."""
+"""Notes which runs use each Session, to roll back for one that is stopped, and for the watch for shared state.
+
+In place of prefork, runs also take turns with a Session, as they do with a connection. Waiting only for its connection
+is too late: the other run's commit returns that to the pool, and the waiting statement is lost.
+"""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import wraps
 from operator import methodcaller
 from typing import Any, ClassVar
 
@@ -11,6 +16,14 @@ from greenworker.base.current import CurrentRun
 from greenworker.execution.request import Request, running_request
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
+from greenworker.integrations.drivers.transactions import TransactionOwner
+
+# The methods of a Session that use its transaction, and those that end it. Queries and lazy loads call ``execute``.
+USING_METHODS = (
+    *("begin", "connection", "execute", "scalar", "scalars", "get", "refresh", "flush"),
+    *("add", "add_all", "merge", "delete", "bulk_save_objects", "bulk_insert_mappings", "bulk_update_mappings"),
+)
+ENDING_METHODS = ("commit", "rollback", "close")
 
 
 class SessionUsers:
@@ -22,11 +35,12 @@ class SessionUsers:
         self._first_task_id = first_task_id
         self._later_names: set[str] = set()
         self._runs: list[CurrentRun] = []  # the green ones
+        timeout_error = sys.modules["sqlalchemy.exc"].TimeoutError
+        self.owner = TransactionOwner(lambda: _synchronous_run() is not None, timeout_error)
 
     def add(self, session: Any, request: Request) -> None:
-        run = run_of_slot()
-        # An AsyncSession's rollback would have to be awaited.
-        if run is not None and run not in self._runs and sys.modules["asyncio"]._get_running_loop() is None:
+        run = _synchronous_run()
+        if run is not None and run not in self._runs:
             self._runs = [*self._running(), run]
         if request.id != self._first_task_id and request.name not in self._later_names:
             self._later_names.add(request.name)
@@ -35,7 +49,7 @@ class SessionUsers:
 
     def belongs_to(self, run: object) -> bool:
         """False if another running task uses it too, whose objects a rollback would drop without an error."""
-        return self._running() == [run]
+        return self.owner.belongs_to(run) or self._running() == [run]
 
     def _running(self) -> list[CurrentRun]:
         return [run for run in self._runs if not run.ended]
@@ -48,6 +62,37 @@ def track_users(session_class: type) -> None:
         event.listen(session_class, name, _on_use)
 
 
+def take_turns(session_class: type) -> None:
+    """Make a green run wait while another has a transaction open in the same Session."""
+    if hasattr(session_class, "in_transaction"):  # since 1.4
+        for name in USING_METHODS + ENDING_METHODS:
+            if method := getattr(session_class, name, None):
+                setattr(session_class, name, _in_turn(method, ends_turn=name in ENDING_METHODS))
+
+
+def _in_turn(method: Callable[..., Any], *, ends_turn: bool) -> Callable[..., Any]:
+    @wraps(method)
+    def call(session: Any, /, *args: Any, **kwargs: Any) -> Any:
+        request = running_request()
+        if request is None:
+            return method(session, *args, **kwargs)
+        owner = _users_of(session, request).owner
+        owner.enter()
+        try:
+            return method(session, *args, **kwargs)
+        finally:
+            if ends_turn:
+                owner.leave(session.in_transaction())
+
+    return call
+
+
+def _synchronous_run() -> CurrentRun | None:
+    """Return the green run, unless it is in an event loop: an AsyncSession's rollback would have to be awaited."""
+    run = run_of_slot()
+    return run if run is not None and sys.modules["asyncio"]._get_running_loop() is None else None
+
+
 def invalidate(original: Callable[..., Any], connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     """SQLAlchemy calls this when a query is interrupted. The Connection then refuses all work until a rollback."""
     if hasattr(connection, "rollback"):  # since 2.0
@@ -57,9 +102,13 @@ def invalidate(original: Callable[..., Any], connection: Any, /, *args: Any, **k
 
 def _on_use(session: Any, _subject: object = None) -> None:
     request = running_request()
-    if request is None:
-        return
+    if request is not None:
+        _users_of(session, request).add(session, request)
+
+
+def _users_of(session: Any, request: Request) -> SessionUsers:
     if not hasattr(session, "greenworker_users"):
         session.greenworker_users = SessionUsers(request.id)
         roll_back_on_stop(session, session.greenworker_users, methodcaller("rollback"))
-    session.greenworker_users.add(session, request)
+    users: SessionUsers = session.greenworker_users
+    return users

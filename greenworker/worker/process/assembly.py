@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import cast
@@ -17,6 +18,7 @@ from greenworker.green.patching import call_when_imported
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.integrations.sqlalchemy.global_sessions import watch_global_sessions
+from greenworker.integrations.sqlalchemy.sessions import take_turns
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import WorkerIdentity
@@ -64,7 +66,13 @@ def build_worker(
         watch_global_sessions(_let_drivers_block)
     if controller.baseline.is_prefork:
         call_when_imported("sqlalchemy", partial(_limit_engines, controller))
+        call_when_imported("sqlalchemy.orm", _serialize_sessions)
     return controller
+
+
+def _serialize_sessions() -> None:
+    if not registry.is_off("scoped_session"):
+        take_turns(sys.modules["sqlalchemy.orm"].Session)
 
 
 def _limit_engines(controller: WorkController) -> None:

@@ -164,6 +164,34 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
 
 
 @pytest.mark.full
+@pytest.mark.every_environment
+@pytest.mark.parametrize("arguments", ["", "--isolation green -c 8", "--isolation process -c 2"], ids=repr)
+def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, open_scene, arguments):
+    scene = open_scene("redis", results="redis", app="stopped")
+    (scene.folder / "stopped.py").write_text(load_program("shared_connection/stopped"))
+    server.execute("DELETE FROM notes")
+    kind = "celery" if "process" in arguments else "signal"  # as in prefork, a terminated child still runs task_postrun
+    options = {"arguments": arguments.split(), "environ": {"DRIVER": "session", "KIND": kind, "DATABASE": server.url()}}
+
+    def send(numbers):
+        return [scene.call("write_pair", number, priority=number % 2 * 9) for number in numbers]
+
+    with scene.worker(**options):
+        stopped = scene.call("begin", 1000, "sleep")
+        wait_until((scene.folder / "inserted-1000").exists, 30.0)
+        results = send(range(1, 11))
+        wait_until(lambda: any(scene.folder.glob("started-*")), 30.0)
+        scene.client.control.revoke(stopped.id, terminate=True)
+        stopped.get(timeout=30, propagate=False)
+    results += send(range(11, 21))
+    with scene.worker(**options), scene.worker("second", **options):
+        for result in results + send(range(21, 41)):
+            result.get(timeout=60)
+    rows = server.execute("SELECT number FROM notes ORDER BY number")
+    assert [number for (number,) in rows] == [*range(-40, 0), *range(1, 41)]
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("implementation", ["binary", "python"])  # the latter has the system's libpq, often before 17
 def test_cancelling_on_a_frozen_server_blocks_no_other_task(server, open_scene, implementation):
     scene = open_scene("redis", results="redis", app="stopped")

@@ -222,3 +222,5 @@ def test_only_a_global_session_needs_children(open_scene: OpenScene, arguments: 
         tasks = json.loads(doctor(scene, "--json"))["tasks"]
     assert [list(tasks[name]["shares"]) for name in names] == [["session"], ["Database.session"], [], []]
     assert tasks["sessions.in_global"]["suits"] == "process"
+    assert "use a scoped_session" in worker.output.lower()
+    assert "# greenworker: shared" not in worker.output

@@ -75,3 +75,16 @@ def count(number):
 @app.task(name="tests.pid")
 def pid():
     return os.getpid()
+
+
+@app.task(name="tests.write_pair", bind=True)
+def write_pair(self, number):
+    """Write two rows in one transaction. Every third task abandons its first attempt."""
+    Path(f"started-{number}").touch()
+    execute(f"INSERT INTO notes VALUES ({number})")
+    database().add(Note(number=-number))
+    time.sleep(0.01)
+    if number % 3 == 0 and not self.request.retries:
+        database().rollback()
+        raise self.retry(countdown=0)
+    database().commit()
