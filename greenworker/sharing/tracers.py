@@ -107,7 +107,7 @@ class Watch:
     def visit(self, frame: FrameType, line: int) -> bool:
         """Look at a line that is about to run. Return whether it stays armed."""
         key = id(frame.f_code)
-        function = self._functions[key][1]
+        _, function = self._functions.get(key, (None, None))
         if function is None or line not in function.sites or self._visits[key, line] >= SHARED_VISITS:
             return False
         weight = SHARED_VISITS // VISITS
@@ -156,7 +156,7 @@ class ThreadTracer:
         self._run = run
         self._events_left = math.inf if watch.is_thorough else MAX_EVENTS
         self._is_project: dict[str, bool] = {}  # by file
-        self._has_sites: dict[CodeType, bool] = {}
+        self._has_sites: dict[int, tuple[CodeType, bool]] = {}  # by id: copies in different files compare equal
         self._other: Any = sys.gettrace()
         is_nested = type(getattr(self._other, "__self__", None)) is ThreadTracer
         if not is_nested:
@@ -178,9 +178,10 @@ class ThreadTracer:
             self._is_project[code.co_filename] = self._watch.rules.project.owns(frame)
         if not self._is_project[code.co_filename]:
             return other
-        if code not in self._has_sites:
-            self._has_sites[code] = self._watch.has_sites(frame)
-        return partial(self._on_event, other, self._has_sites[code])  # even without sites, to notice a long loop
+        if id(code) not in self._has_sites:
+            self._has_sites[id(code)] = code, self._watch.has_sites(frame)
+        _, has_sites = self._has_sites[id(code)]
+        return partial(self._on_event, other, has_sites)  # even without sites, to notice a long loop
 
     def _on_event(self, other: Any, has_sites: bool, frame: FrameType, event: str, argument: Any) -> None:
         self._spend()

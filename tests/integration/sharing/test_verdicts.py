@@ -224,3 +224,13 @@ def test_only_a_global_session_needs_children(open_scene: OpenScene, arguments: 
     assert tasks["sessions.in_global"]["suits"] == "process"
     assert "use a scoped_session" in worker.output.lower()
     assert "# greenworker: shared" not in worker.output
+
+
+@pytest.mark.full
+def test_a_task_may_call_two_copies_of_a_function(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    for name in "first", "second":
+        (scene.folder / f"{name}.py").write_text(load_program("sharing/copied"))
+    with scene.worker(arguments=["--isolation", "process", "-I", "first,second"]) as worker:
+        assert scene.run("first.use_both") == ["first", "second"]
+    assert "Cannot watch" not in worker.output
