@@ -70,7 +70,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SETTLE_TIMEOUT = 1.0  # seconds to reconnect and settle finished tasks, so that other workers do not rerun them
+# Seconds to reconnect and settle finished tasks, so that other workers do not rerun them. With quorum queues, a
+# reconnect first declares all the delay queues.
+SETTLE_TIMEOUT = 10.0
 EXIT_TIMEOUT = 5.0  # seconds for the interpreter to exit after shutdown; it waits for threads left by tasks
 
 
