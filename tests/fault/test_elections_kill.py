@@ -6,7 +6,7 @@ import pytest
 
 from greenworker.control.elections import CLAIM, ELECT
 from tests.support.polling import wait_until
-from tests.support.scene import NODES, OpenScene, Scene, node
+from tests.support.scene import NODES, QUEUE, OpenScene, Scene, node
 from tests.support.worker import Worker
 
 NAMES = ("one", "two", "three")
@@ -19,8 +19,8 @@ def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
 
 
 def numbers(scene: Scene) -> list[int]:
-    """Return the numbers that the tasks have recorded, in order."""
-    return [line["number"] for line in scene.journal.lines()]
+    """Return the numbers that the tasks have recorded, sorted."""
+    return sorted(line["number"] for line in scene.journal.lines())
 
 
 def elect(scene: Scene, number: int) -> None:
@@ -51,11 +51,14 @@ def kill_who_sends(scene: Scene, workers: list[Worker], kind: str, number: int) 
 
 
 def test_one_task_is_sent_when_a_node_is_killed_mid_election(scene: Scene) -> None:
-    workers = scene.start(*NAMES)
+    # Nobody consumes the tasks yet: one that a killed node had taken would come back only when its lease ends.
+    workers = scene.start(*NAMES, worker={"queues": "ours"})
+    scene.send("shop.note", 0)  # declares the queue
     all_know_all(workers)
     for number, kind in enumerate((CLAIM, ELECT), start=1):
         workers.remove(kill_who_sends(scene, workers, kind, number))
-        wait_until(lambda number=number: number in numbers(scene), TAKEN_OVER, f"the task {number}")  # type: ignore[misc]
+        wait_until(lambda number=number: scene.waiting() > number, TAKEN_OVER, f"the task {number}")
     elect(scene, 3)  # any duplicate of an earlier election is sent before this one finishes
-    wait_until(lambda: 3 in numbers(scene), TAKEN_OVER, "the task 3")
-    assert numbers(scene) == [1, 2, 3]
+    scene.client.control.add_consumer(QUEUE)
+    wait_until(lambda: set(numbers(scene)) == {0, 1, 2, 3} and not scene.waiting(), TAKEN_OVER, "all tasks")
+    assert numbers(scene) == [0, 1, 2, 3]

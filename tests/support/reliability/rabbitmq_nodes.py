@@ -13,7 +13,7 @@ from pathlib import Path
 import amqp
 import pytest
 
-from greenworker.errors import BrokerError, PublishError
+from greenworker.errors import BrokerError, PublishError, RefusedError
 from tests.support import speed
 from tests.support.beat import LEADS, BeatNode, is_whole, take_ids
 from tests.support.celery_compat.event_receiver import EventReceiver
@@ -120,9 +120,17 @@ def _assert_visible(trial: Trial, url: str) -> None:
     wait_until(lambda: trial.scene.client.control.ping(limit=1), what="an answer to ping")
     with EventReceiver(url) as receiver:
         for count in (1, 2):
-            trial.send(0.0, 1)
+            wait_until(lambda: _try_to_send(trial), what="the queue has a leader")
             receiver.wait_for("task-succeeded", count)
     assert len({event["uuid"] for event in receiver.of("task-succeeded")}) == len(receiver.of("task-succeeded"))
+
+
+def _try_to_send(trial: Trial) -> bool:
+    try:
+        trial.scene.call("work", 0.0)
+    except RefusedError:  # during an election, a client is told that it was not sent
+        return False
+    return True
 
 
 def _is_locked(url: str, queue: str) -> bool:
