@@ -300,11 +300,12 @@ def test_nothing_that_fair_buffers_outlasts_the_consumer_timeout(scene: Pressure
         "import greenworker.broker.amqp.consumption as consumption; consumption.OVERFULL_TIMEOUT = 10 / 300"
     )
     (scene.folder / "impatient.py").write_text(f"{shorten}\nfrom {APP.replace(':', ' import ')}")
-    ids = scene.send_each(TASK, [(str(number // 5), 1.0) for number in range(50)], ignore_result=True)
     scene.rabbitmq.set_consumer_timeout(6_000, 500)
     try:
         limit = {f"limit {PATTERN}": FEATURES["fair"].limit}
         (worker,) = scene.start("worker", app="impatient:celery", worker={"concurrency": 2}, **limit)
+        # Not earlier: they would wait while the worker creates its delay queues, and that time is not scaled.
+        ids = scene.send_each(TASK, [(str(number // 5), 1.0) for number in range(50)], ignore_result=True)
         scene.wait_ended(ids)
     finally:
         scene.rabbitmq.set_consumer_timeout(1_800_000, 60_000)
