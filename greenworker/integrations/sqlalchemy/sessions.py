@@ -48,7 +48,7 @@ class SessionUsers:
                 SessionUsers.on_reuse(session, request.name)
 
     def belongs_to(self, run: object) -> bool:
-        """False if another running task uses it too, whose objects a rollback would drop without an error."""
+        """True if it is the turn of ``run``, or no other run uses it: a rollback would silently drop their objects."""
         return self.owner.belongs_to(run) or self._running() == [run]
 
     def _running(self) -> list[CurrentRun]:
