@@ -42,6 +42,9 @@ class SessionUsers:
         run = _synchronous_run()
         if run is not None and run not in self._runs:
             self._runs = [*self._running(), run]
+        self.check_reuse(session, request)
+
+    def check_reuse(self, session: Any, request: Request) -> None:
         if request.id != self._first_task_id and request.name not in self._later_names:
             self._later_names.add(request.name)
             if SessionUsers.on_reuse is not None:
@@ -62,12 +65,14 @@ def track_users(session_class: type) -> None:
         event.listen(session_class, name, _on_use)
 
 
-def take_turns(session_class: type) -> None:
+def take_turns(orm: Any) -> None:
     """Make a green run wait while another has a transaction open in the same Session."""
+    session_class = orm.Session
     if hasattr(session_class, "in_transaction"):  # since 1.4
         for name in USING_METHODS + ENDING_METHODS:
             if method := getattr(session_class, name, None):
                 setattr(session_class, name, _in_turn(method, ends_turn=name in ENDING_METHODS))
+        orm.SessionTransaction.__exit__ = _ending_turn(orm.SessionTransaction.__exit__)
 
 
 def _in_turn(method: Callable[..., Any], *, ends_turn: bool) -> Callable[..., Any]:
@@ -76,13 +81,31 @@ def _in_turn(method: Callable[..., Any], *, ends_turn: bool) -> Callable[..., An
         request = running_request()
         if request is None:
             return method(session, *args, **kwargs)
-        owner = _users_of(session, request).owner
-        owner.enter()
+        users = _users_of(session, request)
+        if not ends_turn:
+            users.check_reuse(session, request)  # before the wait, so that later runs can go to children meanwhile
+        users.owner.enter()
         try:
             return method(session, *args, **kwargs)
         finally:
             if ends_turn:
-                owner.leave(session.in_transaction())
+                users.owner.leave(session.in_transaction())
+
+    return call
+
+
+def _ending_turn(exit_block: Callable[..., Any]) -> Callable[..., Any]:
+    """``with session.begin()`` ends its transaction without calling a method of the Session."""
+
+    @wraps(exit_block)
+    def call(transaction: Any, /, *exc_info: Any) -> Any:
+        session = transaction.session
+        try:
+            return exit_block(transaction, *exc_info)
+        finally:
+            users = getattr(session, "greenworker_users", None)
+            if users is not None and users.owner.belongs_to(run_of_slot()):
+                users.owner.leave(session.in_transaction())
 
     return call
 

@@ -72,7 +72,7 @@ def build_worker(
 
 def _serialize_sessions() -> None:
     if not registry.is_off("scoped_session"):
-        take_turns(sys.modules["sqlalchemy.orm"].Session)
+        take_turns(sys.modules["sqlalchemy.orm"])
 
 
 def _limit_engines(controller: WorkController) -> None:

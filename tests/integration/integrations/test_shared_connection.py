@@ -192,6 +192,38 @@ def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, 
 
 
 @pytest.mark.full
+@pytest.mark.every_environment
+@pytest.mark.parametrize(
+    ("calls", "arguments"),
+    [
+        ("in the transaction", "-c 4"),
+        ("afterwards", ""),
+        ("afterwards", "--isolation green"),
+        ("afterwards", "--isolation process -c 2"),
+    ],
+)
+def test_a_slow_run_on_a_global_session_does_not_hold_up_later_ones(server, open_scene, calls, arguments):
+    scene = open_scene("redis", results="redis", app="slow_customer")
+    (scene.folder / "slow_customer.py").write_text(load_program("shared_connection/slow_customer"))
+    server.execute("DELETE FROM notes")
+    with scene.worker(arguments=arguments.split(), environ={"DATABASE": server.url()}) as worker:
+        results = [scene.call("write", 1, calls)]
+        try:
+            wait_until((scene.folder / "called").exists, 30.0)
+            results.append(scene.call("write", 2))
+            if calls == "in the transaction":  # this run has to wait, and that reveals the Session
+                worker.wait_for_line("scoped_session")
+            else:
+                results[1].get(timeout=30)
+            scene.run("write", 3)
+        finally:
+            (scene.folder / "answer").touch()
+        for result in results:
+            result.get(timeout=30)
+    assert sorted(server.execute("SELECT number FROM notes")) == [(1,), (2,), (3,)]
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("implementation", ["binary", "python"])  # the latter has the system's libpq, often before 17
 def test_cancelling_on_a_frozen_server_blocks_no_other_task(server, open_scene, implementation):
     scene = open_scene("redis", results="redis", app="stopped")
