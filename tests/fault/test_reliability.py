@@ -36,12 +36,14 @@ PROMISES = read_promises()
 full = pytest.mark.full
 # The long forms of these have 50,000 tasks or more, 40 workers, or ten restarts of the broker.
 HUGE = {"many_tasks", "many_etas", "many_revokes", "idle_workers", "killed_broker"}
+# These start a RabbitMQ cluster, and may have to wait until the others have started theirs.
+ON_A_CLUSTER = {"lost_node", "lost_mailbox", "lost_lease", "lost_lease_in_upgrade"}
 # These take many seconds even in their short forms, and tests of the quick tier cover their parts.
 ONLY_FULL = {
     *("idle_workers", "many_revokes", "deadly_task_on_other_nodes"),
     "moved_from_frozen_redis",
     "killed_cluster_node",
-    *("lost_node", "lost_mailbox", "lost_lease", "lost_lease_in_upgrade"),  # these start a RabbitMQ cluster
+    *ON_A_CLUSTER,
     "redis_without_client",
     "restricted_result_store",
     "unwritable_results",
@@ -66,7 +68,7 @@ def cells() -> Iterator[Any]:
     for promise in PROMISES:
         for broker in promise.brokers:
             first = promise.pools[0]
-            marks = [full, pytest.mark.timeout(180)]
+            marks = [full, pytest.mark.timeout(600 if promise.name in ON_A_CLUSTER else 180)]
             if broker == "sqs":
                 marks = [full, pytest.mark.packages, pytest.mark.timeout(600)]
             for pool in promise.pools:

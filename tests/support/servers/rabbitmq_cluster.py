@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import secrets
 import signal
+import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -16,6 +18,7 @@ from tests.support.servers.rabbitmq import RabbitMQ, free_port
 FAULTS = ("killed", "drained", "frozen")
 NET_TICKTIME = 10  # seconds until the others give up on a frozen node; RabbitMQ's default is 60
 RECOVERY_TIMEOUT = 120.0
+START_LOCK = Path(tempfile.gettempdir()) / f"greenworker-tests-cluster-{os.getuid()}.lock"
 
 
 class ClusterNode(RabbitMQ):
@@ -48,8 +51,9 @@ class RabbitCluster:
         self.nodes = [ClusterNode(folder / f"node{number}", cookie, epmd_port) for number in range(3)]
 
     def start(self) -> None:
-        """Start the nodes and join them."""
-        with ThreadPoolExecutor() as threads:
+        """Start the nodes and join them. Clusters take turns, because twelve nodes at once time out on two cores."""
+        with START_LOCK.open("a") as lock, ThreadPoolExecutor() as threads:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # the test's timeout ends this wait
             list(threads.map(ClusterNode.start, self.nodes))
         for node in self.nodes[1:]:
             node.ctl("stop_app")
