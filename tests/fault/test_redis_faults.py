@@ -177,7 +177,8 @@ def test_disconnects_cause_no_loss_or_duplicates(pool: str, tmp_path: Path, redi
         with scene.worker(broker={"url": scene.through(proxy)}) as worker:
             ids = scene.send("work", 0.005, count=500)
             with again_and_again(proxy.cut, 0.2) as cuts:
-                wait_until(lambda: len(set(scene.ids("end"))) >= 450, 40.0, "most tasks ended")
+                # On a busy machine, reconnecting takes most of the interval, so one slot ends few tasks per cut.
+                wait_until(lambda: len(set(scene.ids("end"))) >= 450 or len(cuts) >= 100, 40.0, "enough cuts")
             all_ended(scene, ids)
             nothing_left(scene)
             assert worker.stop() == 0
