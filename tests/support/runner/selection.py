@@ -60,6 +60,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         sample = _sample([item for item in chosen if item.nodeid.startswith(paths)], option.rotation)
         chosen = sample + [item for item in chosen if _is_in("quick", item)]
     keep_only([*chosen, *_named(config, items, set(chosen))], config, items)
+    if option.tier == "full":
+        _extend_timeouts(items, config.getoption("timeout", None) or 0)
 
 
 def keep_only(chosen: Iterable[pytest.Item], config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -67,6 +69,14 @@ def keep_only(chosen: Iterable[pytest.Item], config: pytest.Config, items: list[
     kept = set(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
+
+
+def _extend_timeouts(items: Iterable[pytest.Item], seconds: float) -> None:
+    """Give each test at least ``seconds``: a slow test's mark must not leave it less time than the others have."""
+    for item in items:
+        timeout = item.get_closest_marker("timeout")
+        if timeout is not None and timeout.args[0] < seconds:
+            item.add_marker(pytest.mark.timeout(seconds), append=False)
 
 
 def _touched_tests(config: pytest.Config) -> tuple[str, ...]:

@@ -81,6 +81,13 @@ def test_touched_folders_add_a_bounded_number_of_cases(select, pytester, monkeyp
         assert sum(map(len, select("--tier=touched").values())) == count
 
 
+@pytest.mark.parametrize(("tier", "marked", "expected"), [("full", 240, 900), ("full", 999, 999), ("quick", 240, 240)])
+def test_a_mark_does_not_shorten_the_timeout_of_the_full_tier(pytester, tier, marked, expected):
+    pytester.makepyfile(f"import pytest\n@pytest.mark.timeout({marked})\ndef test_slow(): ...")
+    [item], _ = pytester.inline_genitems("-p", "tests.support.runner.selection", f"--tier={tier}", "--timeout=900")
+    assert item.get_closest_marker("timeout").args == (expected,)
+
+
 def test_a_resumed_run_repeats_nothing_and_keeps_its_failures(pytester, run):
     pytester.makepyfile(test_it=load_program("runner/interrupted"))
     assert run().ret == pytest.ExitCode.INTERRUPTED
