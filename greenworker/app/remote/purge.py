@@ -219,8 +219,13 @@ class _Nodes:
         self._accept = accept
         count = self._count()
         if count != 0:
-            pongs = ask(connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=count, accept=accept)
-            self.names = list(by_node(list(pongs)))
+            pongs = list(ask(connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=count, accept=accept))
+            self.names = list(by_node(pongs))
+            if count is not None and len(pongs) < count:
+                self.notes.append(
+                    f"{count - len(pongs)} of {count} worker(s) did not answer within {DEFAULT_TIMEOUT:g} s and may "
+                    "still hold prefetched messages; purge again"
+                )
 
     def drop(self) -> Counter[PurgeLocation]:
         """Ask the workers to delete their waiting messages, and return how many each held."""

@@ -39,7 +39,7 @@ _PURGE = f"""
 # Live consumers refresh a queue when a third of its time has passed.
 _COUNT_CONSUMED = """
     SELECT count(DISTINCT name) FROM greenworker.bindings JOIN greenworker.queues ON name = queue
-    WHERE exchange = $1 AND name <> $2 AND expires_at > greenworker.unix_time() + expires_after * 0.6"""
+    WHERE exchange = $1 AND name <> $2 AND expires_at > greenworker.unix_time()"""
 _DELETE_OLDEST_FAILED = f"""
     DELETE FROM greenworker.messages WHERE id = ANY (ARRAY(
         SELECT id FROM (

@@ -139,7 +139,11 @@ class SqlStore(Protocol):
         """Return ``(queue, exchange, routing_key)`` for each binding of one exchange, or of all."""
 
     def count_consumed(self, exchange: str, *, exclude: str) -> int:
-        """Count the queues of ``exchange`` that have a live consumer, except ``exclude``. Dead nodes leave queues."""
+        """Count the queues of ``exchange`` that have not expired, except ``exclude``.
+
+        A killed node's queue counts until it expires. That costs callers a timeout, whereas too low a count would make
+        them overlook a live node.
+        """
 
     # --- messages
 

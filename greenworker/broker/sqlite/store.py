@@ -177,11 +177,11 @@ class QueueStore(Database):
         ]
 
     def count_consumed(self, exchange: str, *, exclude: str) -> int:
-        """Count the queues of ``exchange`` that have a live consumer, except ``exclude``. Dead nodes leave queues."""
+        """See SqlStore.count_consumed."""
         return int(
             self.read(
                 "SELECT count(DISTINCT name) FROM bindings JOIN queues ON name = queue"
-                " WHERE exchange = ? AND name != ? AND expires_at > ? + expires_after * 0.6",  # recently refreshed
+                " WHERE exchange = ? AND name != ? AND expires_at > ?",
                 (exchange, exclude, time.time()),
             )[0][0]
         )

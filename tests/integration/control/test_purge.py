@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import kombu
@@ -15,6 +17,7 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
+from greenworker.app.remote.broadcast import node_queue
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
@@ -25,6 +28,7 @@ from greenworker.protocol.message import TaskMessage, encode_task
 from tests.conftest import new_broker_url
 from tests.support.polling import wait_until
 from tests.support.scheduling.limits import open_limit_scene
+from tests.support.servers.postgres import query
 from tests.support.servers.redis_server import client
 from tests.support.worker import write_ini
 
@@ -98,6 +102,25 @@ def test_purging_many_side_queues_opens_few_connections(
         assert redis.info("stats")["total_connections_received"] - before < 15
     told = [int(found["count"]) for found in TOLD.finditer(capsys.readouterr().out)]
     assert sum(told) == 60 and len(told) <= 22, "not each has a line of its own"
+
+
+@pytest.mark.parametrize("broker", ["sqlite", "postgresql"])
+@pytest.mark.parametrize(("age", "is_expected"), [(5, True), (11, False)])
+def test_a_silent_worker_is_reported_until_its_mailbox_expires(broker, age, is_expected, tmp_path, request, capsys):
+    """A worker refreshes its mailbox about every four seconds, and later on a busy machine."""
+    url = new_broker_url(broker, tmp_path, request)
+    config = write_ini(tmp_path / "shop.ini", {"broker": {"url": url}})
+    with kombu.Connection(url, transport_options={"create": True}) as connection:
+        for queue in kombu.Queue("celery"), node_queue("busy@shop"):
+            queue(connection.default_channel).declare()
+        backdate = f"UPDATE queues SET expires_at = expires_at - {age} RETURNING name"
+        if broker == "postgresql":
+            query(url, backdate)
+        else:
+            with closing(sqlite3.connect(tmp_path / "state/broker.db")) as file, file:
+                file.execute(backdate).fetchall()
+        assert run(["purge", "-C", str(config), "--force"]) == 0
+    assert ("1 of 1 worker(s) did not answer" in capsys.readouterr().err) == is_expected
 
 
 def test_messages_delayed_by_celery_are_matched_by_routing_key(rabbitmq_url: str) -> None:
