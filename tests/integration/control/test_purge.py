@@ -17,7 +17,7 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
-from greenworker.app.remote.broadcast import node_queue
+from greenworker.app.remote.broadcast import QUEUE_EXPIRES, node_queue
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
@@ -105,8 +105,8 @@ def test_purging_many_side_queues_opens_few_connections(
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "postgresql"])
-@pytest.mark.parametrize(("age", "is_expected"), [(5, True), (11, False)])
-def test_a_silent_worker_is_reported_until_its_mailbox_expires(broker, age, is_expected, tmp_path, request, capsys):
+@pytest.mark.parametrize("age", [5, 11])
+def test_a_silent_worker_is_reported_until_its_mailbox_expires(broker, age, tmp_path, request, capsys):
     """A worker refreshes its mailbox about every four seconds, and later on a busy machine."""
     url = new_broker_url(broker, tmp_path, request)
     config = write_ini(tmp_path / "shop.ini", {"broker": {"url": url}})
@@ -120,7 +120,7 @@ def test_a_silent_worker_is_reported_until_its_mailbox_expires(broker, age, is_e
             with closing(sqlite3.connect(tmp_path / "state/broker.db")) as file, file:
                 file.execute(backdate).fetchall()
         assert run(["purge", "-C", str(config), "--force"]) == 0
-    assert ("1 of 1 worker(s) did not answer" in capsys.readouterr().err) == is_expected
+    assert ("1 of 1 worker(s) did not answer" in capsys.readouterr().err) == (age < QUEUE_EXPIRES)
 
 
 def test_messages_delayed_by_celery_are_matched_by_routing_key(rabbitmq_url: str) -> None:
