@@ -76,7 +76,7 @@ def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
     # The old worker keeps one delayed task in its memory, and leaves tasks of each kind on the broker.
     old = start(scene, "old", kind, worker={"deferred_limit": 1})
     assert f"greenworker {RELEASES[-1]}" in old.output
-    command(scene, "control", "pause_task", "shop.paused*")
+    command(scene, "control", "pause_task", "shop.paused*", "--timeout", "5")
     due_at = time.time() + DELAY
     delayed = scene.fill("shop.plain", count=5, countdown=DELAY) + scene.fill("shop.plain.child", countdown=DELAY)
     paused = send(scene, "paused", 5)
@@ -98,7 +98,7 @@ def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
     wait_until(lambda: len(scene.notes(*limited, *metered)) >= 2 * len(limited + metered), 120.0, "the limited tasks")
     assert scene.notes(*paused) == []
     assert failed_ids(scene) == set(failed)
-    command(scene, "control", "resume_task", "shop.paused*")
+    command(scene, "control", "resume_task", "shop.paused*", "--timeout", "5")
     (scene.folder / "fixed").touch()
     command(scene, "failed", "retry", "--all", "--force")
 
