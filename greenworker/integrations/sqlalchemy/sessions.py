@@ -1,7 +1,8 @@
 """Notes which runs use each Session, to roll back for one that is stopped, and for the watch for shared state.
 
 In place of prefork, runs also take turns with a Session, as they do with a connection. Waiting only for its connection
-is too late: the other run's commit returns that to the pool, and the waiting statement is lost.
+is too late: the other run's commit returns that to the pool, and the waiting statement is lost. A turn lasts beyond
+a commit if the run still has objects in the Session, because another run's ``close`` would silently detach them.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
 from greenworker.integrations.drivers.transactions import TransactionOwner
 
-# The methods of a Session that use its transaction, and those that end it. Queries and lazy loads call ``execute``.
+# The methods of a Session that use its transaction, and those that end it or discard its objects' state. Queries and
+# lazy loads call ``execute``.
 USING_METHODS = (
     *("begin", "connection", "execute", "scalar", "scalars", "get", "refresh", "flush"),
     *("add", "add_all", "merge", "delete", "bulk_save_objects", "bulk_insert_mappings", "bulk_update_mappings"),
 )
-ENDING_METHODS = ("commit", "rollback", "close")
+ENDING_METHODS = ("commit", "rollback", "close", "reset", "invalidate", "expire_all", "expunge_all")
 
 
 class SessionUsers:
@@ -66,7 +68,7 @@ def track_users(session_class: type) -> None:
 
 
 def take_turns(orm: Any) -> None:
-    """Make a green run wait while another has a transaction open in the same Session."""
+    """Make a green run wait while another has a transaction or objects in the same Session."""
     session_class = orm.Session
     if hasattr(session_class, "in_transaction"):  # since 1.4
         for name in USING_METHODS + ENDING_METHODS:
@@ -89,7 +91,7 @@ def _in_turn(method: Callable[..., Any], *, ends_turn: bool) -> Callable[..., An
             return method(session, *args, **kwargs)
         finally:
             if ends_turn:
-                users.owner.leave(session.in_transaction())
+                users.owner.leave(_is_in_use(session))
 
     return call
 
@@ -105,9 +107,13 @@ def _ending_turn(exit_block: Callable[..., Any]) -> Callable[..., Any]:
         finally:
             users = getattr(session, "greenworker_users", None)
             if users is not None and users.owner.belongs_to(run_of_slot()):
-                users.owner.leave(session.in_transaction())
+                users.owner.leave(_is_in_use(session))
 
     return call
+
+
+def _is_in_use(session: Any) -> bool:
+    return bool(session.in_transaction() or session.identity_map)  # that map forgets objects that nothing refers to
 
 
 def _synchronous_run() -> CurrentRun | None:

@@ -224,6 +224,22 @@ def test_a_slow_run_on_a_global_session_does_not_hold_up_later_ones(server, open
 
 
 @pytest.mark.full
+@pytest.mark.every_environment
+@pytest.mark.parametrize("arguments", ["", "--isolation green", "--isolation process -c 2"], ids=repr)
+def test_a_run_keeps_its_objects_in_a_global_session_after_a_commit(server, open_scene, arguments):
+    scene = open_scene("redis", results="redis", app="kept_object")
+    (scene.folder / "kept_object.py").write_text(load_program("shared_connection/kept_object"))
+    server.execute("DELETE FROM notes")
+    with scene.worker(arguments=arguments.split(), environ={"DATABASE": server.url()}):
+        for number, method in enumerate(["close", "expunge_all", "reset", "invalidate"], 1):
+            result = scene.call("write", number, number % 2 == 0)
+            wait_until((scene.folder / f"waiting-{number}").exists, 30.0)
+            scene.run("clear", number, method)
+            result.get(timeout=30)
+    assert sorted(server.execute("SELECT number FROM notes")) == [(1,), (2,), (3,), (4,)]
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("implementation", ["binary", "python"])  # the latter has the system's libpq, often before 17
 def test_cancelling_on_a_frozen_server_blocks_no_other_task(server, open_scene, implementation):
     scene = open_scene("redis", results="redis", app="stopped")
