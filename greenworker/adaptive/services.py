@@ -19,6 +19,7 @@ WINDOW = 60.0  # seconds that a host's figures cover, roughly
 RECENT = 600.0  # seconds for which swallowed refusals are reported
 OUTAGE_REFUSALS = 20  # in a row
 CUSTOMER_REFUSALS = 5  # in a row, before a host is reported that only some runs of a task call
+RANDOM_REFUSALS = 30  # fewer can look random although a load near the capacity has caused them
 QUOTA_ANSWERS = 2  # times the slowest answer. A service that only limits the calls at once has room again sooner
 
 
@@ -192,7 +193,8 @@ class Service:
 
     def swallowed(self, now: float) -> dict[str, Any]:
         """Return the recent runs that swallowed a refusal, by task name, and what the service has accepted."""
-        at_once = 0 if self.ceiling.fails_at_random else self._fewest_refused - 1
+        is_conclusive = self.refusals >= RANDOM_REFUSALS or self._fewest_refused <= self._floor
+        at_once = 0 if self.ceiling.fails_at_random and is_conclusive else self._fewest_refused - 1
         is_quota = self.last_refusal in RATE_LIMITS and (self._has_quota or not at_once)
         recent = {task: each for task, each in self.callers.items() if now < each.last_at + RECENT}
         refuses_all = self._in_a_row >= CUSTOMER_REFUSALS

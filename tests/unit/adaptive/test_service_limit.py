@@ -174,6 +174,17 @@ def test_429_is_a_quota_only_if_it_outlasts_the_calls_in_progress(at_once, secon
     assert (service.swallowed(seconds)["per_minute"] is not None) == is_quota
 
 
+@pytest.mark.parametrize(("refusals", "at_once", "advised"), [(9, 7, 6), (9, FLOOR, 0), (40, 7, 0)])
+def test_a_few_scattered_refusals_under_load_do_not_rule_out_a_limit(refusals, at_once, advised):
+    service = Service("api:443", FLOOR, FLOOR, print)
+    for _ in range(refusals):
+        service.count_end(0.0, 0.01, "HTTP 503", at_once)
+        for has_failed in True, False, False, False, False:
+            service.ceiling.chance.count(has_failed=has_failed)
+    assert service.ceiling.fails_at_random
+    assert service.swallowed(0.0)["at_once"] == advised
+
+
 def test_retry_after_is_bounded_and_pauses_all_names_of_the_service():
     server = Server(refuses=window_quota(True, period=86_400))
     backlog = Backlog(task=server.call, other=server.call, elsewhere=waits_long).run(60)
