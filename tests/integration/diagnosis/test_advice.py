@@ -16,13 +16,21 @@ from tests.support.monitoring.diagnosis import NODE, Shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.rabbitmq import free_port
+from tests.support.servers.redis_server import RedisServer
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
-def shop(open_scene):
-    shop = Shop(open_scene("redis"), "celery")
+def own_redis(redis_url, tmp_path_factory):
+    """``doctor`` would report the tasks that other tests have left in the shared server's databases."""
+    with RedisServer(tmp_path_factory.mktemp("redis")) as server:
+        yield server
+
+
+@pytest.fixture
+def shop(own_redis, open_scene):
+    shop = Shop(open_scene("redis", url=own_redis.url()), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/crowded"))
     return shop
 
