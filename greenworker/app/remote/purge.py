@@ -224,7 +224,8 @@ class _Nodes:
             if count is not None and len(pongs) < count:
                 self.notes.append(
                     f"{count - len(pongs)} of {count} worker(s) did not answer within {DEFAULT_TIMEOUT:g} s and may "
-                    "still hold prefetched messages; purge again"
+                    "still hold prefetched messages; purge again once they answer, or once the broker has requeued "
+                    "the messages of those that have died"
                 )
 
     def drop(self) -> Counter[PurgeLocation]:
