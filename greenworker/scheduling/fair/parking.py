@@ -96,6 +96,7 @@ class FairParking(Gate, Middleware):
         self._listed: set[SideQueue] = set()  # the side queues of these tasks, with those about to be listed
         self._found: set[SideQueue] = set()  # those that may have messages; added to by the thread of LimitClient
         self._sizes: dict[str, int] = {}  # by task name, the bytes of its last buffered message
+        self._started: set[Request] = set()  # unlike FairQueue.running, without those that are being moved
         self._backlogged: set[str] = set()  # task names, as of the last review
         self._waiting_since: dict[str, float] = {}  # by task name; monotonic, like the next four
         self._slow_until: dict[str, float] = {}
@@ -146,12 +147,14 @@ class FairParking(Gate, Middleware):
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         self._search_size += SEARCH_WORK
         self.queue.note_start(request)
+        self._started.add(request)
         self._unbuffer(request)
 
     def on_release(self, request: Request) -> None:
         if request.message.task in self.queue.rules:
             with self._lock:
                 self._unbuffer(request)
+                self._started.discard(request)
                 self.queue.release(request)
 
     def _buffer(self, request: Request, flow: Flow) -> None:
@@ -333,7 +336,7 @@ class FairParking(Gate, Middleware):
             is_slow = self._now() < self._slow_until.get(task, -math.inf)
             least_flows = SLOW_BUFFERED_FLOWS if is_slow else MIN_BUFFERED_FLOWS
             count = min(len(flows), fitting, least_flows + int(sum(flow.recent for flow in flows)))
-            share = len(self.queue.running) // count  # the running tasks may all end at once
+            share = len(self._started) // count  # the running tasks may all end at once
             for flow in heapq.nsmallest(count, flows, key=_turn):
                 size = 1 + int(flow.recent) if is_slow else MIN_BUFFER + max(share, int(flow.recent))
                 size = min(size, MAX_BUFFER, fitting // count)
