@@ -7,8 +7,6 @@ Rule: run no code of the project. Any object may be a lazy proxy, so only its ty
 from __future__ import annotations
 
 import ast
-import ctypes
-import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -17,6 +15,7 @@ from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleT
 from typing import Any, NamedTuple
 
 from greenworker.sharing.sites import ParsedFunction
+from greenworker.sharing.variables import read_variable
 
 MISSING: Any = object()
 PLAIN_TYPES = frozenset(map(id, (str, bytes, int, float, bool)))
@@ -64,24 +63,12 @@ def resolve(node: ast.expr, frame: FrameType, function: ParsedFunction, *, follo
 def _resolve_name(name: str, frame: FrameType, function: ParsedFunction, follow_alias: bool) -> Reached:
     if name not in function.locals:
         return _step(Reached(is_shared=True), frame.f_globals.get(name, MISSING))
-    value = _read_local(frame, name)
+    value = read_variable(frame, name, MISSING)
     if follow_alias and name in function.aliases:
         origin = resolve(function.aliases[name], frame, function, follow_alias=False)
         if origin.value is value:
             return origin
     return _step(Reached(), value)
-
-
-def _read_local(frame: FrameType, name: str) -> Any:
-    """Before Python 3.13, ``f_locals`` leaves a copy in the frame, which would keep a dropped file from closing."""
-    if sys.version_info >= (3, 13):
-        return frame.f_locals.get(name, MISSING)
-    write_back, argument = ctypes.pythonapi.PyFrame_LocalsToFast, ctypes.py_object(frame)
-    copy = frame.f_locals
-    write_back(argument, 0)  # now, or a trace function's return would do it with the emptied copy
-    value = copy.get(name, MISSING)
-    copy.clear()
-    return value
 
 
 def reference_to(value: Any) -> Callable[[], Any]:

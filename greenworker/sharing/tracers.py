@@ -33,7 +33,6 @@ FIRST_RUNS = 20
 VISITS, SHARED_VISITS = 4, 200  # the latter for a line that changes shared state once in a run
 MAX_EVENTS = 200_000  # calls and lines; tracing that many slows a run down by a few tenths of a second
 MAX_FUNCTIONS = 100_000  # a project may compile code for each run
-USES_OF_LOCALS = frozenset({"locals", "vars", "exec"})  # reading a variable would empty the dictionary that these use
 OUR_BUGS = (AttributeError, LookupError, NameError, RuntimeError, SyntaxError, SystemError, TypeError, ValueError)
 
 
@@ -124,7 +123,7 @@ class Watch:
 
     def _parse(self, code: CodeType) -> ParsedFunction | None:
         if id(code) not in self._functions:
-            if len(self._functions) >= MAX_FUNCTIONS or not USES_OF_LOCALS.isdisjoint(code.co_names):
+            if len(self._functions) >= MAX_FUNCTIONS:
                 return None
             source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
             self._functions[id(code)] = code, ParsedFunction(code, source) if source else None

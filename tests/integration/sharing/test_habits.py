@@ -119,3 +119,8 @@ def test_watch_hides_its_own_errors_but_no_time_limit_and_then_gets_out_of_the_w
     assert code == 0, output
     assert output.count("for shared state (KeyError)") == 1
     assert "secret" not in output
+
+
+def test_watch_reads_variables_without_changing_them(tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text(load_program("sharing/variables"))
+    assert python(tmp_path, "main.py") == (0, "")
