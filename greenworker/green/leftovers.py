@@ -17,19 +17,23 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.green.unpatching import copy_function, forward_calls, native_of, referrers
+from greenworker.green.unpatching import after_undo, copy_function, forward_calls, native_of, on_undo, referrers
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.000_05, 0.002  # seconds
 READ = 1  # libev's event
 
 
-def prepare(pool: str) -> Callable[[], None]:
-    """Return the function that converts the objects, once the patches are undone. Call right after patching."""
+def prepare(pool: str) -> None:
+    """Have the objects converted once the patches are undone. Call right after patching."""
     import ssl
 
     green_classes = threading.Thread, threading.Timer, ssl.SSLContext
     green_event, green_lock, green_socket = threading.Event, type(threading.Lock()), socket.socket
     green_thread_id = threading.get_ident()
+
+    def reset_process() -> None:
+        (_leave_gevent if pool == "gevent" else _leave_eventlet)(green_lock)
+        _reset_threads()
 
     def convert() -> None:
         for green in green_classes:
@@ -39,17 +43,16 @@ def prepare(pool: str) -> Callable[[], None]:
                     each.__class__ = native
                     if "sslsocket_class" in vars(each):
                         each.sslsocket_class = native_of(each.sslsocket_class)
-        (_leave_gevent if pool == "gevent" else _leave_eventlet)(green_lock)
-        if green_event is not threading.Event:
+        if green_event is not threading.Event and threading.Event.__module__ == "threading":
             _convert_events(green_event)
-        _reset_threads()
         _keep_asgiref_locals(green_thread_id)
         if (kombu := sys.modules.get("kombu.utils.compat")) is not None:
             vars(kombu)["_environment"] = None  # by which Celery chooses how to wait for results
         _fork_by_default()
         _pickle_sockets(green_socket)
 
-    return convert
+    on_undo(reset_process)
+    after_undo(convert)
 
 
 def instances_of(*classes: type) -> list[Any]:

@@ -96,7 +96,7 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         from greenworker.green.tls import patch_handshake, pin_context_setters
 
         patch_handshake()
-        unpatching.on_undo(leftovers.prepare(pool))
+        leftovers.prepare(pool)
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
     pin_context_setters()

@@ -58,6 +58,7 @@ class Patch(NamedTuple):
 class _State:
     patches: list[Patch] = []  # noqa: RUF012 - there is one process
     callbacks: list[Callable[[], object]] = []  # noqa: RUF012
+    conversions: list[Callable[[], object]] = []  # noqa: RUF012
     repeats: dict[str, Callable[[], object]] = {}  # noqa: RUF012 - by their arguments
     natives: Natives = {}  # noqa: RUF012
     undone = False
@@ -92,6 +93,11 @@ def on_undo(callback: Callable[[], object]) -> None:
     _State.callbacks.append(callback)
 
 
+def after_undo(callback: Callable[[], object]) -> None:
+    """Have ``undo`` call ``callback`` last, when the project's own patches are back and ``native_of`` works."""
+    _State.conversions.append(callback)
+
+
 def repeat_after_undo(module: ModuleType, name: str) -> None:
     """Repeat the project's own calls of a function that patches. Its prefork children would be patched too."""
     function = getattr(module, name)
@@ -120,27 +126,45 @@ def undo() -> None:
     if _State.undone or not _State.patches:
         return
     _State.undone = True
+    for owner, name, native, green, _ in reversed(_State.patches):
+        if vars(owner).get(name, MISSING) is green:
+            delattr(owner, name) if native is MISSING else setattr(owner, name, native)
+    for callback in _State.callbacks:
+        _attempt(callback)
+    # First, because what was built on these patches must stay green: a native SSLContext cannot wrap a green socket.
+    repeated = _repeat_patches()
+    kept = set(map(id, repeated.values()))
     natives = _State.natives
     for patch in reversed(_State.patches):
         owner, name, native, green, _ = patch
-        if vars(owner).get(name, MISSING) is green:
-            delattr(owner, name) if native is MISSING else setattr(owner, name, native)
-        if (
-            isinstance(owner, ModuleType)
-            and callable(native)
-            and callable(green)
-            and name not in KEPT_CLASSES + ALIASES
-        ):
+        native = repeated.get((id(owner), name), native)
+        is_kept = name in KEPT_CLASSES + ALIASES or id(green) in kept
+        if isinstance(owner, ModuleType) and callable(native) and callable(green) and not is_kept:
             natives[id(green)] = green, native
-            _attempt(_redirect, patch, natives)
+            _attempt(_redirect, patch._replace(native=native), natives)
     # Going through all modules would copy most of the memory that is shared with the worker.
     holders = [each for each in _holders(natives) if type(each) is dict]
     for module_name in {str(each.get("__module__") or each.get("__name__")) for each in holders}:
         module = sys.modules.get(module_name)
         if module is not None and issubclass(type(module), ModuleType) and not _is_green(module_name):
             _attempt(_rebind, module, natives)
-    for callback in *_State.callbacks, *_State.repeats.values():
+    for callback in _State.conversions:
         _attempt(callback)
+
+
+def _repeat_patches() -> dict[tuple[int, str], Any]:
+    """Apply the project's own patches again. Return what they have installed, by the owner's id and the name."""
+    before = [(patch, vars(patch.owner).get(patch.name, MISSING)) for patch in _State.patches]
+    for repeat in _State.repeats.values():
+        _attempt(repeat)
+    repeated = {}
+    for (owner, name, native, *_), old in before:
+        new = vars(owner).get(name, MISSING)
+        if new is not old and (id(owner), name) not in repeated:
+            repeated[id(owner), name] = new
+            if old is not native and callable(old):  # the project has put it on top, as truststore does
+                setattr(owner, name, old)
+    return repeated
 
 
 def native_of(green: Any) -> Any:

@@ -10,6 +10,8 @@ import pytest
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
+from tests.support.servers.agent_sink import open_sink
+from tests.support.servers.amqp_certificates import make_certificates
 
 pytestmark = pytest.mark.quick_cases("celery")
 
@@ -92,3 +94,23 @@ def test_a_project_that_patches_itself_has_patched_children(open_scene: OpenScen
         assert scene.run("clean_up", soft_time_limit=0.2) == "caught"
         assert scene.run("coroutine") != worker.pid
     assert "Exception ignored" not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.every_environment
+@pytest.mark.parametrize(
+    ("pool", "unpatched"), [("gevent", ""), ("gevent", "thread select"), ("gevent", "socket ssl"), ("eventlet", "")]
+)
+def test_https_works_in_the_children_of_a_project_that_patches_itself(open_scene, pool, unpatched):
+    scene = open_scene("redis", results="redis")
+    for name in "shop", "self_patching", "patched_clients":
+        (scene.folder / f"{name}.py").write_text(load_program(f"isolation/{name}"))
+    certificates = make_certificates(scene.folder / "tls")
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "CA": str(certificates.ca)}
+    environ |= {"PATCH": "at import", "UNPATCHED": unpatched}
+    arguments = ["-P", pool, "--isolation", "process", "-c", "1"]
+    worker = scene.worker(app="patched_clients:app", arguments=arguments, environ=environ)
+    with open_sink(certificates) as sink, worker:
+        assert scene.run("fetch", f"https://localhost:{sink.server_port}/") == [200, 200, 200]
+        assert scene.run("names_imported_earlier")
+    assert "Traceback" not in worker.output

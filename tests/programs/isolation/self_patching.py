@@ -8,13 +8,14 @@ import threading
 from shop import app, task
 
 __all__ = ["app"]
+OPTIONS = dict.fromkeys(os.environ.get("UNPATCHED", "").split(), False)
 
 
 def patch():
     if "eventlet" in sys.modules:
-        sys.modules["eventlet"].monkey_patch()
+        sys.modules["eventlet"].monkey_patch(**OPTIONS)
     else:
-        sys.modules["gevent.monkey"].patch_all()
+        sys.modules["gevent.monkey"].patch_all(**OPTIONS)
 
 
 if os.environ["PATCH"] == "at import":
