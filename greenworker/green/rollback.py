@@ -16,6 +16,8 @@ class Ownership(Protocol):
 
     def belongs_to(self, run: object) -> bool: ...
 
+    def is_contended(self) -> bool: ...
+
 
 _tracked: WeakKeyDictionary[Any, tuple[Ownership, Callable[[Any], object]]] = WeakKeyDictionary()
 
@@ -25,11 +27,16 @@ def roll_back_on_stop(connection: object, ownership: Ownership, roll_back: Calla
     _tracked[connection] = ownership, roll_back
 
 
-def rollbacks_of(run: object) -> Iterator[Callable[[], object]]:
+def has_transaction(run: object, connection: object) -> bool:
+    """Return whether ``run`` has an open transaction on the connection."""
+    return connection in _tracked and _tracked[connection][0].belongs_to(run)
+
+
+def rollbacks_of(run: object, *, only_contended: bool = False) -> Iterator[Callable[[], object]]:
     """Yield a function for each open transaction of ``run``. Call each at once, since it may end others too."""
     for reference in _tracked.keyrefs():
         connection = reference()
         if connection is not None:
             ownership, roll_back = _tracked[connection]
-            if ownership.belongs_to(run):
+            if ownership.belongs_to(run) and (ownership.is_contended() or not only_contended):
                 yield partial(roll_back, connection)

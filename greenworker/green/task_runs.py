@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
 from greenworker.base.current import CurrentRun, current_run
 from greenworker.base.stopwatch import TimedConnectionWait
+from greenworker.green.garbage import after_settling
+from greenworker.green.rollback import has_transaction
 
 
 def green_run() -> CurrentRun | None:
@@ -32,9 +35,18 @@ def at_run_end(run: CurrentRun, callback: Callable[[], object]) -> None:
 def note_connection(connection: object) -> None:
     """Record that the current run has connected to a database server: see ``pool/keeping``."""
     run: Any = green_run()
-    if run is not None:
-        run.connections = run.connections or WeakSet()
-        run.connections.add(connection)
+    if run is None:
+        return
+    if run.connections is None:
+        run.connections = WeakSet()
+        at_run_end(run, partial(_close_dropped, run))
+    run.connections.add(connection)
+
+
+def _close_dropped(run: Any) -> None:
+    """A failed task's variables are in a cycle with its exception. An idle worker would keep their locks for ever."""
+    if any(has_transaction(run, connection) for connection in run.connections):
+        after_settling.collect_soon()
 
 
 @contextmanager

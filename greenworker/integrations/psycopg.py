@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Generator
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from greenworker.errors import StopTask
-from greenworker.green.rollback import roll_back_on_stop
-from greenworker.green.task_runs import note_connection
+from greenworker.green.rollback import has_transaction, roll_back_on_stop
+from greenworker.green.task_runs import note_connection, run_of_slot
 from greenworker.green.waits import Waits
 from greenworker.integrations.drivers.libpq import prepare_cancel
 from greenworker.integrations.drivers.transactions import TransactionOwner, is_open
@@ -21,6 +22,7 @@ from greenworker.integrations.drivers.transactions import TransactionOwner, is_o
 WAKE_INTERVAL = 5.0  # seconds
 CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 ACTIVE = 1  # libpq's status during a query
+PARTIAL_RESULTS = (3, 9, 12)  # libpq's statuses during COPY TO, and for a stream's row or chunk of rows
 
 
 class PsycopgLock:
@@ -30,10 +32,22 @@ class PsycopgLock:
         self._lock = lock
         self._pgconn = pgconn
         self._owner = owner
+        # Those of ``stream`` and ``notifies``, with their runs. They hold the lock between their items.
+        self.generators: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 
     def __enter__(self) -> None:
         self._owner.enter()
+        if self._lock.locked() and run_of_slot() is not None:
+            self.close_abandoned()
+            self._owner.enter()  # closing may have ended the turn
         self._lock.acquire()
+
+    def close_abandoned(self, stopped: object = None) -> None:
+        """Close the generators that their runs will never resume. A traceback may keep them alive."""
+        for generator, run in list(self.generators.items()):
+            is_abandoned = run is stopped or run.ended or isinstance(run.interrupted, StopTask)
+            if is_abandoned and generator.gi_suspended:
+                generator.close()
 
     def __exit__(self, *exc_info: object) -> None:
         self._lock.release()
@@ -43,18 +57,53 @@ class PsycopgLock:
         return getattr(self._lock, name)
 
 
-def cancel_query(connection: Any) -> None:
-    """Stop an interrupted query, and read its reply. If that fails, the connection's next use raises an error."""
+def _noting_generator(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def start(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        generator = original(self, *args, **kwargs)
+        lock = getattr(self.connection, "lock", None)
+        run = run_of_slot()
+        if run is not None and isinstance(lock, PsycopgLock) and inspect.isgenerator(generator):
+            lock.generators[generator] = run
+        return generator
+
+    return start
+
+
+def _cancelling_on_stop(original: Callable[..., Any]) -> Callable[..., Any]:
+    """The end of a ``pipeline`` block waits for its queries, even in a task that has been stopped."""
+
+    @wraps(original)
+    @contextmanager
+    def pipeline(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        with original(self, *args, **kwargs) as entered:
+            try:
+                yield entered
+            except StopTask:
+                with suppress(self.Error):  # the server is gone, and the task must stop anyway
+                    _request_cancel(self)
+                raise
+
+    return pipeline
+
+
+def _request_cancel(connection: Any) -> None:
     if hasattr(connection, "cancel_safe"):  # since 3.2
         connection.cancel_safe(timeout=CANCEL_TIMEOUT)
     else:
         connection.cancel()
+
+
+def cancel_query(connection: Any) -> None:
+    """Stop an interrupted query, and read its reply. If that fails, the connection's next use raises an error."""
+    _request_cancel(connection)
     deadline, pgconn = time.monotonic() + CANCEL_TIMEOUT, connection.pgconn
     while pgconn.transaction_status == ACTIVE and time.monotonic() < deadline:
         time.sleep(CANCEL_INTERVAL)
         pgconn.consume_input()
-        if not pgconn.is_busy():
-            pgconn.get_result()
+        result = None if pgconn.is_busy() else pgconn.get_result()
+        if result is not None and result.status in PARTIAL_RESULTS:  # psycopg discards the rest, of any length
+            return
 
 
 def _cancelling_in_thread(original: Callable[[Any], None], threads: Any, pq: Any) -> Callable[[Any], None]:
@@ -78,6 +127,10 @@ def _cancelling_in_thread(original: Callable[[Any], None], threads: Any, pq: Any
 
 def _roll_back(connection: Any) -> None:
     if connection.closed:
+        return
+    run = run_of_slot()
+    connection.lock.close_abandoned(stopped=run)
+    if not has_transaction(run, connection):
         return
     if connection.pgconn.transaction_status == ACTIVE:
         cancel_query(connection)
@@ -149,5 +202,10 @@ def install(threads: Any) -> None:
 
     connection_class.__init__ = initialize
     connection_class.cancel = _cancelling_in_thread(connection_class.cancel, threads, psycopg.pq)
+    connection_class.notifies = _noting_generator(connection_class.notifies)
+    cursor_class: Any = psycopg.Cursor
+    cursor_class.stream = _noting_generator(cursor_class.stream)
+    if hasattr(connection_class, "pipeline"):  # since 3.1
+        connection_class.pipeline = _cancelling_on_stop(connection_class.pipeline)
     if hasattr(connection_class, "wait"):  # it is not documented
         connection_class.wait = _waking_rarely(connection_class.wait)

@@ -54,7 +54,7 @@ class Run(Protocol):
     ``interrupted`` is the last exception that ``throw`` raised in the job, or None. If set, it is the cause of any
     exception that leaves the job later, even one of another class: some blocking calls raise their own error when
     interrupted. The job sets it too, for an exception that would end a process, so that its slot or child is replaced.
-    ``subject`` is the value that was passed to ``submit``.
+    ``subject`` is the value that was passed to ``submit``. A slot clears both once the job has ended.
     """
 
     interruptible: bool

@@ -234,6 +234,8 @@ class SlotPool(Pool):
             if run.on_end is not None:
                 run.on_end(run)
             if not stays:
+                run.interrupted = None  # its traceback has the task's connections, which remember their last run
+                slot.reset_context()  # a dead greenlet keeps its context, and libraries may still refer to it
                 return
             if not self._wait(slot):
                 return

@@ -91,7 +91,7 @@ def preemption(ending: Callable[[], bool], blocker: Blocker | None = None) -> It
             return
         request, executor = found
         locking = any(map(_is_locking, stack[:executor]))
-        if request.limits is not None:
+        if request.limits is not None and not _is_ending_query(request, stack[:executor]):
             request.limits.raise_due(locking=locking)
         run = request.run
         if locking or run is None or not run.interruptible:
@@ -106,6 +106,12 @@ def preemption(ending: Callable[[], bool], blocker: Blocker | None = None) -> It
         yield
     finally:
         signal.signal(SIGNAL, previous)
+
+
+def _is_ending_query(request: Request, stack: Sequence[FrameType]) -> bool:
+    """psycopg may take seconds to discard a stopped task's rows. Suspending it would lock its connection forever."""
+    is_stopped = request.run is not None and isinstance(request.run.interrupted, StopTask)
+    return is_stopped and any(frame.f_globals.get("__package__") == "psycopg" for frame in stack)
 
 
 def _yield_to_others(request: Request, run: Run) -> None:

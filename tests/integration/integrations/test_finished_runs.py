@@ -1,0 +1,65 @@
+"""However a run ends, it leaves no transaction, no locked connection and none of its objects behind."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.servers.postgres import Postgres, missing
+
+pytestmark = [pytest.mark.full, pytest.mark.every_environment]
+
+OUTCOMES = {
+    **{outcome: {} for outcome in ("success", "failure", "retry", "reject", "ignore", "exit", "terminate")},
+    "soft limit": {"soft_time_limit": 2},
+    "caught soft limit": {"soft_time_limit": 2},
+    "hard limit": {"time_limit": 2},
+}
+OPERATIONS = [
+    *("in_stream", "between_rows", "streaming_in_block", "in_notifies", "between_notifies", "in_server_cursor"),
+    *("in_copy_out", "between_copied_rows", "in_copy_in", "between_written_rows"),
+    *("in_fast_stream", "in_fast_copy_out", "in_executemany", "in_pipeline", "beside_pipeline"),
+]
+OPEN_TRANSACTIONS = "SELECT query FROM pg_stat_activity WHERE usename = 'shop' AND state != 'idle'"
+
+
+@pytest.fixture
+def server(request):
+    skip_or_fail(request, missing())
+    with Postgres(60) as server:
+        server.execute("SET ROLE shop; CREATE TABLE notes (number int)")
+        yield server
+
+
+@pytest.fixture
+def scene(open_scene):
+    scene = open_scene("redis", results="redis", app="outcomes")
+    (scene.folder / "outcomes.py").write_text(load_program("shared_connection/outcomes"))
+    return scene
+
+
+@pytest.mark.parametrize(("kind", "flags"), [("celery", ""), ("app", ""), ("celery", "-P eventlet")])
+def test_a_run_is_freed_after_every_outcome(scene, server, kind, flags):
+    scene.start("worker", arguments=flags.split(), environ={"KIND": kind, "DATABASE": server.url()})
+    numbers = count()
+    for outcome, options in OUTCOMES.items():
+        for driver in "psycopg", "psycopg2", "session":
+            result = scene.call(f"leave_open_{next(numbers)}", driver, outcome, **options)
+            wait_until((scene.folder / result.id).exists, 30.0)
+            if outcome == "terminate":
+                scene.client.control.revoke(result.id, terminate=True)
+            wait_until(lambda: not server.execute(OPEN_TRANSACTIONS), 15.0, f"a rollback of {driver} after {outcome}")
+        wait_until(lambda: scene.run("survivors") == [0, 0], 15.0, f"the runs to be freed after {outcome}")
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_psycopg_serves_the_next_task_after_a_hard_limit(scene, server, operation):
+    (worker,) = scene.start("worker", environ={"KIND": "celery", "DATABASE": server.url()})
+    error = scene.call("operate", operation, time_limit=1).get(timeout=30, propagate=False)
+    assert type(error).__name__ == "TimeLimitExceeded"
+    assert scene.call("count").get(timeout=30) == 0, operation
+    assert "cannot be rolled back" not in worker.output
