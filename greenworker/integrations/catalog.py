@@ -92,7 +92,7 @@ _ROWS = (
         module="sqlalchemy",
         kind=Kind.GREEN,
         installer="sqlalchemy.engines:install",
-        change="Tasks wait for a full pool without deadlocks, and can share an async engine.",
+        change="Tasks wait for a full pool without deadlocks, and can share an async engine or a Connection.",
         loss="Tasks fail after pool_timeout, or on sharing an async engine: set max_running, or isolation = process",
         tested=Versions("sqlalchemy", "2.0", "2.1"),
         optional_names=(

@@ -19,7 +19,7 @@ KINDS = {
     TEMPORARY: ("sets {} around a wait", PASS_IT),
     OVERLAPPING: ("sets {} while another running task relies on its own value", PASS_IT),
     OVERWRITTEN: ("overwrites {} in each run", PASS_IT),
-    SESSION: ("uses the SQLAlchemy Session {}", "use a scoped_session, or open a Session in each run"),
+    SESSION: ("uses the SQLAlchemy Session or Connection {}", "open one in each run, or use a scoped_session"),
     FILLED: ("fills and empties {}", "give each run its own, in a local variable"),
 }
 

@@ -1,7 +1,7 @@
 """Keeps tasks that use one connection, such as one opened in ``worker_process_init``, out of each other's transactions.
 
 Rule: from its first call until its transaction or its run ends, a connection belongs to one task, and others wait. That
-is the order in which a prefork process would run them.
+is the order in which a prefork process would run them. A task whose wait would complete a deadlock fails instead.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from typing import ClassVar
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.green.rollback import rollbacks_of
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.drivers.contention import Contention
 
@@ -22,11 +24,13 @@ QUEUE_INTERVAL = 5.0  # seconds between checks whether another thread of the wai
 class TransactionOwner:
     """The task that a connection belongs to. Surround each call of the driver with ``enter`` and ``leave``."""
 
+    _awaited: ClassVar[dict[CurrentRun, TransactionOwner]] = {}  # by the runs that wait in their slots
+
     def __init__(self, can_wait: Callable[[], bool], error: type[Exception], *, children_help: bool = True) -> None:
         """Without ``children_help``, tasks would wait for each other even with a connection each."""
         self._can_wait = can_wait
         self._error = error
-        self._is_global = current_run() is None  # it was opened outside any task
+        self.is_global = current_run() is None  # it was opened outside any task
         self._owner: CurrentRun | None = None
         self._is_in_slot = True  # otherwise a thread that the owner has started has begun the transaction
         self._queue = threading.Lock()  # held by the first in line
@@ -35,18 +39,56 @@ class TransactionOwner:
         self._contention: Contention | None = None  # from the first wait on, so that other connections pay nothing
 
     def enter(self) -> None:
-        """Wait until the connection belongs to the calling task. Raise the driver's OperationalError on timeout."""
-        run = current_run()
-        if run is None or run is self._owner or run.ended or not self._can_wait():
+        """Wait until the connection belongs to the calling task. Raise the driver's error on a timeout or deadlock."""
+        run = self._newcomer()
+        if run is None:
             return
         is_in_slot = run.frame() is None
-        # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
-        if not self._is_global and not is_in_slot:
-            return
         if self._owner is None and self._contention is None:  # no task has ever had to wait
             self._owner = run
             self._is_in_slot = is_in_slot
-            return
+        elif is_in_slot:
+            self._refuse_deadlock(run)
+            try:
+                self._awaited[run] = self
+                self._take_turn(run, is_in_slot)
+            finally:
+                self._awaited.pop(run, None)
+        else:
+            self._take_turn(run, is_in_slot)
+
+    def would_wait(self) -> bool:
+        """Return whether ``enter`` would wait for another task."""
+        is_taken = self._owner is not None and not self._owner.ended
+        return (is_taken or self._queue.locked()) and self._newcomer() is not None
+
+    def _newcomer(self) -> CurrentRun | None:
+        """Return the calling run, if it needs a turn and does not have it."""
+        run = current_run()
+        if run is None or run is self._owner or run.ended or not self._can_wait():
+            return None
+        # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
+        return run if self.is_global or run.frame() is None else None
+
+    def _refuse_deadlock(self, run: CurrentRun) -> None:
+        """Raise if the owner waits for ``run``, even through others. Roll back first, or the owner would commit it."""
+        rival = self._owner
+        awaited = self
+        for _ in range(len(self._awaited)):
+            if rival is None or awaited._owner not in self._awaited or not awaited._is_in_slot:
+                return
+            awaited = self._awaited[awaited._owner]
+            if awaited.belongs_to(run):
+                error = self._error(
+                    f"deadlock: this task and task {rival.subject} share two database connections or Sessions, and "
+                    "each needs the one that the other is using. This task's open transaction is rolled back. Open "
+                    "them in each task, use them in the same order, or give both tasks isolation = process."
+                )
+                for roll_back in rollbacks_of(run, only_contended=True):
+                    roll_back()
+                raise error
+
+    def _take_turn(self, run: CurrentRun, is_in_slot: bool) -> None:
         began = time.monotonic()
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
             if run is self._owner:
@@ -77,6 +119,13 @@ class TransactionOwner:
     def belongs_to(self, run: object) -> bool:
         """False for the transaction of a task's thread, which outlives a stop and may yet complete it."""
         return self._owner is run and self._is_in_slot
+
+    def is_held_by(self, run: object) -> bool:
+        return run is not None and self._owner is run
+
+    def is_contended(self) -> bool:
+        """Return whether a task has ever had to wait."""
+        return self._contention is not None
 
     def leave(self, in_transaction: bool) -> None:
         """Let the next task in, unless the call has left a transaction open."""

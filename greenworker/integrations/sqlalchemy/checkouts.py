@@ -14,26 +14,23 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import gc
 import logging
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextvars import Context
 from functools import wraps
 from typing import Any, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from greenworker.base.current import CurrentRun
+from greenworker.green.garbage import after_settling, after_slot_exit
 from greenworker.green.shared import discard_thread_locals
 from greenworker.green.task_runs import at_run_end, green_run
 from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_lock, unbind_queue
-from greenworker.integrations.sqlalchemy.sessions import track_users
+from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
+from greenworker.integrations.sqlalchemy.turns import take_turns_with_sessions
 
 logger = logging.getLogger("greenworker.green.libraries.checkouts")  # the released name
 
-COLLECTION_DELAY = 0.02  # seconds for the slot to exit, and drop its thread-locals
-COLLECTION_SHARE = 0.2  # of the time, at most
 IS_LENT = "greenworker_is_lent"  # a key in the ``record_info`` of a spare connection
 THREAD_SCOPES = ("get_ident", "getcurrent", "current_thread")  # the names of scope functions
 
@@ -91,8 +88,6 @@ class Checkouts:
     def __init__(self, connect: Callable[[Any], Any], is_exhausted: Callable[[Any], bool]) -> None:
         self._connect = connect
         self._is_exhausted = is_exhausted
-        self._is_collection_due = False
-        self._is_collecting = False
 
     def connect(self, pool: Any) -> Any:
         """Take a connection from ``pool``, or from one of its spares."""
@@ -160,30 +155,20 @@ class Checkouts:
     def _on_run_end(self, run: CurrentRun) -> None:
         if self.holds_connection(run):
             discard_thread_locals()  # or idle slots could hold all of the pool's connections
-            self._is_collection_due = True
-            if not self._is_collecting:
-                self._is_collecting = True
-                _thread.start_new_thread(Context().run, (self._collect,))
+            after_slot_exit.collect_soon()
+            after_settling.collect_soon()
         del self._held[run]
-
-    def _collect(self) -> None:
-        """Collect garbage, in a green thread of its own: the finalizers wait for their rollbacks."""
-        time.sleep(COLLECTION_DELAY)
-        while self._is_collection_due:
-            self._is_collection_due = False
-            began = time.thread_time()
-            gc.collect()
-            time.sleep((time.thread_time() - began) / COLLECTION_SHARE)
-        self._is_collecting = False
 
 
 def _is_waiting(run: CurrentRun) -> bool:
     return bool(getattr(run, "pool_waits", 0))
 
 
-def track_scoped_sessions(_threads: object) -> None:
+def track_scoped_sessions(threads: Any) -> None:
     """Have each new ``scoped_session`` register itself, and each Session its users."""
     track_users(sys.modules["sqlalchemy.orm"].Session)
+    SessionUsers.can_wait = threads.can_wait
+    take_turns_with_sessions(sys.modules["sqlalchemy.orm"])
     scoped_session: Any = sys.modules["sqlalchemy.orm"].scoped_session
     original = scoped_session.__init__
 

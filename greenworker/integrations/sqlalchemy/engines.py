@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
 from greenworker.green.aio.turns import Turns
+from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.pools import PoolState, with_reported_wait, with_waiting
 from greenworker.integrations.sqlalchemy.checkouts import Checkouts
 from greenworker.integrations.sqlalchemy.growth import growth
-from greenworker.integrations.sqlalchemy.sessions import invalidate
+from greenworker.integrations.sqlalchemy.sessions import SessionUsers
+from greenworker.integrations.sqlalchemy.turns import take_turns_with_connections
 
 ANY_LOOP_DRIVERS = ("psycopg", "aiosqlite")  # their connections are not bound to an event loop
 
@@ -48,7 +51,23 @@ def install(threads: Any) -> None:
         return original(engine, *args, **kwargs)
 
     install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect_with_permit))
-    install_hooks("sqlalchemy.engine", MethodHook("Connection", "invalidate", invalidate))
+    install_hooks("sqlalchemy.engine", MethodHook("Engine", "dispose", _dispose))
+    SessionUsers.can_wait = threads.can_wait
+    take_turns_with_connections(sqlalchemy.engine)
+
+
+def _dispose(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Close the connections that other tasks return to the old pool. Only a garbage collection would do it."""
+    from sqlalchemy import event, pool
+
+    old_pool = engine.pool
+    original(engine, *args, **kwargs)
+    if isinstance(old_pool, pool.QueuePool) and os.getpid() == HUB_PROCESS.pid:  # a fork must not close its parent's
+        event.listen(old_pool, "checkin", _close_entry)  # only now, or the new pool would inherit it
+
+
+def _close_entry(connection: Any, entry: Any) -> None:
+    entry.close()
 
 
 def _take_turns_with_async_engines(sqlalchemy: Any, can_wait: Callable[[], bool]) -> None:

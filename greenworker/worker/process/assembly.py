@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import cast
@@ -18,7 +17,7 @@ from greenworker.green.patching import call_when_imported
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.integrations.sqlalchemy.global_sessions import watch_global_sessions
-from greenworker.integrations.sqlalchemy.sessions import take_turns
+from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import WorkerIdentity
@@ -66,13 +65,7 @@ def build_worker(
         watch_global_sessions(_let_drivers_block)
     if controller.baseline.is_prefork:
         call_when_imported("sqlalchemy", partial(_limit_engines, controller))
-        call_when_imported("sqlalchemy.orm", _serialize_sessions)
     return controller
-
-
-def _serialize_sessions() -> None:
-    if not registry.is_off("scoped_session"):
-        take_turns(sys.modules["sqlalchemy.orm"])
 
 
 def _limit_engines(controller: WorkController) -> None:
@@ -85,6 +78,7 @@ def _limit_engines(controller: WorkController) -> None:
 def _let_drivers_block() -> None:
     for name in "psycopg2", "mysql":
         if registry.let_block(name):
+            SessionUsers.can_wait = None
             logger.warning(
                 "Tasks share one SQLAlchemy Session, so the %s integration is off: a query blocks all tasks, as in "
                 "Celery. To let queries overlap, give each task a Session of its own, as scoped_session does",
