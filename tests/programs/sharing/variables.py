@@ -16,17 +16,12 @@ settings = SimpleNamespace(tenant="usual")
 def shadow_in_comprehension(user, team):
     def describe(report):
         # fmt: off
-        report.team = [  # noqa: C416 - its variable is the subject
-            user for user in team]
+        report.team = [user.lower()
+                       for user in team]
         # fmt: on
-        report.user = user
-        return vars_of(report)
+        return user, report.team
 
     return describe(SimpleNamespace()), user
-
-
-def vars_of(report):
-    return report.user, report.team
 
 
 def variables_of_caller():
