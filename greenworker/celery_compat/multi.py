@@ -40,7 +40,15 @@ def _node_flags(name: str, _command: str, append: str, options: Mapping[str, str
     given = {LONG_FLAGS.get(flag, flag): value for flag, value in options.items()}
     flags = ["--detach", "-n", name]
     for flag, value in {**DEFAULT_FILES, **given}.items():
-        flags.append(flag)
-        if value is not None:
-            flags.append(expand(value))
+        flags += _split_option(flag, value and expand(value))
     return [*flags, *shlex.split(f"{rest} {append}")]
+
+
+def _split_option(flag: str, value: str | None) -> list[str]:
+    """Split an option into words again, as Celery does. That is why a quoted ``$CELERYD_OPTS`` works there."""
+    if value is None:
+        return shlex.split(flag)
+    if not flag.startswith("--"):
+        return shlex.split(f"{flag} {value}")
+    first, *others = shlex.split(f"{flag}={value}")
+    return [*first.split("=", 1), *others]

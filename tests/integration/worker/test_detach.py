@@ -107,7 +107,8 @@ def test_detached_beat_sends_tasks_and_warns_that_it_has_no_log(tmp_path, client
 @pytest.mark.full
 def test_commands_printed_for_multi_start_nodes_that_celery_multi_stops(tmp_path, client):
     nodes = ["one", "two", "--pidfile=%n.pid", "--logfile=%n%I.log"]
-    advice = run(tmp_path, "-A", "proj", "multi", "start", *nodes, "-Q:two", "mail").stderr
+    options = ["-Q:two", "mail", "--time-limit=300 --concurrency=8"]
+    advice = run(tmp_path, "-A", "proj", "multi", "start", *nodes, *options).stderr
     for line in advice.splitlines()[-2:]:
         assert run(tmp_path, *shlex.split(line)[1:], timeout=TIMEOUT).returncode == 0
     for queue in ("celery", "mail"):

@@ -47,6 +47,23 @@ def test_multi_explains_what_it_cannot_translate(line: str, advice: str, capsys:
     assert advice in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("word", "flags"),
+    [
+        ("--time-limit=300 --concurrency=8", "--time-limit 300 --concurrency=8"),
+        ("--time-limit=300 --concurrency 8", "--time-limit 300 --concurrency 8"),
+        ("-c 8 -Q a,b", "-c 8 -Q a,b"),
+        ("-E --time-limit=300", "-E --time-limit=300"),
+        ("--without-gossip --concurrency=8 -E", "--without-gossip --concurrency=8 -E"),
+        ("--workdir='/srv/my shop' -c 8", "--workdir '/srv/my shop' -c 8"),
+        ("--statedb= -c 8", "--statedb '' -c 8"),
+    ],
+)
+def test_multi_splits_options_in_one_word(word: str, flags: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["multi", "start", "one", word]) == 64
+    assert capsys.readouterr().err.endswith(f"one%I.log {flags}\n")
+
+
 def test_events_accepts_dump() -> None:
     assert main.parse("events", events, ["--dump"]).dump
 
