@@ -147,7 +147,7 @@ class Chords:
             self._fail(replace(last, chord=_without_errbacks(last.chord, later)), error)
             for task in outer_parts:
                 self.count_now(task, FAILURE, error)
-        self._retry(partial(self._groups.end_chord, last.group))
+        self._retry(partial(self._mark_ended, last.group, has_failed=error is not None))
 
     def _results(self, group: str) -> list[Any] | None:
         """Return the body's argument, or None if parts are missing. Raise ChordError if a part has failed."""
@@ -197,7 +197,7 @@ class Chords:
     def _check(self, group: str, task: TaskMessage, before: int, since: float) -> bool:
         """Fail the chord if it still has no size, and no part has finished for long. Return whether to forget it."""
         counted, size = self._groups.chord_progress(group)
-        if size is not None or counted == 0:
+        if size is not None or counted == 0 or self._groups.has_ended(group):
             if size is not None and counted >= size and self._groups.claim(group, f"after {task.id}"):
                 self._end(task)  # the size arrived after the last part
             return True
@@ -207,8 +207,9 @@ class Chords:
             return False
         if time.monotonic() - since < self._size_timeout:
             return False
-        if any(self._state(each.id) != PENDING for each in later_tasks([task.chord])):
-            self._groups.end_chord(group)  # a Celery worker ended it, and this part was redelivered later
+        states = {self._state(each.id) for each in later_tasks([task.chord])}
+        if states - {PENDING}:  # a Celery worker ended it, and has kept the parts or this one was redelivered later
+            self._mark_ended(group, has_failed=FAILURE in states)
         elif self._groups.claim(group, task.id):
             reason = (
                 f"The result store does not know the size of chord {group}, and none of its parts has finished for "
@@ -222,6 +223,9 @@ class Chords:
 
     def _retry(self, call: Callable[[], T]) -> T:
         return outages.retry(call, lambda exc: isinstance(exc, ResultsError | StateFolderError), STORE_TIMEOUT)
+
+    def _mark_ended(self, group: str, *, has_failed: bool) -> None:
+        self._groups.end_chord(group)
 
     def _saved_group(self, group: str) -> Any:
         return self._groups.restore_group(group)

@@ -5,6 +5,7 @@ The key ``celery-taskset-meta-<group id>`` holds a saved group. A chord adds the
 * ``.s``, its size, and ``.t``, the number of parts that were added later
 * ``.j``, a sorted set: ``[1, task id, state, result]`` of each finished part -> its index
 * ``.d``, a set of the finished parts, and ``.c``, the claim or "done". Celery has these two since 5.7.
+* ``.f``, which is ours, and marks a failed chord whose parts are kept
 
 Every command has one key, as clustered servers require, so their order matters: a part is added before the parts are
 counted, and the size is deleted before the chord is marked as done.
@@ -122,7 +123,9 @@ class RedisGroups:
             part.claimed, part.sized = False, size is not None or claim is not None
         if size is None:
             if claim == DONE:
-                self._checked(("DEL", f"{self._prefix}{group}.j"), ("DEL", f"{self._prefix}{group}.d"))
+                key = self._prefix + group
+                (has_failed,) = self._checked(("GET", f"{key}.f"))
+                self._checked(*self._dispose_of_parts(key, keep=has_failed is not None))
             return
         if claim == DONE:  # the chord was sent again, by a client older than Celery 5.7
             self._checked(("DEL", f"{self._prefix}{group}.c"))
@@ -142,14 +145,24 @@ class RedisGroups:
         (claim,) = self._checked(("GET", f"{self._prefix}{group_id}.c"))
         return bool(claim == DONE)
 
-    def end_chord(self, group_id: str) -> None:
+    def end_chord(self, group_id: str, *, keep_parts: bool = False) -> None:
+        """See GroupStore. With ``keep_parts``, the parts stay for as long as results do."""
         key, expires = self._prefix + group_id, self._options.expires
         self._checked(
+            _set(f"{key}.f", 1, ENDED_LIFETIME) if keep_parts else ("DEL", f"{key}.f"),
             ("DEL", f"{key}.s"),
             _set(f"{key}.c", DONE, ENDED_LIFETIME),
-            *(("DEL", key + suffix) for suffix in (".j", ".d", ".t")),
+            ("DEL", f"{key}.t"),
+            *self._dispose_of_parts(key, keep=keep_parts),
             *([("EXPIRE", key, math.ceil(expires))] if expires else []),
         )
+
+    def _dispose_of_parts(self, key: str, *, keep: bool) -> list[Command]:
+        keys = f"{key}.j", f"{key}.d"
+        if not keep:
+            return [("DEL", each) for each in keys]
+        expires = self._options.expires
+        return [("EXPIRE", each, math.ceil(expires)) if expires else ("PERSIST", each) for each in keys]
 
     def _keep(self, *keys: str) -> list[Command]:
         return [] if self._lifetime is None else [("EXPIRE", key, self._lifetime) for key in keys]

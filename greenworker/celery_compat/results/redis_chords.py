@@ -28,6 +28,8 @@ T = TypeVar("T")
 class CeleryChords(Chords):
     """``backend`` is the project's shared Redis backend."""
 
+    _groups: RedisGroups
+
     def __init__(self, backend: Any) -> None:
         options = ResultsOptions(expires=backend.expires)
         super().__init__(RedisGroups(self._call, options, backend.group_keyprefix.decode()), backend.expires)
@@ -46,6 +48,9 @@ class CeleryChords(Chords):
     def _retry(self, call: Callable[[], T]) -> T:
         value: T = self._backend.outage.retry(call)
         return value
+
+    def _mark_ended(self, group: str, *, has_failed: bool) -> None:
+        self._groups.end_chord(group, keep_parts=has_failed)  # as in Celery: projects' error handlers read them
 
     def _saved_group(self, group: str) -> Any:
         document = self._backend.get(self._backend.get_key_for_group(group))
