@@ -56,6 +56,7 @@ class BeatProcess:
         self.tasks, _ = periodic_tasks(worker.app, worker.clock.utcnow())
         self.leads = False
         self._server, self._index = server, index
+        self._restart_worker = worker.restart
         self._channel: socket.socket | None = None
         self._thread = LoopThread("beat-process", self._run)
 
@@ -80,6 +81,11 @@ class BeatProcess:
             try:
                 self._run_child()
             except OSError as exc:
+                if self._server.failure is not None:  # only a new worker gets a new server
+                    logger.error("Restarting the worker, because beat cannot run: %s", exc)
+                    if not self._thread.pause(RESTART_DELAY):  # the next one may be unable to fork too
+                        self._restart_worker()
+                    return
                 logger.error("Beat's process cannot be started: %s. Restart the worker if this lasts", exc)
             self._thread.pause(RESTART_DELAY)
 

@@ -73,6 +73,7 @@ class ChildGate(Gate, Middleware):
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
         self._acked: deque[threading.Event] = deque()  # wake the tasks that wait in their slots
         self._retry_at = 0.0  # no child is started before this time (monotonic)
+        self._awaits_restart = False  # for a new fork server
         self._sample_at = 0.0  # when the children's loads are next sampled (monotonic)
 
     def start(self) -> None:
@@ -189,7 +190,7 @@ class ChildGate(Gate, Middleware):
                 return False
             # It must not wait behind moved tasks, which may take minutes.
             return not any(self._profiles[each.name].moved for each in list(self._loads))
-        return self.placement.place(profile) is Place.CHILD and not can_do_without
+        return self.placement.place(profile) is Place.CHILD and (self._awaits_restart or not can_do_without)
 
     def _has_spare_child(self, profile: Profile, place: Place) -> bool:
         """A task that can do without a child leaves half of them to those that cannot."""
@@ -279,13 +280,18 @@ class ChildGate(Gate, Middleware):
         except OSError as exc:
             self._start_failed(exc, profile)
             self._loads.pop(request, None)
-            return profile.mode != PROCESS
+            return not self._needs_child(profile)
         self.placement.start_checking()  # while the child started, the worker may have seemed idle
         return True
 
     def _start_failed(self, exc: OSError, profile: Profile) -> None:
         now = time.monotonic()
-        if now >= self._retry_at:
+        server = self._pool.server
+        if server.has_died or (server.failure is not None and profile.mode == PROCESS):
+            logger.error("Restarting the worker, because task %s needs a child process: %s", profile.name, exc)
+            self._awaits_restart = True
+            self._timer.call_later(SAMPLE_INTERVAL, self._restart)
+        elif now >= self._retry_at:
             logger.error(
                 "Cannot start a child process: %s. For the next %g s, tasks with isolation = auto run in the worker "
                 "itself, and those with isolation = process wait",
@@ -293,9 +299,6 @@ class ChildGate(Gate, Middleware):
                 START_RETRY_DELAY,
             )
         self._retry_at = now + START_RETRY_DELAY
-        if profile.mode == PROCESS and self._pool.server.failure is not None:
-            logger.error("Restarting the worker, because task %s cannot run without child processes", profile.name)
-            self._timer.call_later(SAMPLE_INTERVAL, self._restart)
 
     def after_run(self, request: Request, outcome: Outcome) -> None:
         profile = self._profiles.get(request.message.task)
