@@ -134,6 +134,9 @@ def _run_fork(
         fork_exit.code = _run_node(namespace, settings, invocation, project)
     except Forked as forked:  # it has become the template of its worker
         project, environ = forked.project, forked.environ
+    except SystemExit as exc:  # which is how a template ends
+        fork_exit.code = exc.code if isinstance(exc.code, int) else EXIT_SOFTWARE
+        raise
     except BaseException as exc:
         fork_exit.code = getattr(exc, "exit_code", EXIT_SOFTWARE)
         raise

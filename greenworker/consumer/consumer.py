@@ -27,8 +27,8 @@ from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import StepError
 from greenworker.broker.connection import ConnectionLostError
-from greenworker.broker.delivery import Delivery, QueueSpec
-from greenworker.broker.drivers import open_any
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.drivers import driver_class_for, open_any
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
 from greenworker.consumer.custom_consumers import CustomConsumers
@@ -428,14 +428,19 @@ class Consumer:
     def _requeue_waiting(self) -> None:
         if self.source is not None and self.queues.quiet and not self.closing.is_set():
             self.queues.apply(self.source)  # cancel the consumers first, or the requeued messages would come back here
-            self.parts.services.dispatcher.requeue_pending()
+            self._return_unstarted()
             running = self.parts.pool.busy
             logger.warning("Quiet: accepting no new work until SIGCONT; %d running task(s) continue", running)
 
     def _close(self) -> None:
         self.blueprint.close(self)
-        self.parts.services.dispatcher.requeue_pending()
+        self._return_unstarted()
         self.closed.set()
+
+    def _return_unstarted(self) -> None:
+        """Avoid the mark of a redelivery if the broker can, because the next worker would count that as a crash."""
+        can_release = driver_class_for(self.parts.settings.broker.url[0]).can_release
+        self.parts.services.dispatcher.requeue_pending(Settlement.RELEASE if can_release else Settlement.REQUEUE)
 
     def _ready(self) -> None:
         self._has_consumed = True

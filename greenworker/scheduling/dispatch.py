@@ -153,11 +153,11 @@ class Dispatcher:
         except PoolClosedError:
             delivery.requeue()
 
-    def requeue_pending(self) -> None:
+    def requeue_pending(self, settlement: Settlement = Settlement.REQUEUE) -> None:
         """Requeue every request that has not started. Called at shutdown and when the connection is lost."""
-        self._side_queues.requeue_held()
+        self._side_queues.requeue_held(settlement)
         for request in self._cancel_pending(lambda request: True):
-            self._requeue(request)
+            self._requeue(request, settlement)
 
     def requeue(self, requests: Iterable[Request]) -> None:
         """Requeue those of the waiting ``requests`` that have not started by now."""

@@ -5,7 +5,7 @@ So:
 
 * A redelivered task counts one death for each process that died while it ran. Its start is recorded
   (broker/task_stores.py) until it finishes. The count is dropped once it has any outcome, or is requeued at shutdown.
-  First deliveries need no bookkeeping.
+  First deliveries need no bookkeeping, so a redelivery without a record counts as one death, whatever its cause.
 * A task that was running at two deaths is a suspect, and is quarantined: suspects do not run concurrently with each
   other, while all other tasks run as usual. They run one at a time. If there are many, a group runs together first, and
   if the process dies again, the tasks of that group run one by one.
@@ -230,10 +230,9 @@ class PoisonDetector(Gate, Middleware):
             self._suspects.append(history)
         logger.log(
             logging.WARNING if is_first else logging.DEBUG,  # there may be a thousand
-            "Task %s was running when its process died, %d times. Until the cause is known, such tasks run in "
-            "isolation from each other",
+            "Task %s was running when its process died, and had been redelivered before. Until the cause is known, "
+            "such tasks run in isolation from each other",
             history.request,
-            history.deaths,
         )
         self._start_next()
 

@@ -28,7 +28,7 @@ from typing import Protocol
 
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock, Timer
-from greenworker.broker.delivery import Delivery, QueueSpec
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Purger, QueueUnavailableError
@@ -151,11 +151,11 @@ class SideQueues:
         if on_put is not None:
             on_put()
 
-    def requeue_held(self) -> None:
+    def requeue_held(self, settlement: Settlement) -> None:
         """Return all held messages to the broker."""
         while self.held:
             for delivery in self.held.popitem()[1]:
-                delivery.requeue()
+                delivery.settle(settlement)
 
     def deliver_held(self) -> None:
         """Turn all held messages into requests, so that a purge finds them."""

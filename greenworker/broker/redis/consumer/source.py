@@ -219,7 +219,7 @@ class RedisSource(Source):
     def _recall(self) -> None:
         """Requeue, instead of dispatching, the messages already taken from queues that are no longer consumed."""
         for tag in self._prefetcher.recall():
-            self._outbox.put(tag, Settlement.REQUEUE)
+            self._outbox.put(tag, Settlement.RELEASE)
 
     def close(self) -> None:
         self._prefetcher.stopped = True
