@@ -108,6 +108,7 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> 
             child.coroutines.run_until_readable(jobs)
             child.run_in_context(Job.unflatten(*receiver.receive()))
     child.stop()
+    job_socket.close()
 
 
 def _detach(descriptors: list[int]) -> None:

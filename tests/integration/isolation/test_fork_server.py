@@ -54,4 +54,4 @@ def test_no_process_exits_with_a_resource_warning(
         for _ in range(3):
             scene.run("pinned_process")
         assert worker.stop() == 0
-    assert [line for line in worker.output.splitlines() if "ResourceWarning" in line] == []
+        assert "ResourceWarning" not in worker.output
