@@ -14,7 +14,7 @@ from tests.support.worker import READY, Worker
 pytestmark = pytest.mark.full
 
 TIMEOUT = 60.0
-PROJECT = "from celery import Celery\napp = Celery(broker={url!r})\napp.task(name='nothing')(lambda: None)\n"
+PROJECT = "from celery import Celery\napp = Celery(broker={url!r})\n"
 
 
 def test_the_template_of_a_named_worker_exits_cleanly(open_scene: OpenScene) -> None:
