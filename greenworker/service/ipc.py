@@ -80,6 +80,7 @@ class Report:
     awaits_broker: bool = False  # it may hold acks, and cannot send them
     standby: bool = False  # see service/handover
     broadcast_shutdown: bool = False  # the remote shutdown was addressed to all nodes
+    reload_failed: bool = False  # the latest one; never within MIN_RELOAD_TIME of its request
 
     @property
     def interval(self) -> float:

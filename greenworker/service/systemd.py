@@ -7,6 +7,8 @@ is monitoring the loop, since ours detects hangs and terminates them (watchdog/h
 
 from __future__ import annotations
 
+import enum
+import os
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -22,11 +24,35 @@ SOCKET_VARIABLE = "NOTIFY_SOCKET"
 STOP_TIMEOUT_EXTENSION = 30.0
 
 
+class ReloadState(enum.StrEnum):
+    """What ``greenworker reload --wait`` is sent with each notification."""
+
+    LOADING = "loading"
+    READY = "ready"
+    FAILED = "failed"
+    STOPPING = "stopping"
+
+    @classmethod
+    def of(cls, report: Report) -> ReloadState:
+        if report.ending:
+            return cls.STOPPING
+        if report.reload_failed:
+            return cls.FAILED
+        return cls.READY if report.ready and not report.reloading else cls.LOADING
+
+
+def reload_address(environ: Mapping[str, str], pid: int) -> str:
+    """Return the path of the socket of ``reload --wait``, or "" if the unit has no RuntimeDirectory=."""
+    directory = environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
+    return directory and f"{directory}/greenworker-reload-{pid}"
+
+
 @dataclass
 class SystemdNotifier:
     """Sends notifications to systemd's socket at ``address``, which is empty if systemd is not listening."""
 
     address: str
+    reload_address: str = ""
     _ready: bool = False
     _previous: Report = field(default_factory=Report)
     _make_socket: Callable[..., Any] = socket.socket
@@ -34,7 +60,7 @@ class SystemdNotifier:
     @classmethod
     def from_environ(cls, environ: Mapping[str, str]) -> SystemdNotifier:
         """Create a notifier for the socket that systemd named in the environment."""
-        return cls(environ.get(SOCKET_VARIABLE, ""))
+        return cls(environ.get(SOCKET_VARIABLE, ""), reload_address(environ, os.getpid()))
 
     def start(self, get_report: Callable[[], Report], is_watched: Callable[[], bool], backend: Backend) -> None:
         """Start a native thread that sends the result of ``get_report`` to systemd every second.
@@ -70,8 +96,10 @@ class SystemdNotifier:
             fields += ["RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}"]
         elif report.ready and not self._ready:
             fields.append("READY=1")
-        if self._send("\n".join(fields)) and "READY=1" in fields:
+        if self._send(self.address, "\n".join(fields)) and "READY=1" in fields:
             self._ready = True
+        if self.reload_address:
+            self._send(self.reload_address, ReloadState.of(report))
 
     def _status(self, report: Report) -> str:
         if not report.ready and not report.ending:
@@ -80,10 +108,10 @@ class SystemdNotifier:
         lag = f"{report.late * 1e3:.0f} ms" if report.late < 1 else f"{report.late:,.0f} s"
         return f"{report.running:,} running, {rate:,.0f}/s, lag {lag}"
 
-    def _send(self, text: str) -> bool:
+    def _send(self, name: str, text: str) -> bool:
         """Return whether the socket accepted the message."""
         # A leading @ denotes the abstract namespace, whose names start with a zero byte.
-        address = "\0" + self.address[1:] if self.address.startswith("@") else self.address
+        address = "\0" + name[1:] if name.startswith("@") else name
         try:
             with self._make_socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
                 systemd.setblocking(False)

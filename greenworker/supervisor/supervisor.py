@@ -74,6 +74,8 @@ class Supervisor:
     _started: int = 0  # tasks started by all workers
     _report_at: float = 0.0  # monotonic, like all times here
     _reload_at: float = -math.inf  # when the last reload was requested
+    _is_reload_cancelled: bool = False  # this and the next one describe that reload
+    _exits_before_reload: int = 0
     _stop_on_hangup: bool = False  # SIGHUP means that the terminal was closed
 
     def __post_init__(self) -> None:
@@ -162,18 +164,33 @@ class Supervisor:
     @property
     def _reloading(self) -> bool:
         """Whether a requested reload is in progress. Recycling because of a limit does not count."""
-        since = time.monotonic() - self._reload_at
-        return since < MIN_RELOAD_TIME or self._table.wanted is not self._table.current
+        if time.monotonic() - self._reload_at < MIN_RELOAD_TIME:
+            return True
+        if self._single_worker:  # it cannot react while a task blocks it
+            return any(each.reported_at < self._reload_at + REPORT_INTERVAL for each in self.workers)
+        current = self._table.current
+        has_old_consumers = any(each.generation is not current and not each.stopping for each in self.workers)
+        return has_old_consumers or self._table.wanted is not current
+
+    @property
+    def _reload_failed(self) -> bool:
+        if self._is_reload_cancelled:
+            return True
+        if self._single_worker:
+            return self.exits > self._exits_before_reload or any(each.report.reload_failed for each in self.workers)
+        return self._reconciler.failed is not None
 
     def report(self) -> Report:
         """Return the combined report of all workers."""
         reports = [child.report for child in self.workers]
         self._started = max(self._started, self._started_by_exited + sum(each.started for each in reports))
         ready = self._ready and any(each.ready for each in reports)
+        reloading = self._reloading
         return Report(
             ready=ready,
             ending=self._stopping,
-            reloading=self._reloading or (self._single_worker and self._ready and (not ready or reports[0].reloading)),
+            reloading=reloading or (self._single_worker and self._ready and (not ready or reports[0].reloading)),
+            reload_failed=not reloading and self._reload_failed,
             running=sum(each.running for each in reports),
             started=self._started,
             late=max((each.late for each in reports), default=0.0),
@@ -224,6 +241,8 @@ class Supervisor:
 
     def _reload(self) -> None:
         self._reload_at = time.monotonic()
+        self._exits_before_reload = self.exits
+        self._is_reload_cancelled = True  # until the settings are accepted
         if self._stopping:
             return
         try:
@@ -234,6 +253,7 @@ class Supervisor:
         if bool(settings.by_worker) != bool(self.settings.by_worker):
             logger.error("Reload cancelled: to add the first section [worker NAME] or remove the last, restart instead")
             return
+        self._is_reload_cancelled = False
         if self._single_worker and settings.worker.processes is not None:
             logger.warning("[worker] processes was added, but takes effect only after a restart")
         if settings.http.listen != self.settings.http.listen:

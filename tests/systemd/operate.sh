@@ -88,9 +88,15 @@ echo "this is no setting" >>/etc/greenworker/shop.ini
 systemctl reload $unit 2>/dev/null && echo "reload with wrong settings: done"
 sed -i '$d' /etc/greenworker/shop.ini
 sed -i 's/x + y/str(x + y) + "!"/' /opt/shop/shop.py
-systemctl reload $unit && ready 5 && until_ is $unit ActiveState active
+systemctl reload $unit
 [ "$pid" = "$(state $unit MainPID)" ] && echo "reload: same process, $(state $unit ActiveState)"
 echo "result of new code: $(as_producer call shop.add 2 2 --wait | tail -n 1)"
+
+# This release passes the checks, and exits when the worker starts.
+echo 'from greenworker.signals import worker_init as s; import os; s.connect(lambda **_: os._exit(70), weak=False)' >>/opt/shop/shop.py
+systemctl reload $unit 2>/dev/null
+echo "reload of a release that exits: $?"
+sed -i '$d' /opt/shop/shop.py
 
 systemctl start $unit greenworker@mail.service
 for _ in $(seq 100); do
@@ -134,11 +140,13 @@ until_ says $named "proj.describe.* succeeded" 5 && echo "their beat: sends"
 sed -i 's/ old / new /' /opt/shop/proj.py
 echo 'from celery.signals import celeryd_init as s; s.connect(lambda sender, **_: "export" in sender and exit(70), weak=False)' \
     >>/opt/shop/proj.py
-systemctl reload $named && until_ says $named "has failed to start" && until_ is $named ActiveState active
+systemctl reload $named 2>/dev/null
+echo "reload of a release that fails in one: $? $(state $named ActiveState)"
 echo "after a release that fails in one: $(describe_named)"
 echo "their status: $(state $named StatusText | grep -o 'generation.*')"
 sed -i '$d' /opt/shop/proj.py
-systemctl reload $named && until_ says $named "Quiet: accepting" 3 && until_ is $named ActiveState active
+systemctl reload $named
+echo "reload of a healthy release: $? $(state $named StatusText | grep -o 'generation.*')"
 echo "after their reload: $(describe_named)"
 echo "their service: $(state $named ActiveState) $(state $named NRestarts) restarts"
 systemctl stop $named

@@ -165,6 +165,12 @@ def test_reload_keeps_the_pid_and_loads_new_code(told: dict[str, str]) -> None:
     assert told["result of new code"] == '"4!"'
 
 
+def test_reload_waits_for_the_release_and_fails_with_it(told: dict[str, str]) -> None:
+    assert told["reload of a release that exits"] == "1"
+    assert told["reload of a release that fails in one"] == "1 active"
+    assert told["reload of a healthy release"] == "0 generation 3"
+
+
 def test_two_instances_on_one_broker_use_their_instance_names(told: dict[str, str]) -> None:
     host = socket.gethostname()
     assert told["two instances"] == f"mail@{host} shop@{host}"

@@ -14,7 +14,8 @@ from pathlib import Path
 from greenworker.base.records import record
 from greenworker.cli.order import command_first
 from greenworker.cli.output import one_line, print_stderr
-from greenworker.cli.values import positive_int
+from greenworker.cli.reload_wait import reload_and_wait
+from greenworker.cli.values import duration, positive_int
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, settings_from
 
@@ -27,8 +28,9 @@ or settings fail to load, the worker keeps running unchanged. Its log shows the 
 Without arguments, this reloads the only running worker. For a systemd service, use systemctl reload."""
 EPILOG = """\
 exit codes:
-   0  the signal was sent
+   0  the signal was sent; with --wait, the new code and settings are in use
   64  usage error, or it is unclear which worker to reload
+  70  with --wait: the reload has failed, or is not done in time
   78  invalid settings; no signal was sent
 
 examples:
@@ -80,11 +82,22 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("pids", nargs="*", type=positive_int(MAX_PID), metavar="PID", help="the worker's PID")
     parser.add_argument("--pidfile", metavar="FILE", help="reload the worker that was started with this --pidfile")
     parser.add_argument("--all", action="store_true", help="reload all matching workers")
+    parser.add_argument(
+        "--wait",
+        type=duration,
+        metavar="DURATION",
+        help="in ExecReload= of a systemd unit: reload that service, and wait up to this long for the result",
+    )
     add_arguments(parser, shown=())
 
 
 def run(namespace: argparse.Namespace) -> int:
     """Signal the selected workers. Raise UsageError if the selection is empty or ambiguous."""
+    if namespace.wait is not None:
+        if namespace.pids or namespace.pidfile or namespace.all:
+            raise UsageError("--wait reloads the service that runs it: leave out PID, --pidfile and --all")
+        reload_and_wait(namespace.wait)
+        return EXIT_OK
     settings_from(namespace)  # report invalid settings here instead of in the worker's log
     configs = config_files(namespace)
     pids = [*namespace.pids, *([_read_pid(namespace.pidfile)] if namespace.pidfile else [])]

@@ -70,11 +70,17 @@ class Restarter:
         self._preflight = Preflight(spawn)
         self._thread = LoopThread("restart", self._serve)
         self._requested_at = -math.inf  # monotonic
+        self._problem: str | None = None  # that the latest check found
 
     @property
     def in_progress(self) -> bool:
         """Whether a check is running, or a restart was requested just now. Thread-safe."""
         return self._thread.running or time.monotonic() - self._requested_at < MIN_RELOAD_TIME
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the latest request was refused. Thread-safe."""
+        return not self.in_progress and self._problem is not None
 
     def request(self) -> None:
         """Request a restart, without waiting. A running check is repeated, since it may have read outdated files."""
@@ -88,7 +94,7 @@ class Restarter:
         self._thread.stop(STOP_TIMEOUT)
 
     def _serve(self) -> None:
-        problem = self._preflight.run()
+        self._problem = problem = self._preflight.run()
         if self._thread.stopping:
             return
         if problem is not None:
