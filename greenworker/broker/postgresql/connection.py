@@ -68,6 +68,10 @@ class InterruptedCallError(UnavailableError):
     """A statement has failed for a reason that may pass. It may have been committed."""
 
 
+class NoAnswerError(InterruptedCallError):
+    """The connection is open, but has stayed silent."""
+
+
 class InvalidDataError(BrokerError):
     """The server has refused a value, such as a name of several kilobytes."""
 
@@ -158,10 +162,14 @@ class Connection:
             return True
         return False
 
+    def is_primary(self, timeout: float) -> bool:
+        """Return whether the server accepts writes. Raise like ``execute``."""
+        return self.execute("SHOW transaction_read_only", (), timeout) == [("off",)]
+
     def can_write(self, timeout: float) -> bool:
         """Return whether the server answers, and is still the primary."""
         try:
-            return self.execute("SHOW transaction_read_only", (), timeout) == [("off",)]
+            return self.is_primary(timeout)
         except BrokerError:
             return False
 
@@ -219,7 +227,7 @@ class Connection:
 
     def _await(self, events: int, timeout: float) -> None:
         if not self._wait(events, timeout):
-            raise InterruptedCallError(f"{self._name}: no answer within {timeout:.3g} s")
+            raise NoAnswerError(f"{self._name}: no answer within {timeout:.3g} s")
         self._pgconn.consume_input()
 
     def _wait(self, events: int, timeout: float, steps: int = WAIT_STEPS) -> bool:

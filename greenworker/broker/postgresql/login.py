@@ -8,13 +8,20 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from psycopg import pq
+from psycopg import OperationalError, pq
+from psycopg.conninfo import conninfo_attempts
 
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.postgresql.address import Address
-from greenworker.broker.postgresql.connection import Connection, UnavailableError
+from greenworker.broker.postgresql.connection import Connection, InterruptedCallError, NoAnswerError, UnavailableError
+from greenworker.errors import BrokerError
 
 DEFAULT_PORT = "5432"
+ANY_SERVER = {"target_session_attrs": "any"}
+
+
+class QueuedError(UnavailableError):
+    """The login has succeeded, but no statement is answered: a pooler has no connection to the server for it."""
 
 
 class Login:
@@ -27,11 +34,46 @@ class Login:
         self._answered = "", ""  # the host and port of the last connection
         self._test_database: str | None = None
 
-    def connect(self, timeout: float) -> Connection:
-        """Raise UnavailableError or LoginRefusedError."""
-        connection = Connection(self._address.name, self.renew(), timeout)
-        self._answered = connection.host_and_port
-        self.latest = self._in_order(self.latest)
+    def connect(self, timeout: float, reply_timeout: float) -> Connection:
+        """Connect to the first address that leads to the primary. Raise UnavailableError or LoginRefusedError."""
+        try:
+            attempts = conninfo_attempts(dict(self.renew()))
+        except OperationalError as exc:
+            raise UnavailableError(f"{self._address.name}: {exc}") from exc
+        error: BrokerError | None = None
+        for parameters in attempts:
+            try:
+                connection = self._connect_to(parameters, timeout, reply_timeout)
+            except BrokerError as exc:
+                if not isinstance(error, QueuedError):  # which says more than a standby's refusal
+                    error = exc
+                continue
+            self._answered = connection.host_and_port
+            self.latest = self._in_order(self.latest)
+            return connection
+        assert error is not None
+        raise error
+
+    def _connect_to(self, parameters: Mapping[str, Any], timeout: float, reply_timeout: float) -> Connection:
+        """Ask the server whether it is the primary. libpq trusts the greeting, which a pooler keeps after a failover."""
+        name = self._address.name
+        needs_primary = parameters.get("target_session_attrs") in {"read-write", "primary"}
+        if needs_primary and parameters.get("host"):  # otherwise libpq may find several hosts in a service file
+            parameters = {**parameters, **ANY_SERVER}
+        connection = Connection(name, parameters, timeout)
+        try:
+            if not connection.is_primary(reply_timeout) and needs_primary:
+                raise UnavailableError(f"{name}: session is read-only")
+        except BaseException as exc:
+            connection.drop()
+            if isinstance(exc, NoAnswerError):
+                raise QueuedError(
+                    f"{exc} after the login. Behind a pooler, either the server is away or the pool is full; if open "
+                    "transactions fill it while they send tasks, let those join them, or give greenworker a direct URL"
+                ) from exc
+            if isinstance(exc, InterruptedCallError):
+                raise UnavailableError(str(exc)) from exc  # the caller's statement was not sent
+            raise
         return connection
 
     def renew(self) -> Mapping[str, Any]:

@@ -29,7 +29,7 @@ from greenworker.broker.postgresql.connection import (
     Row,
     UnavailableError,
 )
-from greenworker.broker.postgresql.login import Login
+from greenworker.broker.postgresql.login import ANY_SERVER, Login
 from greenworker.broker.postgresql.notifications import Listener, Throttle
 from greenworker.broker.postgresql.values import from_column, to_parameter
 from greenworker.broker.schema_changes import NoSchemaError, SchemaChanges
@@ -66,7 +66,7 @@ class Server:
         self.has_pooler = False
         self.result_times: dict[str, float] = {}  # by IDENTITY: its Unix time before our latest result was committed
         self._login = Login(address)
-        self.listener = Listener(functools.partial(self._login.connect, connect_timeout), address.schema)
+        self.listener = Listener(functools.partial(self._login.connect, connect_timeout, CALL_TIMEOUT), address.schema)
         self.throttle = Throttle()
         self._connect_timeout = connect_timeout
         self._may_upgrade = True
@@ -172,8 +172,11 @@ class Server:
         connection = None
         with contextlib.suppress(IndexError):
             connection = self._blocking.pop()
+        login = self._login.latest
+        if self.has_pooler:  # its greeting may be outdated
+            login = {**login, **ANY_SERVER}
         try:
-            connection = connection or BlockingConnection(self.address.name, self._login.latest, BLOCKING_TIMEOUT)
+            connection = connection or BlockingConnection(self.address.name, login, BLOCKING_TIMEOUT)
             values = [to_parameter(each) for each in parameters]
             connection.execute(schema.qualified(statement, self.address.schema), values, BLOCKING_TIMEOUT)
             self._blocking.append(connection)
@@ -187,12 +190,14 @@ class Server:
             self._blocking.pop().drop()
 
     def _connect(self, timeout: float) -> Connection:
-        connection = self.listener.take_spare() or self._login.connect(min(timeout, self._connect_timeout))
+        login_timeout = min(timeout, self._connect_timeout)
+        reply_timeout = max(timeout, self._connect_timeout)
+        connection = self.listener.take_spare() or self._login.connect(login_timeout, reply_timeout)
         try:
             with self._lock:
                 self._pooled.add(connection)
-            self._check_server(connection, max(timeout, self._connect_timeout))
-            self._ensure_schema(connection, max(timeout, self._connect_timeout))
+            self._check_server(connection, reply_timeout)
+            self._ensure_schema(connection, reply_timeout)
         except BaseException as exc:
             connection.drop()
             if isinstance(exc, InterruptedCallError):
