@@ -6,6 +6,9 @@ a project's instrumentation would count the broker's statements as its tasks' qu
 A statement that we give up must not run later, when its sender has repeated it. Closing the connection does not ensure
 that, and a cancel request needs another one. So each statement is sent together with one that sets its timeout, for
 that transaction only, which also works through a pooler. The deadline is absolute, because the two may wait there.
+
+No timeout ends a commit's wait for a synchronous standby, and we never cancel that wait: the commit would become
+visible, although a failover can still lose it. Instead, new connections only read until the standby is back.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ _HAS_PIPELINE = psycopg.Pipeline.is_supported()  # from libpq 14; with an older 
 # After the deadline, the value is negative, which is an error. "| 1" avoids 0, which would mean no timeout.
 _SET_TIMEOUT = b"""SELECT date_part('epoch', now()),
     set_config('statement_timeout', (least($1, $2 - date_part('epoch', now()) * 1000)::integer | 1)::text, true)"""
+_SET_TIMEOUT_AND_READ_ONLY = _SET_TIMEOUT + b", set_config('transaction_read_only', 'on', true)"
 
 
 class UnavailableError(BrokerError):
@@ -84,6 +88,7 @@ class Connection:
         self._name = name
         self.is_usable = self.is_open = True
         self.is_suspect = False  # set when another connection to its server has failed
+        self.awaits_standby = False  # if set, the server refuses statements that write
         self._clock_offset = math.inf  # at least what the server's Unix time is ahead of our monotonic time
         try:
             self._pgconn = self._connect({"connect_timeout": math.ceil(timeout), **parameters})
@@ -97,6 +102,9 @@ class Connection:
                 ) from exc
             raise UnavailableError(f"{self._name}: {reason}") from exc
         self._pgconn.nonblocking = 1
+        self._warned_by: set[bytes | None] = set()  # the server's functions; unlike messages, they are not translated
+        note = self._warned_by.add  # a reference to self would keep a forgotten connection open
+        self._pgconn.notice_handler = lambda notice: note(notice.error_field(pq.DiagnosticField.SOURCE_FUNCTION))
 
     def _connect(self, parameters: dict[str, Any]) -> pq.abc.PGconn:
         self._owner = psycopg.Connection.connect(autocommit=True, **parameters)
@@ -180,7 +188,8 @@ class Connection:
     def _begin_pipeline(self, timeout: float) -> None:
         deadline = time.monotonic() + self._clock_offset + timeout
         self._pgconn.enter_pipeline_mode()
-        self._pgconn.send_query_params(_SET_TIMEOUT, [b"%f" % (timeout * 1000), b"%f" % (deadline * 1000)])
+        statement = _SET_TIMEOUT_AND_READ_ONLY if self.awaits_standby else _SET_TIMEOUT
+        self._pgconn.send_query_params(statement, [b"%f" % (timeout * 1000), b"%f" % (deadline * 1000)])
 
     def _end_pipeline(self, timeout: float) -> list[pq.abc.PGresult]:
         """Commit, and return the results of the caller's statement."""
@@ -220,6 +229,8 @@ class Connection:
 
     def _check(self, results: Sequence[pq.abc.PGresult]) -> None:
         """Raise the first error of a complete reply."""
+        if b"SyncRepWaitForLSN" in self._warned_by:  # the server reports success all the same
+            raise InterruptedCallError(f"{self._name}: the commit's wait for the synchronous standby was cancelled")
         self.is_usable = True
         for result in results:
             if result.status == pq.ExecStatus.FATAL_ERROR:
@@ -242,6 +253,11 @@ class Connection:
         state = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"08").decode()
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
         text = f"{self._name}: {message.decode(errors='replace').strip()}"
+        if state == "25006" and self.awaits_standby:
+            return CancelledCallError(
+                f"{self._name}: earlier commits still wait for a synchronous standby; bring it back, or change the "
+                "server's synchronous_standby_names"
+            )
         if state.startswith(_CANCELLED):
             return CancelledCallError(f"{text}; is a table locked, or the server overloaded?")
         if state.startswith(_NEEDS_RECONNECT):

@@ -28,6 +28,9 @@ logger = logging.getLogger(__name__)
 
 NAME = "PostgreSQL"
 PUBLISH = "SELECT * FROM greenworker.publish_2($1, $2)"
+# A repeat that finds its receipt writes nothing, and only a commit that has written waits for a synchronous standby. The
+# first attempt is visible without the standby after a restart, or if its wait was cancelled. So add an expired receipt.
+_REPEAT = f"WITH written AS (INSERT INTO greenworker.receipts VALUES (-1 - txid_current(), 0, '{{}}')) {PUBLISH}"
 NOTIFY_TIMEOUT = 1.0
 RECEIPT_MARGIN = 30.0  # seconds for which a receipt outlasts its sender's timeout
 
@@ -115,10 +118,12 @@ def publish(
     deadline = time.monotonic() + timeout
     delays = backoff(0.05, 1.0)
     while True:
+        statement = PUBLISH
         if is_in_doubt:
+            statement = _REPEAT
             batch.arguments["is_repeated"] = True
         try:  # a task's timeout is minutes, which one silent connection must not use up
-            [row] = database.call(PUBLISH, batch.arguments, batch.contents, timeout=min(timeout, CALL_TIMEOUT))
+            [row] = database.call(statement, batch.arguments, batch.contents, timeout=min(timeout, CALL_TIMEOUT))
             break
         except BrokerError as exc:
             is_in_doubt = is_in_doubt or isinstance(exc, InterruptedCallError)

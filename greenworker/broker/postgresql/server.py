@@ -43,13 +43,19 @@ CALL_TIMEOUT = 10.0  # seconds, unless the caller has its own
 BLOCKING_TIMEOUT = 2.0  # seconds; libpq's least connect_timeout
 MIGRATION_TIMEOUT = 60.0
 PROBE_TIMEOUT = 1.0
+STANDBY_TIMEOUT = 5.0  # seconds that a commit has waited when its standby counts as away
 LOGIN_INTERVAL = 10.0  # seconds between attempts to open a second connection
 REFRESH_INTERVAL = 60.0  # seconds; far less than a temporary password lasts
 
 # Tells this database from others, until its server restarts. A dump or a snapshot would copy anything that is stored.
 IDENTITY = "concat(current_database(), ' ', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::bigint)"
 _GREETING = """SELECT pg_backend_pid(), current_setting('server_version_num')::integer / 10000,
-    current_setting('default_transaction_isolation')"""
+    current_setting('default_transaction_isolation'),
+    current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') NOT IN ('local', 'off')"""
+# An assumed role cannot see what the sessions of its login wait for. CASE makes sure that it is given up first.
+_COMMITS_WAIT = """SELECT CASE WHEN set_config('role', 'none', true) IS NOT NULL THEN EXISTS (
+    SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND date_part('epoch', now() - query_start) > $1
+) END"""
 _READS_TABLE = re.compile(r"\s*SELECT\b.*\bFROM greenworker\.\w+\b(?!\()", re.DOTALL)
 
 # By process id and address. A child neither uses nor closes those that it has inherited.
@@ -114,6 +120,7 @@ class Server:
                     each.is_suspect = True
             raise
         finally:
+            is_kept = is_kept and not connection.awaits_standby  # the next connection asks again
             pool.release(connection, usable=is_kept and connection.is_usable and self.revision > 0)
 
     def _acquire(self, pool: ConnectionPool[Connection], timeout: float, *, must_be_new: bool) -> Connection:
@@ -196,8 +203,10 @@ class Server:
         try:
             with self._lock:
                 self._pooled.add(connection)
-            self._check_server(connection, reply_timeout)
+            has_standby = self._check_server(connection, reply_timeout)
             self._ensure_schema(connection, reply_timeout)
+            if has_standby:
+                connection.awaits_standby = _commits_wait(connection, min(timeout, STANDBY_TIMEOUT), reply_timeout)
         except BaseException as exc:
             connection.drop()
             if isinstance(exc, InterruptedCallError):
@@ -206,20 +215,22 @@ class Server:
         self.identity = ""
         return connection
 
-    def _check_server(self, connection: Connection, timeout: float) -> None:
-        [(pid, version, isolation)] = connection.execute(_GREETING, (), timeout)
+    def _check_server(self, connection: Connection, timeout: float) -> bool:
+        """Return whether commits need a synchronous standby. Raise LoginRefusedError if the server is unsuitable."""
+        [(pid, version, isolation, has_standby)] = connection.execute(_GREETING, (), timeout)
         name = self.address.name
         if version < MIN_VERSION:
             raise LoginRefusedError(f"{name}: expected PostgreSQL {MIN_VERSION} or later, got {version}")
         self.has_pooler = pid != connection.backend_pid
         if isolation == "read committed":
-            return
+            return bool(has_standby)
         if self.has_pooler:  # a SET would reach other clients, and not last for us
             raise LoginRefusedError(
                 f"{name}: expected the isolation level read committed, got {isolation}; connect without the pooler, "
                 "or run: ALTER ROLE ... SET default_transaction_isolation = 'read committed'"
             )
         connection.execute("SET default_transaction_isolation = 'read committed'", (), timeout)
+        return bool(has_standby)
 
     def _ensure_schema(self, connection: Connection, timeout: float) -> None:
         address = self.address
@@ -248,6 +259,15 @@ class Server:
                 str(exc).removeprefix(f"{address.name}: ").partition(";")[0],
                 schema.upgrade_advice(state.revision),
             )
+
+
+def _commits_wait(connection: Connection, seconds: float, timeout: float) -> bool:
+    """Return whether a commit of our login, from any process, has waited this long for a synchronous standby."""
+    try:
+        return connection.execute(_COMMITS_WAIT, [str(seconds)], timeout) == [(True,)]
+    except LoginRefusedError as exc:  # the view may be revoked, and nothing else needs it for sending
+        logger.debug("Cannot tell whether commits wait for a standby: %s", exc)
+        return False
 
 
 def _migrate(connection: Connection, address: Address) -> None:

@@ -66,6 +66,15 @@ class ReplicatedServer(ExitStack):
         self._replication.refuse()
         self._replication.cut()
 
+    def make_synchronous(self):
+        """From now on, commits wait while the replica lags."""
+        self.primary.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+        self.primary.execute("SELECT pg_reload_conf()")
+        wait_until(lambda: self.primary.execute("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"))
+
+    def end_lag(self):
+        self._replication.refuse(False)
+
     def promote(self):
         """Clients reach the new primary after ``redirect``."""
         self.primary.kill()
