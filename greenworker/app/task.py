@@ -465,7 +465,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         outgoing = self.app.outgoing_retry(message, retry, context.queue)
         try:
             outages.publish(self.app.publisher, [outgoing], self.app.outage_timeout)
-        except PublishError as exc:
+        except (PublishError, AppError) as exc:  # the latter if the task's transaction keeps it from a pooled broker
             raise retry from exc  # the worker publishes a raised retry, and keeps trying until it succeeds
         retry.sent = True
 

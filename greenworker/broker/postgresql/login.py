@@ -55,7 +55,7 @@ class Login:
         raise error
 
     def _connect_to(self, parameters: Mapping[str, Any], timeout: float, reply_timeout: float) -> Connection:
-        """Ask the server whether it is the primary. libpq trusts the greeting, which a pooler keeps after a failover."""
+        """Ask the server whether it is the primary. libpq trusts the greeting, which a pooler never updates."""
         name = self._address.name
         needs_primary = parameters.get("target_session_attrs") in {"read-write", "primary"}
         if needs_primary and parameters.get("host"):  # otherwise libpq may find several hosts in a service file

@@ -35,8 +35,12 @@ class PostgresPublisher(SqlPublisher):
             with marking_unpublished(messages):
                 self._join(transaction, [each for each in messages if is_new_task(each.envelope.headers)])
             messages = [each for each in messages if not is_new_task(each.envelope.headers)]
-        if messages:
+        if not messages:
+            return
+        if self._database.server.pooled_transaction() is None:
             self._batcher.publish(messages, self._timeout if timeout is None else timeout)
+        else:
+            super().publish(messages, timeout)  # only the caller's own thread can find that it is in a deadlock
 
     def is_empty(self, queue: str) -> bool:
         return PostgresQueues(self._database).is_empty(queue)

@@ -28,8 +28,8 @@ logger = logging.getLogger(__name__)
 
 NAME = "PostgreSQL"
 PUBLISH = "SELECT * FROM greenworker.publish_2($1, $2)"
-# A repeat that finds its receipt writes nothing, and only a commit that has written waits for a synchronous standby. The
-# first attempt is visible without the standby after a restart, or if its wait was cancelled. So add an expired receipt.
+# A repeat that finds its receipt writes nothing, and only a commit that has written waits for a synchronous standby.
+# After a restart or a cancelled wait, the first attempt is visible without the standby. So add an expired receipt.
 _REPEAT = f"WITH written AS (INSERT INTO greenworker.receipts VALUES (-1 - txid_current(), 0, '{{}}')) {PUBLISH}"
 NOTIFY_TIMEOUT = 1.0
 RECEIPT_MARGIN = 30.0  # seconds for which a receipt outlasts its sender's timeout

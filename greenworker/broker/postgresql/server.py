@@ -20,20 +20,22 @@ from typing import Any
 
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.connection_pool import ConnectionPool
-from greenworker.broker.postgresql import schema
+from greenworker.broker.postgresql import pooler, schema
 from greenworker.broker.postgresql.address import Address
 from greenworker.broker.postgresql.connection import (
     BlockingConnection,
+    CancelledCallError,
     Connection,
     InterruptedCallError,
     Row,
     UnavailableError,
 )
-from greenworker.broker.postgresql.login import ANY_SERVER, Login
+from greenworker.broker.postgresql.login import ANY_SERVER, Login, QueuedError
 from greenworker.broker.postgresql.notifications import Listener, Throttle
 from greenworker.broker.postgresql.values import from_column, to_parameter
 from greenworker.broker.schema_changes import NoSchemaError, SchemaChanges
-from greenworker.errors import BrokerError
+from greenworker.errors import AppError, BrokerError
+from greenworker.green.aio.hub_calls import in_calling_thread
 
 logger = logging.getLogger(__name__)
 
@@ -43,6 +45,7 @@ CALL_TIMEOUT = 10.0  # seconds, unless the caller has its own
 BLOCKING_TIMEOUT = 2.0  # seconds; libpq's least connect_timeout
 MIGRATION_TIMEOUT = 60.0
 PROBE_TIMEOUT = 1.0
+POOLER_TIMEOUT = 5.0  # seconds that a transaction waits for a pooler, once for its call and once to find the cause
 STANDBY_TIMEOUT = 5.0  # seconds that a commit has waited when its standby counts as away
 LOGIN_INTERVAL = 10.0  # seconds between attempts to open a second connection
 REFRESH_INTERVAL = 60.0  # seconds; far less than a temporary password lasts
@@ -51,7 +54,8 @@ REFRESH_INTERVAL = 60.0  # seconds; far less than a temporary password lasts
 IDENTITY = "concat(current_database(), ' ', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::bigint)"
 _GREETING = """SELECT pg_backend_pid(), current_setting('server_version_num')::integer / 10000,
     current_setting('default_transaction_isolation'),
-    current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') NOT IN ('local', 'off')"""
+    current_setting('synchronous_standby_names') <> ''
+        AND current_setting('synchronous_commit') NOT IN ('local', 'off')"""
 # An assumed role cannot see what the sessions of its login wait for. CASE makes sure that it is given up first.
 _COMMITS_WAIT = """SELECT CASE WHEN set_config('role', 'none', true) IS NOT NULL THEN EXISTS (
     SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND date_part('epoch', now() - query_start) > $1
@@ -69,7 +73,7 @@ class Server:
         self.address = address
         self.identity = ""  # the last value of IDENTITY that a joined transaction has read
         self.revision = schema.REVISION
-        self.has_pooler = False
+        self.has_pooler: bool | None = None
         self.result_times: dict[str, float] = {}  # by IDENTITY: its Unix time before our latest result was committed
         self._login = Login(address)
         self.listener = Listener(functools.partial(self._login.connect, connect_timeout, CALL_TIMEOUT), address.schema)
@@ -87,6 +91,37 @@ class Server:
     @property
     def can_listen(self) -> bool:
         return not self.has_pooler and self._login.test_database() is None
+
+    def may_share_pooler(self, connection: Any) -> bool:
+        """Return whether one of the caller's connections has our address, unless that is known to be the server's."""
+        if self.has_pooler is False or self._login.test_database():
+            return False
+        return in_calling_thread(pooler.has_address, connection, self._login.latest or self.address.parameters)
+
+    def pooled_transaction(self) -> Any:
+        """Return the connection with which the caller may keep us from the server, or None. See pooler.py."""
+        if self.has_pooler is False:
+            return None
+        return next(filter(self.may_share_pooler, in_calling_thread(pooler.callers_connections)), None)
+
+    def check_deadlock(self, error: BrokerError) -> None:
+        """After a failed call, raise AppError if the server answers the caller's transaction, but no new client."""
+        if not isinstance(error, UnavailableError) or isinstance(error, CancelledCallError):
+            return  # the server has answered
+        held = self.pooled_transaction()
+        if held is None or not in_calling_thread(pooler.holds_server, held):
+            return
+        try:
+            self._login.connect(self._connect_timeout, POOLER_TIMEOUT).drop()
+        except QueuedError:
+            raise AppError(
+                f"{self.address.name}: expected a free connection of the pooler, but all are taken, one of them by the "
+                "transaction around this call, so waiting could block all its clients. Give greenworker a direct URL "
+                "to PostgreSQL, or make this call after the commit. With ?join_transaction=default in the URL, most "
+                "tasks are sent without a second connection"
+            ) from error
+        except BrokerError as exc:  # an outage, which the caller's own error reports
+            logger.debug("Cannot tell whether the pooler is full: %s", exc)
 
     def add_user(self, user: Database) -> None:
         self._login.alias = self._login.alias or user.address.joined_alias
@@ -316,8 +351,12 @@ class Database:
 
     def connect(self) -> None:
         """Make sure that there is a connection, and so a schema. Raise BrokerError."""
-        with self.server.connection(self._connect_timeout):
-            self._require_schema()
+        try:
+            with self.server.connection(self._connect_timeout):
+                self._require_schema()
+        except BrokerError as exc:
+            self.server.check_deadlock(exc)
+            raise
 
     def _require_schema(self) -> None:
         if not self.server.revision:
@@ -334,6 +373,8 @@ class Database:
         """Like ``call``, for a result that has no stored text."""
         values = [to_parameter(each) for each in parameters]
         server = self.server
+        if server.pooled_transaction() is not None:
+            timeout = min(timeout, POOLER_TIMEOUT)
         try:
             with server.connection(timeout) as connection:
                 if not server.revision and "greenworker." in statement:
@@ -344,6 +385,8 @@ class Database:
                     schema.qualified(statement, self.address.schema, server.revision), values, timeout
                 )
         except BrokerError as exc:
+            if timeout >= POOLER_TIMEOUT:  # a shorter call, such as a notification, is given up anyway
+                server.check_deadlock(exc)
             if self._error is None:
                 raise
             raise self._error(str(exc)) from exc

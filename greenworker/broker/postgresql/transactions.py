@@ -94,7 +94,9 @@ class Transaction:
         revisions = in_calling_thread(self._known_revisions)
         address = self._database.address
         if address not in revisions:
-            revisions[address] = self._ensure_schema() if self._caller.is_broker else self._check_database()
+            # The check needs our own connection, and a pooler may have none left.
+            is_broker = self._caller.is_broker or self._database.shared.may_share_pooler(self._caller.connection)
+            revisions[address] = self._ensure_schema() if is_broker else self._check_database()
         return self._execute(schema.qualified(statement, self._schema, revisions[address]), parameters)
 
     def _notify_on_commit(self, queues: set[str], throttle: Throttle) -> None:
