@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from greenworker.broker.amqp.codec import FrameEncoder
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
-from tests.property.test_amqp_properties import messages, short
+from tests.support.broker.amqp_strategies import messages, short
 
 FRAME_MAX = 131_072
 CHANNEL = 7

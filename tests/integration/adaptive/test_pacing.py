@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from greenworker.base.resources import cpu_count
-from tests.integration.celery_compat.test_web_projects import django_environ, server
+from tests.support.integrations.django_project import django_environ, server
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres

@@ -10,40 +10,21 @@ from contextlib import closing
 import pytest
 
 from greenworker.app.remote.stored_history import HistoryReader
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import make_driver
 from greenworker.broker.history import Chunk
 from greenworker.broker.sqlite.driver import HISTORY_FILE
 from greenworker.errors import RefusedError
-from greenworker.limits.store import LimitStoreOptions
-from greenworker.protocol.history import FIELDS, LONG_PERIOD, PERIODS, RUNS, SHORT_PERIOD, Query, pack, term, terms_of
+from greenworker.protocol.history import FIELDS, LONG_PERIOD, PERIODS, RUNS, SHORT_PERIOD, Query, pack, term
 from tests.conftest import new_broker_url
+from tests.support.broker.history import SIZE, add, ids, store_at
 from tests.support.polling import wait_until
 from tests.support.servers.postgres import query
 from tests.support.servers.redis_server import RedisServer, client
-
-SIZE = 1_000_000
-
-
-def store_at(url, broker=None):
-    driver = make_driver([url], ConnectionOptions(global_keyprefix="{shop}:"))
-    return closing(driver.history_store(LimitStoreOptions(create=True, broker=broker)))
 
 
 @pytest.fixture(params=["redis", "sqlite", "postgresql"])
 def store(request, tmp_path):
     with store_at(new_broker_url(request.param, tmp_path, request)) as opened:
         yield opened
-
-
-def add(store, task_id, lifetime=60.0, size=64 * SIZE, **fields):
-    entry = {"id": task_id, "name": "shop.mail", "state": "SUCCESS", "keys": [], "at": time.time(), **fields}
-    rows = [[entry.get(field) for field in FIELDS]]
-    store.add(RUNS, Chunk(terms_of(rows), pack(rows), lifetime), size, 1.0)
-
-
-def ids(store, limit=10_000, **filters):
-    return [entry["id"] for entry in HistoryReader(store).search(Query(**filters), limit)]
 
 
 def test_filters(store):

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.celery_compat.test_project_state import Project, open_client
 from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.celery_compat.project_state import Project, open_client
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
-from tests.integration.celery_compat.test_project_state import TIMEOUT, Project, open_client
 from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.celery_compat.project_state import TIMEOUT, Project, open_client
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.tiers import quick_only

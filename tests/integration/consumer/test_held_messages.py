@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from tests.integration.scheduling.test_scheduling import lines, start
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
+from tests.support.scheduling.project import lines, start
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.tiers import quick_only
 

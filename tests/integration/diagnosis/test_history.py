@@ -16,35 +16,12 @@ from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.app.services import history_store
 from greenworker.protocol.history import LONG_PERIOD, Query
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
+from tests.support.monitoring.history import SECTIONS, count_ended, open_shop, runs
 from tests.support.polling import wait_until
-from tests.support.programs import load_program
 from tests.support.servers.redis_server import RedisServer
 from tests.support.tiers import quick_only
 
 BROKEN = "broken\x1b[2J"
-SECTIONS = {
-    "task": {"history": "24h"},
-    "task shop.ping": {"history": "no"},
-    "task shop.resize": {"isolation": "process"},
-    "limit shop.webhook": {"max_running": "2 per argument customer"},
-}
-
-
-def open_shop(scene, kind):
-    shop = Shop(scene, kind)
-    (scene.folder / "shop.py").write_text(load_program("diagnosis/orders"))
-    return shop
-
-
-def runs(shop, *filters):
-    done = shop.run("history", "--json", *filters)
-    assert done.stdout, done.stderr
-    return json.loads(done.stdout)["runs"]
-
-
-def count_ended(shop):
-    replies = shop.scene.client.control.broadcast("task_costs", reply=True, timeout=0.5)
-    return sum(costs["runs"] for reply in replies for node in reply.values() for costs in node["tasks"].values())
 
 
 @pytest.mark.full

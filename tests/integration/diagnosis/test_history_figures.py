@@ -7,8 +7,8 @@ import pytest
 from celery import chord, group, signals
 
 import greenworker
-from tests.integration.diagnosis.test_history import runs
 from tests.support.monitoring.diagnosis import NODE, Shop
+from tests.support.monitoring.history import runs
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.full

@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.integration.supervisor.test_dashboard import TOKEN
+from tests.support.monitoring.dashboard import TOKEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene

@@ -9,10 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.integration.celery_compat.test_web_projects import SHARED, server
-from tests.integration.integrations.test_database_sessions import TENANTS, make_worker, orders, outcomes
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install
+from tests.support.integrations.database_tasks import TENANTS, make_worker, orders, outcomes
+from tests.support.integrations.django_project import SHARED, server
+from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers import pgbouncer
@@ -25,23 +26,6 @@ STALL = "None of the (\\d+) database connections was released"
 ALWAYS = {"share_database_connections": "always"}
 OWN_POOL = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 2}}}
 GEVENT_POOL = "django_db_geventpool.backends.postgresql_psycopg3"
-
-
-def start_waiting(scene: Scene, count: int) -> list[str]:
-    return scene.send_each("query_and_wait", [(number,) for number in range(count)])
-
-
-def queried(scene: Scene) -> int:
-    return len(list(scene.folder.glob("queried-*")))
-
-
-def finish(scene: Scene, ids: list[str]) -> None:
-    (scene.folder / "go").touch()
-    assert [scene.outcome(each) for each in ids] == [None] * len(ids)
-
-
-def connections_of(server: Postgres, user: str) -> int:
-    return int(server.execute(f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{user}'")[0][0])
 
 
 @pytest.mark.environment("driver")

@@ -5,45 +5,22 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
-from tests.integration.celery_compat.test_web_projects import django_environ, server
 from tests.support.celery_compat.celery_versions import install
-from tests.support.programs import load_program
+from tests.support.integrations.database_tasks import TENANTS, make_worker, orders, outcomes
+from tests.support.integrations.django_project import server
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres
-from tests.support.worker import Worker, run
+from tests.support.worker import run
 
 pytestmark = pytest.mark.quick_cases("psycopg")
 
 __all__ = ["server"]
 
 GREEN, CHILD = (), ("--isolation", "process")
-TENANTS = """
-from mysite.settings import *
-for database in DATABASES.values():
-    database["ENGINE"] = "django_tenants.postgresql_backend"
-TENANT_LIMIT_SET_CALLS = True
-"""
-
-
-def make_worker(
-    scene: Scene, server: Postgres, *arguments: str, driver: str = "", path: object = ".", **more: str
-) -> Worker:
-    (scene.folder / "database_tasks.py").write_text(load_program("django_children/database_tasks"))
-    environ = {**django_environ(server, scene.url, driver), "RESULT_URL": scene.results_url, **more}
-    environ["PYTHONPATH"] += f":{scene.folder}:{path}"
-    return scene.worker(app="mysite", arguments=["--include", "database_tasks", *arguments], environ=environ)
-
-
-def outcomes(scene: Scene, task: str, *args: Any, count: int) -> list[Any]:
-    return [scene.outcome(each) for each in scene.send(task, *args, count=count)]
-
-
-def orders(server: Postgres, schema: str = "public") -> list[int]:
-    return [number for (number,) in server.execute(f"SELECT number FROM {schema}.shop_order ORDER BY number")]
 
 
 class Project(NamedTuple):

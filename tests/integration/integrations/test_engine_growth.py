@@ -6,7 +6,7 @@ import pytest
 
 from greenworker.base.resources import cpu_count
 from tests.conftest import skip_or_fail
-from tests.integration.integrations.test_database_limits import connections_of, finish, queried, start_waiting
+from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers import pgbouncer

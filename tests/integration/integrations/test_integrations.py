@@ -7,7 +7,7 @@ import pytest
 from benchmarks.services import Service
 from greenworker.cli.main import run
 from greenworker.errors import EXIT_CONFIG
-from tests.integration.adaptive.test_services import Shop
+from tests.support.scheduling.services import Shop
 
 DRIVERS = """
 import sqlite3, grpc, django.conf, django.db

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.celery_compat.test_web_projects import django_environ, server
 from tests.support.execution.isolation import pids
+from tests.support.integrations.django_project import django_environ, server
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.integration.supervisor.test_dashboard import click, text_of
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
+from tests.support.monitoring.dashboard import click, text_of
 from tests.support.worker import REPOSITORY, Worker, environment
 
 

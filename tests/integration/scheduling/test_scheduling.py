@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import bisect
-import json
 import re
 import time
 from collections import Counter
@@ -17,8 +16,8 @@ from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import BROKERS, QUEUE, OpenScene, Scene
+from tests.support.scheduling.project import lines, start
 from tests.support.servers.rabbitmq import RabbitMQ
-from tests.support.worker import Worker
 
 pytestmark = [pytest.mark.quick_cases("redis"), pytest.mark.environment("backlog")]
 
@@ -33,17 +32,6 @@ class Backlog(NamedTuple):
     scene: Scene
     task: str
     ids: list[str]
-
-
-def start(scene: Scene, name: str, *arguments: str, **settings: object) -> Worker:
-    (scene.folder / "project.py").write_text(load_program("scheduling/project"))
-    environ = {"BROKER": scene.url, "SETTINGS": json.dumps(settings), "NODE": name}
-    (worker,) = scene.start(name, app="project:app", arguments=["-Q", f"{QUEUE},urgent", *arguments], environ=environ)
-    return worker
-
-
-def lines(scene: Scene, event: str, **fields: object) -> list[dict]:
-    return [line for line in scene.journal.lines() if {"event": event, **fields}.items() <= line.items()]
 
 
 def starts_before(scene: Scene, task: str, *args: object, **options: object) -> int:

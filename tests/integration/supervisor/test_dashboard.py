@@ -17,12 +17,11 @@ from greenworker.diagnosis.rules import worst_first
 from tests.conftest import skip_or_fail
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
+from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, go, reload, text_of, wait_for_list
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker
 
-TOKEN = "0123456789abcdef"
-MARKUP = "<img src=nowhere onerror=document.title='taken'>"
 GATED = load_program("page/gated")
 
 StubServer = Callable[[dict[str, Any]], None]
@@ -83,14 +82,6 @@ def stub_server(browser: Browser) -> Iterator[StubServer]:
         browser.call("Page.removeScriptToEvaluateOnNewDocument", identifier=each["identifier"])
 
 
-def reload(browser: Browser, token: str) -> None:
-    browser.evaluate(f"sessionStorage.setItem('token', {token!r}); window.isOld = true")
-    browser.resize(1280, 800)
-    browser.open(browser.evaluate("location.origin"))
-    # The page's last request after loading fills this note.
-    browser.wait_for("!window.isOld && document.getElementById('kept-note')?.textContent")
-
-
 def healthy_status(browser: Browser) -> dict[str, Any]:
     """Return the real status without its faults. It is cached, so it may still have those of an earlier test."""
     status = browser.wait_for("fetch('status').then(answer => answer.json()).then(now => now.tasks.length && now)")
@@ -98,30 +89,6 @@ def healthy_status(browser: Browser) -> dict[str, Any]:
     status["processes"][0] |= {"blocked_for": 0.0, "blocked_by": None, "idle_because": ""}
     status["queues"][0] |= {"depth": 0, "dead": 0, "paused": False, "consumers": 1, "oldest_age": None}
     return dict(status)
-
-
-def text_of(name: str) -> str:
-    return f"document.getElementById('{name}').innerText"
-
-
-def click(browser: Browser, text: str, within: str = "body") -> None:
-    """Wait for the button with this text or label, and click it."""
-    buttons = f"[...document.querySelectorAll('{within} button')]"
-    found = f"{buttons}.find(each => [each.textContent, each.ariaLabel].includes({text!r}) && each.offsetParent)"
-    browser.wait_for(f"Boolean({found})")
-    browser.evaluate(f"{found}.click()")
-
-
-def go(browser: Browser, view: str) -> None:
-    browser.evaluate(f"document.querySelector('nav a[href=\"#{view}\"]').click()")
-    browser.wait_for(f"!document.getElementById('{view}-view').hidden")
-
-
-def wait_for_list(browser: Browser, text: str) -> None:
-    """Refresh the list of tasks until it has this text: on a busy machine, the node may reply too late."""
-    refresh = "document.querySelector('#filters button').click()"
-    asking = f"{text_of('found-note')}.startsWith('asking')"
-    browser.wait_for(f"!{asking} && ({text_of('tasks-view')}.includes({text!r}) || {refresh})", 40.0)
 
 
 def test_error_details_are_hidden_without_token(browser: Browser) -> None:

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.integration.supervisor.test_dashboard import MARKUP, TOKEN, click, go, text_of
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
+from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, go, text_of
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene

@@ -14,10 +14,10 @@ from greenworker.app.services import history_store
 from greenworker.broker.history import Chunk
 from greenworker.protocol.history import LONG_PERIOD, PERIODS, SHORT_PERIOD, PeriodCosts, pack, term
 from tests.conftest import skip_or_fail
-from tests.integration.broker.test_history_store import add, ids
-from tests.integration.diagnosis.test_history import SECTIONS, count_ended, open_shop
-from tests.integration.supervisor.test_dashboard import MARKUP, TOKEN, click, go, reload, text_of, wait_for_list
+from tests.support.broker.history import add, ids
 from tests.support.monitoring import browser as browser_support
+from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, go, reload, text_of, wait_for_list
+from tests.support.monitoring.history import SECTIONS, count_ended, open_shop
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.full

@@ -9,11 +9,11 @@ import time
 import psutil
 import pytest
 
-from tests.integration.supervisor.test_named_workers import SECTIONS, SOURCE, Service, get
-from tests.integration.supervisor.test_preload import TIMEOUT, is_running
 from tests.support.polling import wait_until
 from tests.support.scene import node
 from tests.support.servers.rabbitmq import free_port
+from tests.support.supervisor.named_workers import SECTIONS, SOURCE, Service, get
+from tests.support.supervisor.processes import TIMEOUT, is_running
 from tests.support.worker import run
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]

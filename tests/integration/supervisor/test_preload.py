@@ -23,10 +23,10 @@ from tests.support.scene import OpenScene, Scene, node
 from tests.support.servers.agent_sink import open_sink
 from tests.support.servers.postgres import Postgres
 from tests.support.servers.rabbitmq import free_port
+from tests.support.supervisor.processes import TIMEOUT, is_running
 from tests.support.tiers import quick_only
 from tests.support.worker import REPOSITORY, Worker
 
-TIMEOUT = 60.0
 NODES = ("worker", "worker-2", "worker-3")
 NODE_READY = r"@\S+ ready$"
 MODES = {
@@ -77,13 +77,6 @@ def project(open_scene: OpenScene) -> Project:
 
 def template_of(worker: Worker, count: int = 1) -> int:
     return int(re.findall(r"template process (\d+)", worker.wait_for_line("Preloaded", TIMEOUT, count=count))[0])
-
-
-def is_running(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 @pytest.mark.environment("mode")

@@ -12,7 +12,7 @@ from greenworker.middleware.history import TaskHistory
 from greenworker.protocol.history import LONG_PERIOD, SHORT_PERIOD, unpack
 from greenworker.service.handover import Handover
 from greenworker.worker import history_writer
-from tests.integration.broker.test_history_store import store_at
+from tests.support.broker.history import store_at
 from tests.support.polling import wait_until
 
 

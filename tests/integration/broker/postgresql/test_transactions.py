@@ -17,9 +17,9 @@ from psycopg.rows import dict_row
 
 from greenworker import App, in_transaction
 from greenworker.errors import AppError
-from tests.integration.integrations.test_django_backend import Site
 from tests.support.broker.postgresql import MAIL, publish, schema_of
 from tests.support.broker.sources import PumpedSource
+from tests.support.integrations.django_site import Site
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import waiting_on
