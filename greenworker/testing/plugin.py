@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from greenworker.testing import eventlet_warnings
+
 if TYPE_CHECKING:
     from greenworker import App
     from greenworker.settings import Settings
@@ -22,6 +24,7 @@ INI_OPTION = "greenworker_app"
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the ini option that names the project's App, and the flag of the watch."""
+    eventlet_warnings.ignore_on_import()  # no later hook precedes the import of other plugins
     parser.addini(INI_OPTION, "the App whose tasks are tested, as module:attribute such as shop.tasks:app")
     parser.getgroup("greenworker").addoption(
         "--watch-shared-state",
@@ -35,6 +38,11 @@ def pytest_configure(config: pytest.Config) -> None:
         if importlib.util.find_spec("celery") is None:
             raise pytest.UsageError("--watch-shared-state watches Celery's tasks, but Celery is not installed")
         config.pluginmanager.import_plugin("greenworker.watch.pytest_plugin")
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures
+def pytest_runtest_setup() -> None:
+    eventlet_warnings.ignore_on_fork()  # pytest applies the project's filters anew for each test
 
 
 @pytest.fixture

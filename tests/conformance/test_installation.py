@@ -95,6 +95,17 @@ def test_a_projects_lock_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.packages
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="this greenlet does not support Python 3.14")
+def test_constraints_keep_a_greenlet_that_the_newest_gevent_rejects(tmp_path: Path) -> None:
+    pip(tmp_path, "install", "greenlet==3.1.1")
+    installed = tmp_path / "installed.txt"
+    installed.write_text(pip(tmp_path, "list", "--format=freeze", "--exclude", "greenworker"))
+    pip(tmp_path, "install", "--no-compile", "--constraint", str(installed), *requirements())
+    assert "greenlet==3.1.1" in pip(tmp_path, "freeze").split()
+
+
+@pytest.mark.packages
 def test_interrupted_task_leaves_no_reply_behind_in_redis_py_4_5(open_scene: OpenScene, redis_url: str) -> None:
     packages = install("redis-4.5.4", ["--no-compile", "redis==4.5.4"])
     scene = open_scene(app="interrupted:app", results=True)
