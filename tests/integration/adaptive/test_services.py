@@ -12,13 +12,16 @@ from benchmarks.services import SPENT, Service
 from greenworker.base.resources import cpu_count
 from greenworker.base.tree_memory import TreeMemory
 from tests.conftest import skip_or_fail
-from tests.support import speed
 from tests.support.monitoring import browser
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scheduling.services import Shop, closed_port
 from tests.support.servers.agent_sink import open_sink
 from tests.support.servers.rabbitmq import free_port
+
+# Seconds, where refusals are counted. If waits for a core are a large part of a run, the number of running tasks says
+# little about the calls at once, and the limit takes more refusals to find.
+SLOW_CALL = 0.5
 
 places = pytest.mark.parametrize("place", ["green", "child"])
 libraries = pytest.mark.parametrize("library", ["urllib", "requests", "thread", "httpx", "async_httpx", "aiohttp"])
@@ -228,12 +231,12 @@ def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, re
 
 @pytest.mark.parametrize("place", ["green", pytest.param("child", marks=pytest.mark.full)])
 def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
-    service = Service(capacity=3 * cpu_count())
+    seconds = SLOW_CALL if place == "green" else 3 * SLOW_CALL  # a new child also has to start
+    service = Service(seconds=seconds, capacity=3 * cpu_count())
     with service.running(free_port()) as host:
         with shop.worker() as worker:
             refused = shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False)
-            assert refused > 0
-            speed.at_most(refused, 6 * cpu_count(), "refused calls")
+            assert 0 < refused <= 6 * cpu_count()
             assert shop.inspect("services")[host]["limit"] is not None
             assert worker.stop() == 0
         # That limit differs from the learned one if the last tasks ran during a probe or a back-off.
@@ -247,13 +250,12 @@ def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
 @pytest.mark.full
 def test_two_workers_share_a_small_service(shop):
     with (
-        Service(seconds=0.1, capacity=8 * cpu_count()).running(free_port()) as host,
+        Service(seconds=SLOW_CALL, capacity=8 * cpu_count()).running(free_port()) as host,
         shop.worker(),
         shop.worker(name="second"),
     ):
         refused = shop.run("green.notify", host, count=1_000).count(False)
-        # On a busy machine, refusals are reported later, and more calls follow them.
-        speed.at_most(refused, 29, "refused calls")
+        assert refused < 30
 
 
 @pytest.mark.full

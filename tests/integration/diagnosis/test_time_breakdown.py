@@ -11,6 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from greenworker.diagnosis.costs import MIN_SHARE
 from greenworker.protocol.costs import describe_tasks
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install
@@ -83,6 +84,14 @@ def check_seconds(measured, known, name):
         speed.at_most(abs(measured[part] / seconds - 1), 0.1, f"relative error of {part} in {name}")
 
 
+def check_advice(task, part, advice):
+    """The advice must follow from the measured times, even if a busy machine has stretched the other parts."""
+    parts = task["costs"]["parts"]
+    needed = max(MIN_SHARE * task["costs"]["seconds"], *filter(None, parts.values()))
+    assert (advice in (task["limited_by"] or "")) == (parts[part] >= needed), task
+    speed.at_least(parts[part], needed, f"seconds of {part}, for it to stand out")
+
+
 def check_parts(rows, port):
     assert not any(row["failed"] for row in rows.values())
     for name, known in KNOWN.items():
@@ -133,12 +142,8 @@ def test_parts_in_children_and_commands(shop, port):
     if not re.search(r"={4,5}~{8,9}\+?x?\.{6,7}", lines[0]):
         speed.miss(f"the parts are out of proportion: {lines[0]}")
     tasks = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)["tasks"]
-    verdicts = [tasks[name]["limited_by"] for name in ("shop.django", "shop.sqlalchemy")]
-    if any(not verdict or "not measured" in verdict for verdict in verdicts):
-        speed.miss("the children have waited so long for a core that no measured part stands out")
-        return
-    assert f"in calls, mostly to 127.0.0.1:{port}" in tasks["shop.django"]["limited_by"]
-    assert "missing indexes" in tasks["shop.sqlalchemy"]["limited_by"]
+    check_advice(tasks["shop.django"], "calls", f"in calls, mostly to 127.0.0.1:{port}")
+    check_advice(tasks["shop.sqlalchemy"], "database", "missing indexes")
 
 
 @pytest.mark.full

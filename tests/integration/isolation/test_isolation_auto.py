@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from greenworker.isolation.placement import FIRST_RUNS_TIMEOUT
+from greenworker.isolation.profiles import LONG_BLOCK
 from tests.support import speed
 from tests.support.execution.isolation import isolation_of, shop
 from tests.support.polling import wait_until
@@ -24,9 +27,10 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis")
     package = scene.folder / "slow_package"
     package.mkdir()
-    (package / "__init__.py").write_text(f"from . import {', '.join(f'part{number}' for number in range(30))}\n")
-    for number in range(30):
-        (package / f"part{number}.py").write_text("import shop\nshop.burn(0.01)\n")
+    parts = [f"part{number}" for number in range(round(1.1 * LONG_BLOCK / 0.01))]  # a shorter first run never moves
+    (package / "__init__.py").write_text(f"from . import {', '.join(parts)}\n")
+    for part in parts:
+        (package / f"{part}.py").write_text("import shop\nshop.burn(0.01)\n")
     with shop(scene, "celery", *forking_tasks(scene)) as worker:
         scene.workers.append(worker)
         yield scene
@@ -89,15 +93,16 @@ def test_only_first_three_of_backlog_that_blocks_in_c_run_green(scene: Scene) ->
 
 
 def test_backlog_that_fetches_before_computing_does_not_all_start_green(scene: Scene) -> None:
-    ran_in = [scene.outcome(each) for each in scene.send("fetch_then_compute", count=10)]
-    assert all(isinstance(pid, int) for pid in ran_in), ran_in
-    speed.at_most(ran_in.count(scene.workers[0].pid), 3, "runs that started green before the first had been measured")
+    sent_at = time.monotonic()
+    runs = [scene.outcome(each) for each in scene.send("fetch_then_compute", count=10)]
+    green_starts = sorted(began - sent_at for pid, began in runs if pid == scene.workers[0].pid)
+    if len(green_starts) > 3:
+        assert green_starts[3] >= FIRST_RUNS_TIMEOUT, "a fourth run has not waited for the first to be measured"
+        speed.miss("the first runs took longer than the others wait for them")
 
 
 def test_slow_first_import_does_not_move_task(scene: Scene) -> None:
-    assert scene.run("import_slowly") == scene.workers[0].pid
-    if scene.run("import_slowly") != scene.workers[0].pid:
-        speed.miss("the first run was measured as blocking the event loop")
+    assert [scene.run("import_slowly") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
 @full

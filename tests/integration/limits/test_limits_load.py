@@ -43,6 +43,7 @@ def test_four_workers_share_one_rate_limit(
     seconds = 20
     with open_limit_scene(broker, tmp_path, request, workers=4) as scene:
         idle = waits_of_free_tasks(scene, 500)
+        sent_at = time.time()
         scene.app.bulk(("limits.steady",) for _ in range(RATE * (seconds + 10)))
         wait_until(lambda: len(scene.lines(task="limits.steady")) > RATE, 30.0, "it has begun")
         busy = waits_of_free_tasks(scene, 1_500)
@@ -54,6 +55,7 @@ def test_four_workers_share_one_rate_limit(
             f"{broker}: {measured:.2f} a second of {RATE}; others' p99 wait {percentile(idle, 0.99) * 1e3:.1f} ms, "
             f"{percentile(busy, 0.99) * 1e3:.1f} ms beside it"
         )
+        assert len(at) / (at[-1] - sent_at) <= RATE * 1.02  # a stall can only lower this
         assert measured < RATE * 1.1, "more than a stall can shift into the measured time"
         speed.at_most(abs(measured / RATE - 1), 0.02, "relative error of the rate")
         speed.at_most(percentile(busy, 0.99), 2 * max(percentile(idle, 0.99), 0.01), "p99 of the others' wait")

@@ -415,11 +415,13 @@ def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request
     limit = {"rate_limit": "20/s per argument account", "rate_scope": "cluster"}
     with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
         scene.start("one", "two", "three")
+        sent_at = time.time()
         scene.send_each("tests.rate.plain", [(account,) for _ in range(240) for account in "abc"])
         for account in "abc":
             scene.ended(account, 240)
             starts = scene.starts(account)[20:]  # by then the children have started, or the tasks stay green
             print(rate := (len(starts) - 1) / (starts[-1] - starts[0]))
+            assert 0 < 240 / (starts[-1] - sent_at) <= 20 * 1.05  # a stall can only lower this
             assert rate < 25, "more than late first starts explain"
             speed.at_most(abs(rate / 20 - 1), 0.05, "relative error of the rate")
 

@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 
-from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -65,9 +64,6 @@ def test_doctor_recommends_green_only_for_what_was_watched_and_is_clean(open_sce
         for _ in range(15):
             scene.run("search.fetch")
         report = doctor(scene)
-    if re.search(r"search\.(fetch|bill) .*(CPU-bound| auto \()", report):
-        speed.miss("the children have waited for a core, which counts as computing")
-        return
     assert re.search(r"search.fetch .* process +green \(15 clean runs\)", report)
     assert re.search(r"search.build .* process +process \(shares state\)", report)
     assert re.search(r"search.bill .* process +unknown", report)

@@ -103,9 +103,10 @@ def compute(self, seconds):
 
 @task
 def fetch_then_compute(self):
+    began = time.monotonic()
     time.sleep(0.2)
     burn(0.12)
-    return os.getpid()
+    return os.getpid(), began
 
 
 @task

@@ -70,7 +70,7 @@ def cut_connection_of_one(trial: Trial) -> Figures:
     trial.assert_drained()
     twice = trial.extra_runs
     in_flight = trial.tally.in_flight()
-    trial.tally.check_repeats()
+    trial.tally.check_repeats(slots)
     return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": len(twice), "held at the cuts": len(in_flight)}
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from greenworker.errors import EXIT_OK
+from greenworker.settings.worker import WorkerSettings
 from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import QUEUE, TASKS, Scene, sqlite_url
@@ -79,12 +80,35 @@ class Tally:
             found |= {line["id"] for line in lines} - over
         return found
 
-    def check_repeats(self) -> None:
-        """Check that only the tasks that were in flight at a fault ran twice."""
+    def _in_flight_by_order(self, prefetch: int) -> set[str]:
+        """Like ``in_flight``, but judged by the order of a worker's lines, which a stall of the machine leaves alone.
+
+        However late the acks are, no more than ``prefetch`` tasks can lack theirs. And a task that starts before any
+        other has ended already had its slot when the worker noticed the fault.
+        """
+        found: set[str] = set()
+        for pid, at, noticed_at in self._faults:
+            started = set()
+            ended = []
+            for line in self.lines:
+                if line.get("pid") != pid:
+                    continue
+                if line["event"] != "end":
+                    started.add(line["id"])
+                elif line["at"] <= at:
+                    ended.append(line["id"])
+                elif line["at"] > noticed_at:
+                    break
+            found |= started - set(ended[:-prefetch])
+        return found
+
+    def check_repeats(self, slots: int) -> None:
+        """Check that only the tasks that were in flight at a fault ran twice. ``slots`` is a worker's concurrency."""
         twice = {each for each, count in self.refresh().begun.items() if count > 1}
-        unexplained = twice - self.in_flight(STALL)
+        prefetch = round(slots * WorkerSettings().prefetch_multiplier)
+        delayed = self.in_flight(STALL) & self._in_flight_by_order(prefetch)
+        unexplained = twice - self.in_flight() - delayed
         assert not unexplained, f"{len(unexplained)} ran twice that were not in flight at a fault"
-        speed.at_most(len(twice - self.in_flight()), 0, "tasks that ran twice because their ack or start was late")
 
 
 class Trial:

@@ -26,7 +26,7 @@ def killed_worker(trial: Trial) -> Figures:
             scene.client.AsyncResult(each).get(timeout=30.0)
         assert worker.stop() == 0
     trial.assert_drained()
-    trial.tally.check_repeats()
+    trial.tally.check_repeats(slots)
     return {"tasks": count, "kills": kills, "slots": slots, "lost": 0, "run twice": len(trial.extra_runs)}
 
 

@@ -17,4 +17,4 @@ def test_waiting_for_a_cpu_during_garbage_collection_is_subtracted_once() -> Non
 @pytest.mark.full
 def test_waiting_for_a_starved_thread_is_not_a_wait_inside_c() -> None:
     waits = int(run_patched("gevent", load_program("isolation/starved_thread")))
-    speed.at_most(waits, WAITING_RUNS - 1, "waits that were reported")
+    assert waits < WAITING_RUNS

@@ -35,6 +35,7 @@ def test_suspended_process_is_not_reported_as_holding_gil(pool: str) -> None:
     before, stopped, after = printed.partition("it was only stopped")
     assert stopped and "it was held" not in before, printed
     if "it was held" not in after:
+        assert "it was starved" in after, printed
         speed.miss("computing looked like being suspended, as it does with less than a tenth of a core")
 
 

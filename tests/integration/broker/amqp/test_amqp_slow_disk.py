@@ -7,7 +7,6 @@ from contextlib import closing
 import pytest
 
 from greenworker.broker.delivery import QueueSpec
-from tests.support import speed
 from tests.support.broker.amqp_scenes import publish
 from tests.support.broker.sources import PumpedSource
 
@@ -27,5 +26,4 @@ def test_acks_before_a_close_survive_a_slow_disk(rabbitmq, rabbitmq_url):
     with closing(PumpedSource(rabbitmq_url, [queue], 1_000)) as consumer:
         consumer.pump_until(lambda: set(consumer.numbers) >= set(range(0, 200, 2)))
         consumer.pump_for(0.2)
-        assert len(consumer.numbers) == len(set(consumer.numbers))
-        speed.at_most(len(consumer.numbers) - 100, 0, "acks that RabbitMQ had not stored within QUORUM_ACK_TIME")
+        assert sorted(consumer.numbers) == list(range(0, 200, 2))
