@@ -41,7 +41,7 @@ def add(*args: Any, **kwargs: Any) -> None:
 def app() -> Iterator[celery.Celery]:
     app = celery.Celery("shop", broker="memory://", set_as_current=False)
     app.conf.update(task_default_queue=f"queue-{uuid.uuid4()}", accept_content=list(ACCEPT))
-    app.task(add, name="shop.add")
+    app.task(add, name="shop.add", shared=False)
     app.finalize()
     yield app
     app.close()

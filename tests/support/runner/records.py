@@ -1,4 +1,4 @@
-"""A pytest plugin for scripts/test: records each test's outcome and cost, resumes runs, and limits process starts.
+"""A pytest plugin for scripts/test: records outcomes and costs, resumes runs, and limits process starts and warnings.
 
 Rules:
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import warnings
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable
 from dataclasses import asdict, dataclass
@@ -28,6 +29,8 @@ ERROR_LENGTH = 200
 FAILURES = {"failed", "flaky"}
 # These are cheap, and how often they run depends on timing or on the number of pytest processes.
 NOT_COUNTED = {"erl_call", "epmd", "git", "openssl", "setpriv", "tar"}  # setpriv starts Redis and PostgreSQL
+# Whether these appear, and in which test, depends on when a finalizer or a thread happens to run.
+ERRATIC_WARNINGS = (pytest.PytestUnraisableExceptionWarning, pytest.PytestUnhandledThreadExceptionWarning)
 
 
 @dataclass
@@ -51,6 +54,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--costs", action="store_true")
     parser.addoption("--max-quick-starts", type=int)
     parser.addoption("--max-starts", type=int)
+    parser.addoption("--forbid-warnings", action="store_true", help="fail if the collection or a quick test warns")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -132,13 +136,14 @@ class Meter:
 
 
 class Recorder:
-    """Writes the records of this run, and checks its process starts."""
+    """Writes the records of this run, and checks its process starts and warnings."""
 
     def __init__(self, config: pytest.Config, resumer: Resumer) -> None:
         self._path = config.option.records
         self._resumer = resumer
         self._revision = revision(config.rootpath)
         self._records: dict[str, Record] = {}
+        self._warned: set[str] = set()  # ids of tests, and "" for anything outside them
         self._path.parent.mkdir(parents=True, exist_ok=True)
         for old in sorted(self._path.parent.glob("*.jsonl"), key=os.path.getmtime)[:-KEPT_FILES]:
             old.unlink(missing_ok=True)
@@ -163,6 +168,10 @@ class Recorder:
         if report.failed or (report.when == "teardown" and record.outcome != "not run"):
             self._write(record)
 
+    def pytest_warning_recorded(self, warning_message: warnings.WarningMessage, nodeid: str) -> None:
+        if warning_message.category not in ERRATIC_WARNINGS:
+            self._warned.add(nodeid)
+
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         config = session.config
         records = [*self._records.values(), *self._resumer.already_passed()]
@@ -170,6 +179,8 @@ class Recorder:
         self._check_starts(session, "the quick tier", quick, config.option.max_quick_starts)
         if config.option.tier == "full" and not config.option.every_environment:
             self._check_starts(session, "the full tier", records, config.option.max_starts)
+        if config.option.forbid_warnings:
+            self._check_warnings(session, quick)
         if revision(config.rootpath) != self._revision:
             config.get_terminal_writer().write("\nThe code has changed during this run, so its passes are not kept.")
             for record in self._records.values():
@@ -179,6 +190,12 @@ class Recorder:
     def _write(self, record: Record) -> None:
         with self._path.open("a") as file:
             file.write(json.dumps(asdict(record)) + "\n")
+
+    def _check_warnings(self, session: pytest.Session, records: list[Record]) -> None:
+        """Fail the run afterwards. ``-W error`` would raise inside the code under test, which may catch that."""
+        if "" in self._warned or any(record.test in self._warned for record in records):
+            session.shouldfail = "expected no warnings, got those above: fix their causes (see CONTRIBUTING.md)"
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def _check_starts(self, session: pytest.Session, tier: str, records: list[Record], budget: int | None) -> None:
         starts = sum(record.starts for record in records)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ def app(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     """A Celery or greenworker app with one task, defined by the same code."""
     if request.param == "celery":
         made: Any = celery.Celery("alike", broker="memory://", backend="cache+memory://", set_as_current=False)
+        made.task = partial(made.task, shared=False)  # or every later app in this process would get the tasks too
     else:
         broker, results = f"sqlite:///{tmp_path}/broker.db", f"sqlite:///{tmp_path}/results.db"
         made = App("alike", broker=broker, backend=results, set_as_current=False)

@@ -102,6 +102,30 @@ def test_a_resumed_run_repeats_nothing_and_keeps_its_failures(pytester, run):
     assert run("--resume", "-k", "misspelt").ret == pytest.ExitCode.NO_TESTS_COLLECTED
 
 
+def test_a_resumed_run_tries_what_was_skipped_for_lack_of_a_package(pytester, run):
+    pytester.syspathinsert()
+    pytester.makepyfile("import pytest\ndef test_one(): ...\ndef test_two(): pytest.importorskip('installed_later')")
+    run().assert_outcomes(passed=1, skipped=1)
+    pytester.makepyfile(installed_later="")
+    run("--resume").assert_outcomes(passed=1, deselected=1)
+
+
+@pytest.mark.parametrize(
+    ("source", "status"),
+    [
+        ("def test_it(): warnings.warn('old')", pytest.ExitCode.TESTS_FAILED),
+        ("warnings.warn('old')\ndef test_it(): ...", pytest.ExitCode.TESTS_FAILED),
+        ("def test_it(): weakref.finalize(set(), int, 'no number')", pytest.ExitCode.OK),
+    ],
+    ids=["test", "collection", "finalizer"],
+)
+def test_a_warning_fails_the_run_unless_it_depends_on_timing(pytester, run, source, status):
+    pytester.makepyfile(f"import warnings, weakref\n{source}")
+    result = run("--forbid-warnings", "-Walways:old", "-Walways::pytest.PytestUnraisableExceptionWarning")
+    result.assert_outcomes(passed=1, warnings=1)
+    assert result.ret == status
+
+
 def test_only_a_test_that_ran_on_unchanged_code_has_passed(pytester, run):
     pytester.makepyfile(test_it="def test_edits(): open('module.py', 'w').close()")
     pytester.makefile("", **{".gitignore": "*\n!*.py"})
