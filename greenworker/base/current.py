@@ -15,6 +15,7 @@ class CurrentRun(Protocol):
     """One run of a task in a worker: see ``pool.base.Run``."""
 
     subject: Any
+    interrupted: BaseException | None
 
     @property
     def ended(self) -> bool: ...

@@ -27,6 +27,7 @@ from greenworker.consumer.strategy import DefaultStrategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws, roll_back_stopped
+from greenworker.green.rollback import DeadlockError
 from greenworker.middleware.hooks import before_start_timed_out
 from greenworker.settings.named import ISOLATIONS
 from greenworker.worker.timer import UserCall
@@ -139,9 +140,10 @@ def _interruptible(
                 return body(*args, **kwargs) if coroutines is None else coroutines.run(body(*args, **kwargs))
             finally:
                 request.end_body()
-        except (StopTask, SystemExit):
+        except BaseException as exc:
             assert request.run is not None
-            roll_back_stopped(request.run, timed)  # now, because a receiver of task_postrun may commit
+            if isinstance(exc, StopTask | SystemExit) or isinstance(request.run.interrupted, DeadlockError):
+                roll_back_stopped(request.run, timed)  # now, because a receiver of task_postrun may commit
             raise
 
     return interruptible

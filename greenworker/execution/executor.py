@@ -45,6 +45,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, START, Request, RunningLimits
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.settlement import Settler, log_unstorable
+from greenworker.green.rollback import DeadlockError
 from greenworker.pool.base import Run
 from greenworker.protocol.display import safe_str, shorten
 from greenworker.protocol.redelivery import SENT_AGAIN
@@ -224,7 +225,8 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
-        if isinstance(run.interrupted, (StopTask, SystemExit)):
+        has_lost_deadlock = type(run.interrupted) is DeadlockError and type(outcome) is not Succeeded
+        if has_lost_deadlock or isinstance(run.interrupted, (StopTask, SystemExit)):
             roll_back_stopped(run, partial(TimedCalls, self._timer, limits=self._limits))
         if request.task.run_checkpoints.used:
             outcome = _after_checkpoints(request, outcome)

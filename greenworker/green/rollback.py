@@ -11,12 +11,14 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 
+class DeadlockError(Exception):
+    """In ``Run.interrupted``: the task was refused a connection. If it then fails, it is rolled back as if stopped."""
+
+
 class Ownership(Protocol):
     """Knows whose transaction a connection or a session is in. It must not keep that alive."""
 
     def belongs_to(self, run: object) -> bool: ...
-
-    def is_contended(self) -> bool: ...
 
 
 _tracked: WeakKeyDictionary[Any, tuple[Ownership, Callable[[Any], object]]] = WeakKeyDictionary()
@@ -32,11 +34,11 @@ def has_transaction(run: object, connection: object) -> bool:
     return connection in _tracked and _tracked[connection][0].belongs_to(run)
 
 
-def rollbacks_of(run: object, *, only_contended: bool = False) -> Iterator[Callable[[], object]]:
+def rollbacks_of(run: object) -> Iterator[Callable[[], object]]:
     """Yield a function for each open transaction of ``run``. Call each at once, since it may end others too."""
     for reference in _tracked.keyrefs():
         connection = reference()
         if connection is not None:
             ownership, roll_back = _tracked[connection]
-            if ownership.belongs_to(run) and (ownership.is_contended() or not only_contended):
+            if ownership.belongs_to(run):
                 yield partial(roll_back, connection)

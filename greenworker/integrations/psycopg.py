@@ -87,6 +87,21 @@ def _cancelling_on_stop(original: Callable[..., Any]) -> Callable[..., Any]:
     return pipeline
 
 
+def _cancelling_first(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    """After a soft limit in a query, psycopg refuses even a rollback. That would break a connection of all tasks."""
+
+    @wraps(original)
+    def rollback(self: Any) -> None:
+        pgconn = self.pgconn
+        if pgconn.transaction_status == ACTIVE and isinstance(getattr(self, "lock", None), PsycopgLock):
+            with self.lock:  # the query may be another task's, and still be awaited
+                if pgconn.transaction_status == ACTIVE and not getattr(pgconn, "pipeline_status", 0):
+                    cancel_query(self)
+        original(self)
+
+    return rollback
+
+
 def _request_cancel(connection: Any) -> None:
     if hasattr(connection, "cancel_safe"):  # since 3.2
         connection.cancel_safe(timeout=CANCEL_TIMEOUT)
@@ -202,6 +217,7 @@ def install(threads: Any) -> None:
 
     connection_class.__init__ = initialize
     connection_class.cancel = _cancelling_in_thread(connection_class.cancel, threads, psycopg.pq)
+    connection_class.rollback = _cancelling_first(connection_class.rollback)
     connection_class.notifies = _noting_generator(connection_class.notifies)
     cursor_class: Any = psycopg.Cursor
     cursor_class.stream = _noting_generator(cursor_class.stream)

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import os
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 from greenworker.green.base import Backend, SlotHandle
 from greenworker.green.unpatching import patch_attribute
@@ -39,8 +40,16 @@ def in_calling_thread(function: Callable[..., Returned], *args: Any) -> Returned
     return cast(Returned, callback.outcome())
 
 
+def in_hub(function: Callable[[], Returned]) -> Returned:
+    """Call ``function`` in the hub's thread, even from ``asyncio.to_thread``. A forked process calls it directly."""
+    calls = HubCalls.of_executor.get(os.getpid())
+    return function() if calls is None else calls.call(function)
+
+
 class HubCalls:
     """Forwards calls from any thread to the hub. In pools without green threads, calls are made directly."""
+
+    of_executor: ClassVar[dict[int, HubCalls]] = {}  # by process id, once ``asyncio.to_thread`` has been used
 
     def __init__(self, backend: Backend) -> None:
         """Must be called in the hub's thread."""

@@ -382,7 +382,8 @@ class NativeExecutor:
         """Call ``function`` in a thread, and return a future of ``loop`` for its result or exception."""
         if self._thread_context is None or self._pid != HUB_PROCESS.pid:
             self._pid = HUB_PROCESS.pid
-            self._thread_context = self._backend.share_with_threads(HubCalls(self._backend).share)
+            calls = HubCalls.of_executor[self._pid] = HubCalls(self._backend)
+            self._thread_context = self._backend.share_with_threads(calls.share)
         future: asyncio.Future[Any] = loop.create_future()
         call = partial(self._work, loop, future, function)
         with self._lock:

@@ -6,15 +6,19 @@ is the order in which a prefork process would run them. A task whose wait would 
 
 from __future__ import annotations
 
+import logging
+import math
 import threading
 import time
 from collections.abc import Callable
 from typing import ClassVar
 
 from greenworker.base.current import CurrentRun, current_run
-from greenworker.green.rollback import rollbacks_of
+from greenworker.green.rollback import DeadlockError
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.drivers.contention import Contention
+
+logger = logging.getLogger(__name__)
 
 TIMEOUT = 300.0  # seconds for which the first in line waits
 POLL_INTERVAL = 0.02  # seconds; nothing signals the end of a task that has left its transaction open
@@ -33,6 +37,8 @@ class TransactionOwner:
         self.is_global = current_run() is None  # it was opened outside any task
         self._owner: CurrentRun | None = None
         self._is_in_slot = True  # otherwise a thread that the owner has started has begun the transaction
+        self._taken_at = 0.0  # monotonic
+        self.thread_timeout = math.inf  # seconds: see ``_check_threads``
         self._queue = threading.Lock()  # held by the first in line
         self._released: threading.Event | None = None
         self._max_children = Contention.max_children if children_help else None
@@ -47,6 +53,7 @@ class TransactionOwner:
         if self._owner is None and self._contention is None:  # no task has ever had to wait
             self._owner = run
             self._is_in_slot = is_in_slot
+            self._taken_at = time.monotonic()
         elif is_in_slot:
             self._refuse_deadlock(run)
             try:
@@ -71,7 +78,7 @@ class TransactionOwner:
         return run if self.is_global or run.frame() is None else None
 
     def _refuse_deadlock(self, run: CurrentRun) -> None:
-        """Raise if the owner waits for ``run``, even through others. Roll back first, or the owner would commit it."""
+        """Raise if the owner waits for ``run``, even through others."""
         rival = self._owner
         awaited = self
         for _ in range(len(self._awaited)):
@@ -79,33 +86,48 @@ class TransactionOwner:
                 return
             awaited = self._awaited[awaited._owner]
             if awaited.belongs_to(run):
-                error = self._error(
-                    f"deadlock: this task and task {rival.subject} share two database connections or Sessions, and "
-                    "each needs the one that the other is using. This task's open transaction is rolled back. Open "
-                    "them in each task, use them in the same order, or give both tasks isolation = process."
+                text = (
+                    f"deadlock: tasks {run.subject} and {rival.subject} share two database connections or Sessions, "
+                    "and each needs the one that the other is using. Open them in each task, use them in the same "
+                    "order, or give both tasks isolation = process."
                 )
-                for roll_back in rollbacks_of(run, only_contended=True):
-                    roll_back()
-                raise error
+                logger.warning("Raising an error to end a %s", text)  # the task may catch it
+                run.interrupted = run.interrupted or DeadlockError(text)
+                raise self._error(text)
+
+    def _check_threads(self, is_in_slot: bool) -> None:
+        """Raise if a thread has waited too long for another task's thread. The waiters may fill their common pool."""
+        owner = self._owner
+        if is_in_slot or self._is_in_slot or owner is None or owner.ended:
+            return
+        if time.monotonic() > self._taken_at + self.thread_timeout:
+            raise self._error(
+                f"expected the transaction of task {owner.subject} to end within {self.thread_timeout:g} s, because "
+                "both tasks use the same Session or Connection in threads or coroutines, and may be waiting for each "
+                "other. Open one in each task, or give them isolation = process."
+            )
 
     def _take_turn(self, run: CurrentRun, is_in_slot: bool) -> None:
         began = time.monotonic()
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
             if run is self._owner:
                 return
+            self._check_threads(is_in_slot)
         try:
             if self._owner is not None:
-                self._wait(run)
+                self._wait(run, is_in_slot)
             self._owner = run
             self._is_in_slot = is_in_slot
+            self._taken_at = time.monotonic()
         finally:
             self._queue.release()
         if self._contention is not None and green_run() is not None:
             self._contention.on_taken(run, time.monotonic() - began)
 
-    def _wait(self, run: CurrentRun) -> None:
+    def _wait(self, run: CurrentRun, is_in_slot: bool) -> None:
         deadline = time.monotonic() + TIMEOUT
         while (owner := self._owner) is not None and owner is not run and not owner.ended:
+            self._check_threads(is_in_slot)
             if time.monotonic() > deadline:
                 raise self._error(
                     f"expected the transaction of task {owner.subject} to end within {TIMEOUT:g} s, because this task "
@@ -122,10 +144,6 @@ class TransactionOwner:
 
     def is_held_by(self, run: object) -> bool:
         return run is not None and self._owner is run
-
-    def is_contended(self) -> bool:
-        """Return whether a task has ever had to wait."""
-        return self._contention is not None
 
     def leave(self, in_transaction: bool) -> None:
         """Let the next task in, unless the call has left a transaction open."""

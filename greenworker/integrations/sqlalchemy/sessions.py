@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from operator import methodcaller
 from typing import Any, ClassVar
 
 from greenworker.base.current import CurrentRun
 from greenworker.execution.request import Request, running_request
+from greenworker.green.aio.hub_calls import in_hub
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
 from greenworker.integrations.drivers.transactions import TransactionOwner
+
+THREAD_TIMEOUT = 15.0  # seconds for which one task's thread may keep that of another waiting
 
 
 class SessionUsers:
@@ -29,6 +33,18 @@ class SessionUsers:
         timeout_error = sys.modules["sqlalchemy.exc"].TimeoutError
         self.owner = TransactionOwner(self._takes_turns, timeout_error)
         self.owner.is_global = getattr(session, "greenworker_is_global", False)
+        self.owner.thread_timeout = THREAD_TIMEOUT
+
+    def enter(self) -> None:
+        """See ``TransactionOwner.enter``. Native threads may call this and ``leave`` too."""
+        if self.owner.is_global:
+            in_hub(self.owner.enter)
+        else:
+            self.owner.enter()
+
+    def leave(self, is_in_use: bool) -> None:
+        if not is_in_use:
+            in_hub(partial(self.owner.leave, in_transaction=False))
 
     def _takes_turns(self) -> bool:
         return not self._is_async and SessionUsers.can_wait is not None and SessionUsers.can_wait()
@@ -48,9 +64,6 @@ class SessionUsers:
     def belongs_to(self, run: object) -> bool:
         """True if it is the turn of ``run``, or no other run uses it: a rollback would silently drop their objects."""
         return self.owner.belongs_to(run) or self._running() == [run]
-
-    def is_contended(self) -> bool:
-        return self.owner.is_contended()
 
     def _running(self) -> list[CurrentRun]:
         return [run for run in self._runs if not run.ended]
@@ -78,7 +91,7 @@ def _on_use(session: Any, _subject: object = None) -> None:
 
 def users_of(session: Any, request: Request) -> SessionUsers:
     if not hasattr(session, "greenworker_users"):
-        session.greenworker_users = SessionUsers(session, request.id)
+        vars(session).setdefault("greenworker_users", SessionUsers(session, request.id))  # native threads may race
         roll_back_on_stop(session, session.greenworker_users, methodcaller("rollback"))
     users: SessionUsers = session.greenworker_users
     return users

@@ -82,11 +82,11 @@ def _in_turn(perform: Method, method: Method) -> Method:
 
 
 def _use(session: Any, users: SessionUsers, run: Any, call: partial[Any]) -> Any:
-    users.owner.enter()
+    users.enter()
     if run in users.deferred and users.owner.is_held_by(run):
         for clean_up in users.deferred.pop(run).values():
             clean_up()
-            users.owner.enter()  # the end of a transaction ends the turn
+            users.enter()  # the end of a transaction ends the turn
     return call()
 
 
@@ -96,7 +96,7 @@ def _execute(connection: Any, users: SessionUsers, run: Any, call: partial[Any])
     result = _use(connection, users, run, call)
     if not had_turn and users.owner.is_held_by(run):
         is_autocommit = getattr(connection.connection, "autocommit", None) is True
-        users.owner.leave(not is_autocommit)
+        users.leave(not is_autocommit)
     return result
 
 
@@ -131,4 +131,4 @@ def _leave(session: Any) -> None:
     users = getattr(session, "greenworker_users", None)
     if users is not None and users.owner.is_held_by(current_run()):
         has_objects = bool(getattr(session, "identity_map", None))  # that map forgets objects that nothing refers to
-        users.owner.leave(session.get_transaction() is not None or has_objects)
+        users.leave(session.get_transaction() is not None or has_objects)

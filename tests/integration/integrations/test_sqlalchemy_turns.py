@@ -54,12 +54,12 @@ def rows(server):
 )
 def test_every_committed_row_is_stored(scene, server, start, *, shared, flags, driver):
     start(shared, flags, driver, AT_IMPORT="yes" if "-P" in flags else "")
-    ways = [way for way in ("asyncio", "commit", "thread", "block", "retry") for _ in range(3)]
+    ways = [way for way in ("to_thread", "asyncio", "commit", "thread", "block", "retry") for _ in range(3)]
     results = [scene.call("write", number, way) for number, way in enumerate(ways, 1)]
-    results += [scene.call("write_async", number) for number in range(16, 19)]
+    results += [scene.call("write_async", number) for number in range(19, 22)]
     for result in results:
         result.get(timeout=30)
-    assert rows(server) == list(range(1, 19))
+    assert rows(server) == list(range(1, 22))
 
 
 @pytest.mark.parametrize("shared", ["session", "connection"])
@@ -71,6 +71,30 @@ def test_a_deadlock_fails_one_task_at_once_and_leaves_none_of_its_rows(scene, se
     assert "deadlock" in str(outcomes[1 - survivor])
     assert "isolation = process" in str(outcomes[1 - survivor])
     assert rows(server) == [survivor, survivor]
+
+
+def test_a_task_that_catches_the_deadlock_commits_its_other_transaction(scene, server, start):
+    start("session")
+    for result in [scene.call("cross", index, True) for index in (0, 1)]:
+        result.get(timeout=30)
+    assert rows(server) in ([0, 0, 1], [0, 1, 1])
+    assert "deadlock" in scene.workers[0].output
+
+
+def test_a_waiter_gives_up_the_thread_that_the_owner_needs(scene, server, start):
+    results = {number: scene.call("write", number, "one thread") for number in (1, 2, 3)}
+    start("session")
+    errors = {number: result.get(timeout=60, propagate=False) for number, result in results.items()}
+    assert rows(server) == [number for number, error in errors.items() if error is None] != []
+    assert all("isolation = process" in str(error) for error in errors.values() if error is not None)
+
+
+def test_a_soft_limit_in_a_query_leaves_the_connection_usable(scene, server, start):
+    start("connection", driver="psycopg")
+    error = scene.call("slow_query", soft_time_limit=1).get(timeout=30, propagate=False)
+    assert type(error).__name__ == "SoftTimeLimitExceeded"
+    scene.run("write", 1)
+    assert rows(server) == [1]
 
 
 def test_cleaning_up_after_a_task_does_not_wait_for_another_task(scene, server, start):

@@ -18,6 +18,7 @@ OPENERS = {
     "autocommit": engine.execution_options(isolation_level="AUTOCOMMIT").connect,
 }
 shared = []
+one_thread = ThreadPoolExecutor(1)
 
 
 @celery.signals.worker_process_init.connect
@@ -67,6 +68,11 @@ def write(self, number, way="commit"):
             insert(number)
     elif way == "asyncio":
         asyncio.run(store_in_coroutine(number))
+    elif way == "to_thread":
+        asyncio.run(asyncio.to_thread(store, number))
+    elif way == "one thread":
+        one_thread.submit(insert, number).result()
+        one_thread.submit(shared[0].commit).result()
     elif way == "thread":
         with ThreadPoolExecutor(1) as executor:
             executor.submit(store, number).result()
@@ -79,13 +85,26 @@ def write(self, number, way="commit"):
 
 
 @app.task(name="tests.cross")
-def cross(index):
+def cross(index, catches=False):
     insert(index, index)
     Path(f"inserted-{index}").touch()
     wait_for(f"inserted-{1 - index}")
-    insert(index, 1 - index)
-    for each in shared:
-        each.commit()
+    try:
+        insert(index, 1 - index)
+        shared[1 - index].commit()
+    except Exception:
+        if not catches:
+            raise
+        shared[1 - index].rollback()
+    shared[index].commit()
+
+
+@app.task(name="tests.slow_query")
+def slow_query():
+    try:
+        shared[0].execute(sqlalchemy.text("SELECT pg_sleep(600)"))
+    finally:
+        shared[0].rollback()
 
 
 @app.task(name="tests.long_import")
