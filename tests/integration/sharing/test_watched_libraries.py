@@ -36,6 +36,7 @@ def test_the_watch_changes_no_outcome(library, tmp_path):
     assert passed > 300, output
     outcomes, output = run_tests("-p", "watched_library")
     assert outcomes == expected
-    assert re.search(r"watched [1-9]\d* lines", output)
+    (reads,) = re.findall(r"read (\d+) variables", output)
+    assert int(reads) > 1000
     assert "Cannot watch" not in output
-    print(f"{passed} tests of {library} passed")
+    print(f"{passed} tests of {library} passed, with {reads} variables read")

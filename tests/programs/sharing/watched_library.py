@@ -1,17 +1,28 @@
 """A pytest plugin that treats the package WATCHED as the project, and each of its tests as a run of a task."""
 
 import os
+from collections import Counter
 
 import pytest
 
+from greenworker.sharing import objects, variables
 from greenworker.sharing.rules import WatchedRun
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import Watch
 
 runs = []
-shared_sites = set()
+values_read = Counter()
 watch = Watch(ProjectCode([os.environ["WATCHED"]]), lambda: runs[-1] if runs else None)
 watch.is_thorough = True
+
+
+def read_and_count(frame, name, default):
+    value = variables.read_variable(frame, name, default)
+    values_read[value is not default] += 1
+    return value
+
+
+objects.read_variable = read_and_count
 
 
 @pytest.hookimpl(wrapper=True)
@@ -21,8 +32,8 @@ def pytest_runtest_call():
         with watch.watching(runs[-1]):
             return (yield)
     finally:
-        shared_sites.update(runs.pop().sites)
+        runs.pop()
 
 
 def pytest_terminal_summary(terminalreporter):
-    terminalreporter.write_line(f"watched {len(shared_sites)} lines that change shared state")
+    terminalreporter.write_line(f"read {values_read[True]} variables, and missed {values_read[False]}")
