@@ -21,6 +21,7 @@ waits = {
     "select": lambda: select.select([far], [], [], 20),
 }
 pool, outcome, runs = started_pool(POOL, 10), {}, {}
+causes = []
 
 
 def job(name):
@@ -30,6 +31,7 @@ def job(name):
             waits[name]()
         except BaseException as exc:
             outcome[name] = exc
+            causes.append(run.interrupted)
         finally:
             run.interruptible = False
 
@@ -44,6 +46,7 @@ began = time.monotonic()
 assert all(run.throw(limit) is True for run in runs.values())
 assert pool.join(10) and time.monotonic() - began < 2
 assert set(outcome) == set(waits)
-assert all(run.interrupted is limit and run.throw(limit) is False for run in runs.values())
+assert causes == [limit] * len(waits)
+assert all(run.interrupted is None and run.throw(limit) is False for run in runs.values())
 assert all(exc is limit or exc.__context__ is limit for exc in outcome.values()), outcome
 assert not pool._slots, "a greenlet that was thrown into is not used again"
