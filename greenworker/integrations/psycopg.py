@@ -22,7 +22,9 @@ from greenworker.integrations.drivers.transactions import TransactionOwner, is_o
 WAKE_INTERVAL = 5.0  # seconds
 CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 ACTIVE = 1  # libpq's status during a query
-PARTIAL_RESULTS = (3, 9, 12)  # libpq's statuses during COPY TO, and for a stream's row or chunk of rows
+COPY_OUT = 3  # libpq's status of a result during COPY TO
+PARTIAL_RESULTS = (9, 12)  # likewise, for a stream's row or chunk of rows
+DISCARDED_ROWS = 5_000  # of a COPY, between two waits
 
 
 class PsycopgLock:
@@ -118,6 +120,16 @@ def cancel_query(connection: Any) -> None:
         pgconn.consume_input()
         result = None if pgconn.is_busy() else pgconn.get_result()
         if result is not None and result.status in PARTIAL_RESULTS:  # psycopg discards the rest, of any length
+            return
+        if result is not None and result.status == COPY_OUT:
+            _discard_copied_rows(pgconn)
+
+
+def _discard_copied_rows(pgconn: Any) -> None:
+    """psycopg does this at the end of a ``copy`` block, but the task may have been stopped before the block began."""
+    for _ in range(DISCARDED_ROWS):
+        size, _ = pgconn.get_copy_data(1)  # without waiting
+        if size <= 0:
             return
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import ClassVar
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.green.aio.turns import Turns
 from greenworker.green.rollback import DeadlockError
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.drivers.contention import Contention
@@ -86,25 +87,35 @@ class TransactionOwner:
                 return
             awaited = self._awaited[awaited._owner]
             if awaited.belongs_to(run):
-                text = (
+                raise self._refusal(
+                    run,
+                    rival,
                     f"deadlock: tasks {run.subject} and {rival.subject} share two database connections or Sessions, "
-                    "and each needs the one that the other is using. Open them in each task, use them in the same "
-                    "order, or give both tasks isolation = process."
+                    "and each needs the one in which the other has a transaction or objects. Open them in each task, "
+                    "use them in the same order, or give both tasks isolation = process.",
                 )
-                logger.warning("Raising an error to end a %s", text)  # the task may catch it
-                run.interrupted = run.interrupted or DeadlockError(text)
-                raise self._error(text)
 
-    def _check_threads(self, is_in_slot: bool) -> None:
+    def _refusal(self, run: CurrentRun, rival: CurrentRun, text: str) -> Exception:
+        """Return the error for a run that cannot get its turn. Report it too, because the task may catch it."""
+        logger.warning("A task cannot use a shared database connection: %s", text)
+        run.interrupted = run.interrupted or DeadlockError(text)
+        if self._max_children is not None:
+            for listener in Turns.listeners:
+                listener("a database connection", run, rival)
+        return self._error(text)
+
+    def _check_threads(self, run: CurrentRun, is_in_slot: bool) -> None:
         """Raise if a thread has waited too long for another task's thread. The waiters may fill their common pool."""
         owner = self._owner
         if is_in_slot or self._is_in_slot or owner is None or owner.ended:
             return
         if time.monotonic() > self._taken_at + self.thread_timeout:
-            raise self._error(
+            raise self._refusal(
+                run,
+                owner,
                 f"expected the transaction of task {owner.subject} to end within {self.thread_timeout:g} s, because "
                 "both tasks use the same Session or Connection in threads or coroutines, and may be waiting for each "
-                "other. Open one in each task, or give them isolation = process."
+                "other. Open one in each task, or give them isolation = process.",
             )
 
     def _take_turn(self, run: CurrentRun, is_in_slot: bool) -> None:
@@ -112,7 +123,7 @@ class TransactionOwner:
         while not self._queue.acquire(timeout=QUEUE_INTERVAL):
             if run is self._owner:
                 return
-            self._check_threads(is_in_slot)
+            self._check_threads(run, is_in_slot)
         try:
             if self._owner is not None:
                 self._wait(run, is_in_slot)
@@ -127,7 +138,7 @@ class TransactionOwner:
     def _wait(self, run: CurrentRun, is_in_slot: bool) -> None:
         deadline = time.monotonic() + TIMEOUT
         while (owner := self._owner) is not None and owner is not run and not owner.ended:
-            self._check_threads(is_in_slot)
+            self._check_threads(run, is_in_slot)
             if time.monotonic() > deadline:
                 raise self._error(
                     f"expected the transaction of task {owner.subject} to end within {TIMEOUT:g} s, because this task "

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
-from operator import methodcaller
 from typing import Any, ClassVar
 
 from greenworker.base.current import CurrentRun
@@ -15,6 +14,7 @@ from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
 from greenworker.integrations.drivers.transactions import TransactionOwner
 
+MAX_STOPPED = 100  # runs that a Session remembers
 THREAD_TIMEOUT = 15.0  # seconds for which one task's thread may keep that of another waiting
 
 
@@ -26,6 +26,8 @@ class SessionUsers:
 
     def __init__(self, session: Any, first_task_id: str) -> None:
         self.deferred: dict[CurrentRun, dict[str, Callable[[], object]]] = {}  # see ``turns``
+        self.calls = 0  # that are in progress, in any thread
+        self.stopped: list[object] = []  # the latest runs whose threads' transactions were rolled back
         self._is_async = _is_async(session)  # its rollback would have to be awaited
         self._first_task_id = first_task_id
         self._later_names: set[str] = set()
@@ -63,7 +65,8 @@ class SessionUsers:
 
     def belongs_to(self, run: object) -> bool:
         """True if it is the turn of ``run``, or no other run uses it: a rollback would silently drop their objects."""
-        return self.owner.belongs_to(run) or self._running() == [run]
+        is_between_calls = self.owner.is_held_by(run) and not self.calls  # then even a thread's can be rolled back
+        return self.owner.belongs_to(run) or is_between_calls or self._running() == [run]
 
     def _running(self) -> list[CurrentRun]:
         return [run for run in self._runs if not run.ended]
@@ -83,6 +86,14 @@ def _is_async(session: Any) -> bool:
     return find_proxy is not None and find_proxy(session) is not None
 
 
+def _roll_back(session: Any) -> None:
+    users = session.greenworker_users
+    run = run_of_slot()
+    if users.owner.is_held_by(run) and not users.owner.belongs_to(run):
+        users.stopped = [*users.stopped[-MAX_STOPPED:], run]
+    session.rollback()
+
+
 def _on_use(session: Any, _subject: object = None) -> None:
     request = running_request()
     if request is not None:
@@ -92,6 +103,6 @@ def _on_use(session: Any, _subject: object = None) -> None:
 def users_of(session: Any, request: Request) -> SessionUsers:
     if not hasattr(session, "greenworker_users"):
         vars(session).setdefault("greenworker_users", SessionUsers(session, request.id))  # native threads may race
-        roll_back_on_stop(session, session.greenworker_users, methodcaller("rollback"))
+        roll_back_on_stop(session, session.greenworker_users, _roll_back)
     users: SessionUsers = session.greenworker_users
     return users

@@ -19,7 +19,7 @@ from typing import Any
 
 from greenworker.base.current import current_run
 from greenworker.execution.request import running_request
-from greenworker.green.task_runs import at_run_end
+from greenworker.green.task_runs import at_run_end, run_of_slot
 from greenworker.integrations.calls.hooks import Method
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, users_of
 
@@ -70,6 +70,7 @@ def _noting_origin(initialize: Method) -> Method:
 
 def _in_turn(perform: Method, method: Method) -> Method:
     def call(session: Any, /, *args: Any, **kwargs: Any) -> Any:
+        _refuse_stopped_thread(session)
         request = running_request()
         if request is None:
             return method(session, *args, **kwargs)
@@ -81,13 +82,27 @@ def _in_turn(perform: Method, method: Method) -> Method:
     return call
 
 
+def _refuse_stopped_thread(session: Any) -> None:
+    """A thread outlives its task. It must not commit the rest of a transaction whose beginning was rolled back."""
+    users = getattr(session, "greenworker_users", None)
+    if users is not None and users.stopped and current_run() in users.stopped and run_of_slot() is None:
+        raise RuntimeError(
+            "this thread's task was stopped and its transaction was rolled back, so the thread can no longer use the "
+            "Session or Connection that all tasks share. Give the thread one of its own"
+        )
+
+
 def _use(session: Any, users: SessionUsers, run: Any, call: partial[Any]) -> Any:
     users.enter()
     if run in users.deferred and users.owner.is_held_by(run):
         for clean_up in users.deferred.pop(run).values():
             clean_up()
             users.enter()  # the end of a transaction ends the turn
-    return call()
+    users.calls += 1
+    try:
+        return call()
+    finally:
+        users.calls -= 1
 
 
 def _execute(connection: Any, users: SessionUsers, run: Any, call: partial[Any]) -> Any:

@@ -21,7 +21,7 @@ OUTCOMES = {
 }
 OPERATIONS = [
     *("in_stream", "between_rows", "streaming_in_block", "in_notifies", "between_notifies", "in_server_cursor"),
-    *("in_copy_out", "between_copied_rows", "in_copy_in", "between_written_rows"),
+    *("before_copy_out", "in_copy_out", "between_copied_rows", "in_copy_in", "between_written_rows"),
     *("in_fast_stream", "in_fast_copy_out", "in_executemany", "in_pipeline", "beside_pipeline"),
 ]
 OPEN_TRANSACTIONS = "SELECT query FROM pg_stat_activity WHERE usename = 'shop' AND state != 'idle'"

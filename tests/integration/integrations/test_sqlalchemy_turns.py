@@ -89,6 +89,18 @@ def test_a_waiter_gives_up_the_thread_that_the_owner_needs(scene, server, start)
     assert all("isolation = process" in str(error) for error in errors.values() if error is not None)
 
 
+@pytest.mark.parametrize("shared", ["session", "connection"])
+def test_nothing_is_left_of_a_transaction_in_a_stopped_tasks_thread(scene, server, start, shared):
+    start(shared)
+    stopped = scene.call("import_in_thread")
+    wait_until((scene.folder / "importing").exists, 30.0)
+    scene.client.control.revoke(stopped.id, terminate=True)
+    scene.run("write", 1)
+    (scene.folder / "go").touch()
+    wait_until((scene.folder / "thread-ended").exists, 30.0)
+    assert rows(server) == [1]
+
+
 def test_a_soft_limit_in_a_query_leaves_the_connection_usable(scene, server, start):
     start("connection", driver="psycopg")
     error = scene.call("slow_query", soft_time_limit=1).get(timeout=30, propagate=False)

@@ -94,6 +94,11 @@ def between_notifies(cursor):
     time.sleep(600)
 
 
+def before_copy_out(cursor):
+    with cursor.copy("COPY (SELECT pg_sleep(600)) TO STDOUT") as copy:
+        list(copy)
+
+
 def in_copy_out(cursor):
     with cursor.copy(f"COPY ({SLOW_ROWS}) TO STDOUT") as copy:
         list(copy)

@@ -99,6 +99,19 @@ def cross(index, catches=False):
     shared[index].commit()
 
 
+@app.task(name="tests.import_in_thread")
+def import_in_thread():
+    def work():
+        insert(-1)
+        Path("importing").touch()
+        wait_for("go")
+        store(-2)
+
+    future = one_thread.submit(work)
+    future.add_done_callback(lambda _: Path("thread-ended").touch())
+    future.result()
+
+
 @app.task(name="tests.slow_query")
 def slow_query():
     try:
