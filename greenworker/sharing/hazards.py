@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
@@ -12,6 +13,8 @@ MAX_PER_TASK = 10  # tasks may make up a new name for each run
 RESTORED, TEMPORARY, OVERLAPPING = "restored", "temporary", "overlapping"
 OVERWRITTEN, FILLED = "overwritten", "filled"
 SESSION = "session"
+CHANGED, CONNECTION, FILE, PROCESS = "changed", "connection", "file", "process"
+NO_LINE = ("", 0, "", "", 0, 0)  # the fields of a Hazard from ``path`` on
 PASS_IT = "pass the value as an argument, or keep it in a ContextVar"
 # What a task does with the expression, and the cure
 KINDS = {
@@ -21,6 +24,10 @@ KINDS = {
     OVERWRITTEN: ("overwrites {} in each run", PASS_IT),
     SESSION: ("uses the SQLAlchemy Session or Connection {}", "open one in each run, or use a scoped_session"),
     FILLED: ("fills and empties {}", "give each run its own, in a local variable"),
+    CHANGED: ("changes {} in run after run", f"give each run its own object, {PASS_IT}"),
+    CONNECTION: ("uses {}, which stays open between runs", "open one in each run, or use a pool"),
+    FILE: ("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
+    PROCESS: ("changes a state of the process with {}", "use an object or an argument that only this run has"),
 }
 
 
@@ -41,12 +48,13 @@ class Hazard(NamedTuple):
 
     @property
     def evidence(self) -> str:
-        return f"{self.expression} at {self.path}:{self.line}"
+        return f"{self.expression} at {self.path}:{self.line}" if self.path else self.expression
 
     @property
     def text(self) -> str:
         deed = KINDS[self.kind][0].format(self.expression)
-        text = f"{self.task} {deed}, at {self.path}:{self.line}. All tasks of a process share it"
+        where = f", at {self.path}:{self.line}" if self.path else ""
+        text = f"{self.task} {deed}{where}. All tasks of a process share it"
         if self.needs_restart:
             text += ". The worker's own copy may have been left wrong, so restart the worker and check recent runs"
         return text
@@ -56,10 +64,10 @@ class Hazard(NamedTuple):
         cure = f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process"
         if self.kind == SESSION:  # sharing it is never safe
             return cure
-        return (
-            f"{cure}. But if other tasks are meant to read the value, keep it with them: end the line with the "
-            "comment # greenworker: shared"
-        )
+        clearing = "end the line with the comment # greenworker: shared"
+        if not self.path:
+            clearing = f"add {self.expression} to [worker] shared_places"
+        return f"{cure}. But if other tasks are meant to read the value, keep it with them: {clearing}"
 
     def in_current_code(self) -> Hazard | None:
         """Return it with its present file and line, or None if its function has changed."""
@@ -71,6 +79,11 @@ class Hazard(NamedTuple):
                 line = self.line - self.function_line + source.line
                 return self._replace(path=path, line=line, function_line=source.line)
         return None
+
+
+def is_cleared(expression: str, cleared: Iterable[str]) -> bool:
+    """Return whether a place is one of those that the user has cleared, or lies below one."""
+    return any(expression == place or expression.startswith((f"{place}.", f"{place}[")) for place in cleared)
 
 
 @lru_cache(maxsize=1_000)

@@ -27,8 +27,8 @@ TASK_CLASS, RUN_ATTRIBUTE = "celery.Task", "greenworker.RunAttribute"  # see iso
 THREAD_LOCALS = ("_thread._local", "gevent.local", "eventlet.local")
 LOCK_PACKAGES = ("_thread.", "threading.", "asyncio.", "multiprocessing.", "gevent.", "eventlet.", "greenworker.")
 
-_bases = vars(type)["__mro__"].__get__  # these three bypass a metaclass
-_namespace = vars(type)["__dict__"].__get__
+bases = vars(type)["__mro__"].__get__  # these three bypass a metaclass
+namespace = vars(type)["__dict__"].__get__
 _describe = type.__repr__
 
 
@@ -114,13 +114,17 @@ def read_attribute(holder: Any, name: str) -> Any:
 
 
 def attributes_of(holder: Any) -> dict[str, Any]:
-    getter = _class_attribute(type(holder), "__dict__")
+    getter = dictionary_getter(type(holder))
+    own = getter(holder) if getter else None
+    return own if type(own) is dict else {}
+
+
+def dictionary_getter(kind: type) -> Callable[[Any], Any] | None:
+    getter = _class_attribute(kind, "__dict__")
     is_builtin = type(getter) is GetSetDescriptorType or type(getter) is MemberDescriptorType
     # A proxy that is written in C, such as wrapt's, would evaluate what it wraps.
-    if not is_builtin or type(_class_attribute(type(holder), "__wrapped__")) is GetSetDescriptorType:
-        return {}
-    own = getter.__get__(holder)
-    return own if type(own) is dict else {}
+    is_proxy = type(_class_attribute(kind, "__wrapped__")) is GetSetDescriptorType
+    return getter.__get__ if is_builtin and not is_proxy else None
 
 
 def read_item(holder: Any, key: Any) -> Any:
@@ -138,7 +142,7 @@ def read_item(holder: Any, key: Any) -> Any:
 
 def thread_local_values(value: Any) -> list[Any]:
     """Return what a ``threading.local`` holds for the caller. Any other value holds nothing."""
-    for base in _bases(type(value)):
+    for base in bases(type(value)):
         if _class_name(base) in THREAD_LOCALS:
             return list(base.__getattribute__(value, "__dict__").values())
     return []
@@ -157,28 +161,28 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 def is_private(value: Any) -> bool:
-    return any(name.endswith(PRIVATE) for name in _class_names(value))
+    return any(name.endswith(PRIVATE) for name in class_names(value))
 
 
 def is_task(value: Any) -> bool:
-    return TASK_CLASS in _class_names(value)
+    return TASK_CLASS in class_names(value)
 
 
 def is_lock(value: Any) -> bool:
     """A lock in Redis or in a cache does not count: it is usually for one key, so that other runs go on."""
-    names = (name.lower() for name in _class_names(value) if name.startswith(LOCK_PACKAGES))
+    names = (name.lower() for name in class_names(value) if name.startswith(LOCK_PACKAGES))
     return any(name.endswith(("lock", "locktype", "semaphore", "condition")) for name in names)
 
 
 def _class_attribute(kind: type, name: str) -> Any:
-    for base in _bases(kind):
-        if name in (namespace := _namespace(base)):
-            return namespace[name]
+    for base in bases(kind):
+        if name in (own := namespace(base)):
+            return own[name]
     return MISSING
 
 
-def _class_names(value: Any) -> list[str]:
-    return [_class_name(base) for base in _bases(type(value))]
+def class_names(value: Any) -> list[str]:
+    return [_class_name(base) for base in bases(type(value))]
 
 
 def _class_name(kind: type) -> str:

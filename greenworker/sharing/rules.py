@@ -25,7 +25,7 @@ from greenworker.base.units import DAY
 from greenworker.sharing import objects
 from greenworker.sharing.hazards import FILLED, OVERLAPPING, OVERWRITTEN, RESTORED, TEMPORARY, Hazard, locate
 from greenworker.sharing.objects import MISSING, Reached, is_same, resolve
-from greenworker.sharing.sites import ASSIGN, EMPTY, FILL, SAVE, ParsedFunction, Site
+from greenworker.sharing.sites import ASSIGN, EMPTY, FILL, SAVE, SWITCH, ParsedFunction, Site
 from greenworker.sharing.source import ProjectCode, module_of
 
 Place = tuple[int, Any]  # the id of an object, and the name or key in it. A container's is None
@@ -41,7 +41,8 @@ class WatchedRun:
     report: Callable[[Hazard], object]
     arguments: object = field(default_factory=object)  # equal for runs that have the same
     started_at: float = field(default_factory=time.monotonic)
-    is_conclusive: bool = True  # otherwise it has not shown that the task is clean
+    is_conclusive: bool = True  # otherwise a further run has to settle a suspicion
+    is_examined: bool = False  # then an equal value counts too, if it depends on arguments
     writes: dict[Place, Write] = field(default_factory=dict)  # the first to each place
     sites: set[Site] = field(default_factory=set)  # at which it has met shared state
 
@@ -92,13 +93,17 @@ class Rules:
         is_global = holder.is_shared or not set(map(id, holder.way)).isdisjoint(map(id, globals_of_caller))
         if not (is_global or self._is_long_lived(holder, site, run, frame)):
             return False
-        if objects.is_task(holder.value) or any(map(objects.is_private, holder.way)) or self._is_locked(frame):
+        if objects.is_task(holder.value) or any(map(objects.is_private, holder.way)) or self.is_locked(frame):
             return False
         get_old = objects.reference_to(read())
         write = Write(run, site, frame.f_code, module_of(frame), read, get_old, run.waits(), is_global)
         if site.action == SAVE:
             if write.old is not MISSING or isinstance(site.target, ast.Subscript):  # otherwise it may be a proxy's
                 write.report(RESTORED, is_firm=is_global)
+            return True
+        if site.action == SWITCH:
+            if run.is_examined and run.number > 1:
+                write.report(OVERWRITTEN, is_firm=False)
             return True
         place = id(holder.value), key
         first = run.writes.setdefault(place, write)
@@ -140,7 +145,7 @@ class Rules:
 
     def _judge_overwrite(self, place: Place, write: Write) -> None:
         run, site = write.run, write.site
-        if site.is_guarded or isinstance(site.value, ast.Constant):
+        if site.is_guarded or (isinstance(site.value, ast.Constant) and not (run.is_examined and site.is_input)):
             return
         value = write.read()
         digest = hash(value) if objects.is_plain(value) else 0
@@ -148,7 +153,9 @@ class Rules:
         self._assigned[run.task, site] = run.number, write.time, place, digest
         has_changed_unseen = place == last_place and digest != last_digest  # in a run that was not watched
         is_time = type(value) is float and (isinstance(site.value, ast.BinOp) or abs(value - time.time()) < DAY)
-        if is_time or not (self._has_changed(write) or has_changed_unseen):
+        # All runs of a burst may be for one customer.
+        may_change = run.is_examined and site.is_input and value is not None and value is not MISSING
+        if is_time or not (self._has_changed(write) or has_changed_unseen or may_change):
             return
         follows_a_write = run.number == number + 1 and run.started_at > assigned_at
         if follows_a_write and write.old is not None and write.old is not MISSING:
@@ -176,7 +183,7 @@ class Rules:
                 values += objects.thread_local_values(each)
         return set(map(id, values))
 
-    def _is_locked(self, frame: FrameType) -> bool:
+    def is_locked(self, frame: FrameType) -> bool:
         for caller in self.project.frames(frame):
             if function := self._parse(caller.f_code):
                 held = (lock for lines, lock in function.locks if caller.f_lineno in lines)

@@ -14,6 +14,7 @@ from types import CodeType
 from greenworker.sharing.source import ACCEPTED, FunctionSource
 
 ASSIGN, SAVE, FILL, EMPTY = "assign", "save", "fill", "empty"
+SWITCH = "switch"  # the test in ``if current != wanted: current = wanted``
 FILLERS = frozenset({"append", "appendleft", "extend", "insert", "add", "update"})
 CHANGERS = FILLERS | {"clear", "pop", "setattr"}
 STORES = {opmap[f"{verb}_{what}"] for verb in ("STORE", "DELETE") for what in ("GLOBAL", "ATTR", "SUBSCR")}
@@ -35,6 +36,7 @@ class Site:
     line: int
     is_guarded: bool = False  # the function first checks the state, as for a lazy client or a cache
     varies: bool = False  # the value is computed from local variables
+    is_input: bool = False  # the function's arguments decide on the value
     restores: bool = False  # the value is what a SAVE has kept
 
     @property
@@ -60,8 +62,15 @@ class ParsedFunction:
         self.locals = frozenset(code.co_varnames + code.co_cellvars + code.co_freevars)
         self.sites: dict[int, list[Site]] = {}
         self.locks: list[tuple[range, ast.expr]] = []
-        statements = list(_statements(_parse(source)))
+        statements = list(statements_in(parse(source)))
         self.aliases = self._find_aliases(statements)
+        self.own = self.locals - set(code.co_freevars)
+        self._inputs = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - {"self", "cls"}
+        self._inputs |= self.own & {"args", "kwargs"}
+        for node in statements:
+            for target, value in [(node.target, node.iter)] if isinstance(node, ast.For) else assignments(node):
+                if isinstance(target, ast.Name) and self.is_input(value):
+                    self._inputs.add(target.id)
         lines = dict(enumerate(source.text.split("\n"), source.line))
         sites, accepted = [], set()
         for node in statements:
@@ -77,11 +86,15 @@ class ParsedFunction:
         used = {name for sites in self.sites.values() for site in sites for name in _names(site.target)}
         self.aliases = {name: value for name, value in self.aliases.items() if name in used}  # to save memory
 
+    def is_input(self, value: ast.expr) -> bool:
+        """Return whether an expression depends on the function's arguments."""
+        return not self._inputs.isdisjoint(_names(value))
+
     def _find_aliases(self, statements: list[ast.stmt]) -> dict[str, ast.expr]:
         """Return the local variables that get only one value, apart from constants."""
         values = defaultdict(list)
         for node in statements:
-            for target, value in _assignments(node):
+            for target, value in assignments(node):
                 if isinstance(target, ast.Name) and target.id in self.locals and not isinstance(value, ast.Constant):
                     values[target.id].append(value)
         return {name: _as_lookup(each[0]) for name, each in values.items() if len(each) == 1}
@@ -95,7 +108,7 @@ class ParsedFunction:
                 self.locks.append((range(span.start, last_line + 1), lock))
 
     def _changes(self, node: ast.stmt) -> Iterator[tuple[str, ast.expr, ast.expr]]:
-        for target, value in _assignments(node):
+        for target, value in assignments(node):
             match target:
                 case ast.Name(id=name) if name in self.locals:
                     if isinstance(self.aliases.get(name), ast.Name | ast.Attribute | ast.Subscript):
@@ -130,6 +143,15 @@ class ParsedFunction:
         for site in sites:
             site.is_guarded = any(_governs(guard, site.line) for guard in guards)
             site.varies = bool(self.locals & _names(site.value))
+        assigning = [site for site in sites if site.action == ASSIGN]
+        for site in assigning:
+            choices = [node for node in conditions if self.is_input(node.test) and _governs(node, site.line)]
+            site.is_input = self.is_input(site.value) or any(node.orelse for node in choices)
+            for node in choices:
+                if {f"{site.expression} {sign} {ast.unparse(site.value)}" for sign in ("==", "!=")} & set(
+                    map(ast.unparse, [node.test, *getattr(node.test, "values", ())])
+                ):
+                    sites.append(Site(SWITCH, site.target, site.value, node.lineno))
 
     def _checks_state(self, test: ast.expr, changed: set[str]) -> bool:
         match test:
@@ -144,22 +166,22 @@ class ParsedFunction:
         return {ast.unparse(part) for part in parts if isinstance(part, ast.Name | ast.Attribute | ast.Subscript)}
 
 
-def _parse(source: FunctionSource) -> ast.AST:
+def parse(source: FunctionSource) -> ast.AST:
     is_indented = source.text[0].isspace()
     text = "\n" * (source.line - 1 - is_indented) + "if True:\n" * is_indented + source.text
     node = ast.parse(text, FILE_NAME).body[0]
     return node.body[0] if isinstance(node, ast.If) else node
 
 
-def _statements(parent: ast.AST) -> Iterator[ast.stmt]:
+def statements_in(parent: ast.AST) -> Iterator[ast.stmt]:
     for node in ast.iter_child_nodes(parent):
         if isinstance(node, ast.stmt):
             yield node
         if not isinstance(node, ast.expr | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield from _statements(node)
+            yield from statements_in(node)
 
 
-def _assignments(node: ast.stmt) -> Iterator[tuple[ast.expr, ast.expr]]:
+def assignments(node: ast.stmt) -> Iterator[tuple[ast.expr, ast.expr]]:
     """Yield a statement's targets with their values. ``+=`` has none, because it counts."""
     match node:
         case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
@@ -208,7 +230,7 @@ def _names(node: ast.expr) -> set[str]:
 
 
 def _governs(guard: ast.If, line: int) -> bool:
-    returns_early = any(isinstance(each, ast.Return) for each in _statements(guard))
+    returns_early = any(isinstance(each, ast.Return) for each in statements_in(guard))
     return guard.lineno <= line and (returns_early or line <= (guard.end_lineno or line))
 
 

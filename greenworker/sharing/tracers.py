@@ -90,7 +90,7 @@ class Watch:
         try:
             self.rules.end(run)
         except OUR_BUGS as exc:
-            self._on_bug(exc, run.task)
+            self.on_bug(exc, run.task)
 
     def has_sites(self, frame: FrameType) -> bool:
         """Return whether a function is the project's, and has lines to visit."""
@@ -99,7 +99,7 @@ class Watch:
                 return False
             function = self._parse(frame.f_code)
         except OUR_BUGS as exc:
-            self._on_bug(exc, frame.f_code.co_qualname)
+            self.on_bug(exc, frame.f_code.co_qualname)
             return False
         return function is not None and bool(function.sites)
 
@@ -117,7 +117,7 @@ class Watch:
                         run.sites.add(site)
                         weight = 1
         except OUR_BUGS as exc:
-            self._on_bug(exc, f"{frame.f_code.co_filename}:{line}")
+            self.on_bug(exc, f"{frame.f_code.co_filename}:{line}")
         self._visits[key, line] += weight
         return True
 
@@ -141,7 +141,7 @@ class Watch:
             self._disarmed[id(code)] = code
         return MONITORING.DISABLE
 
-    def _on_bug(self, exc: Exception, where: str) -> None:
+    def on_bug(self, exc: Exception, where: str) -> None:
         if not self._has_failed and type(exc) is not RecursionError:  # which logging would raise again
             self._has_failed = True
             logger.warning("Cannot watch %s for shared state (%s). No task is affected", where, type(exc).__name__)
@@ -192,7 +192,7 @@ class ThreadTracer:
     def _spend(self) -> None:
         self._events_left -= 1
         if self._events_left == 0:
-            self._run.is_conclusive = False
+            self._run.is_conclusive &= self._run.is_examined  # the comparison covers the rest of such a run
             self.stop()
 
 

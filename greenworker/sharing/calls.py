@@ -1,0 +1,76 @@
+"""Follows the calls of one run: which functions it enters, where it waits, and what it does to state that is held in C.
+
+``sys.setprofile`` sees a built-in function under any name, and the methods of connections that are already open.
+Patching would see neither, and an audit hook could never be removed.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import Any
+
+from greenworker.sharing.variables import read_variable
+
+MAX_EVENTS = 600_000  # calls and returns; following that many takes about 0.15 s
+MAX_REPORTS = 2_000  # for each name, since a loop may read or write without end
+WAITS = frozenset({"sleep", "select", "poll", "control", "waitpid", "system", "getaddrinfo"})
+# Methods of connections and files. Those of the first group are also followed if they are written in Python.
+QUERIES = frozenset({"execute", "executemany", "cursor", "commit", "rollback", "send", "wait", "run_until_complete"})
+METHODS = QUERIES | {
+    "sendall",
+    "recv",
+    "recv_into",
+    "query",
+    "perform",
+    "readline",
+    "seek",
+    "write",
+    "close",
+    "__exit__",
+}
+SETTERS = frozenset(
+    {"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setegid", "setrlimit", "alarm", "setitimer"}
+)
+RESETS = frozenset({"seed", "setstate", "cache_clear"})
+BUILT_INS = WAITS | METHODS | SETTERS | RESETS
+
+
+def follow_calls(
+    on_function: Callable[[FrameType], object], on_call: Callable[[FrameType, str, Any], object]
+) -> Callable[[], bool]:
+    """Report each function of this thread once, and the calls of the names above with their ``self``.
+
+    Return a function that ends this, and says whether it was undisturbed. The state is in a closure for speed.
+    """
+    seen: dict[int, CodeType] = {}
+    events_left = MAX_EVENTS
+    reports_left = dict.fromkeys(BUILT_INS, MAX_REPORTS)
+
+    def on_event(frame: FrameType, event: str, function: Any) -> None:
+        nonlocal events_left
+        events_left -= 1
+        if event == "call":
+            code = frame.f_code
+            if id(code) not in seen:
+                seen[id(code)] = code
+                on_function(frame)
+            if code.co_name in QUERIES and reports_left[code.co_name]:
+                reports_left[code.co_name] -= 1
+                on_call(frame, code.co_name, read_variable(frame, "self", None))
+        elif event == "c_call":
+            if reports_left.get(function.__name__):
+                reports_left[function.__name__] -= 1
+                on_call(frame, function.__name__, function.__self__)
+        elif events_left < 0:
+            sys.setprofile(None)
+
+    def stop() -> bool:
+        if sys.getprofile() is not on_event:  # a profiler has taken over, or an exception has ended it
+            return events_left < 0
+        sys.setprofile(None)
+        return True
+
+    sys.setprofile(on_event)
+    return stop

@@ -1,0 +1,178 @@
+"""Compares the state of the process before one run, at its waits and after it.
+
+Rules:
+
+* Begin at the modules whose code the task's earlier runs have entered. So the cost depends on the task, and not on the
+  size of the project.
+* Take a new snapshot for each run, so that it is not blamed for what other runs have done.
+"""
+
+from __future__ import annotations
+
+import _csv
+import io
+import linecache
+import locale
+import os
+import re
+import socket
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from types import FrameType, ModuleType
+from typing import Any
+
+from greenworker.sharing import objects
+from greenworker.sharing.calls import RESETS, SETTERS, WAITS
+from greenworker.sharing.hazards import CHANGED, CONNECTION, FILE, NO_LINE, PROCESS, Hazard, locate
+from greenworker.sharing.history import TaskHistory
+from greenworker.sharing.rules import Rules
+from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
+from greenworker.sharing.source import ACCEPTED, module_of
+
+PROJECT_DEPTH, PROJECT_VALUES = 8, 100_000
+LIBRARY_DEPTH, LIBRARY_VALUES = 5, 100_000
+MAX_WAITS = 30  # at different lines
+FULL_WAITS = (1, 3, 9)  # at the others, only the NEAREST objects are compared
+NEAREST = 1_000
+MAX_PLACES = 1_000
+ALWAYS = {"builtins", "sys", "os", "logging"}
+CONNECTIONS = re.compile(
+    r"_socket\.socket|sqlalchemy\.(Session|Connection)|pycurl\.Curl|asyncio\.AbstractEventLoop"
+    r"|\w*(psycopg|sql|db)\w*\.\w*(connection|cursor)",
+    re.IGNORECASE,
+)
+FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedReader, io.BufferedRandom, io.FileIO)))
+PROCESS_STATE: dict[str, Callable[[], object]] = {
+    "getcwd()": lambda: os.stat(".").st_ino if os.path.exists(".") else None,
+    "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
+    "getdefaulttimeout()": socket.getdefaulttimeout,
+    "getrecursionlimit()": sys.getrecursionlimit,
+    "field_size_limit()": _csv.field_size_limit,
+}
+
+
+class Comparison:
+    """One run. Without ``take_snapshot``, it only learns which code the task runs."""
+
+    def __init__(self, history: TaskHistory, rules: Rules, pause: Callable[[], AbstractContextManager[object]]) -> None:
+        self._history = history
+        self._rules = rules
+        self._pause = pause
+        self._snapshot = Snapshot(history.project_modules)
+        self._process = {name: read() for name, read in PROCESS_STATE.items()}
+        self._waits: set[tuple[int, ...]] = set()
+        self._is_connection: dict[int, bool] = {}  # by the id of a class
+        # These three go by the hash of a place.
+        self._changes: dict[int, list[Change]] = defaultdict(list)
+        self._locked: set[int] = set()
+        self._uses: dict[int, Hazard] = {}
+
+    def take_snapshot(self) -> None:
+        history = self._history
+        roots = _modules(history.project_modules)
+        imported = {id(each) for module in roots.values() for each in list(objects.attributes_of(module).values())}
+        others = {name for name, module in sys.modules.copy().items() if id(module) in imported}
+        others |= ALWAYS | history.modules | {name.partition(".")[0] for name in history.modules}
+        if history.get_task is not None:
+            roots |= {"self": history.get_task(), "type(self)": type(history.get_task())}
+        self._snapshot.add(roots, PROJECT_DEPTH, PROJECT_VALUES)
+        self._snapshot.add(_modules(others), LIBRARY_DEPTH, LIBRARY_VALUES)
+
+    def on_function(self, frame: FrameType) -> None:
+        history = self._history
+        history.add_function(frame, self._rules.project.owns)
+        if history.get_task is None and "celery" in sys.modules and self._rules.project.owns(frame):
+            task = sys.modules["celery"].current_task._get_current_object()
+            history.get_task = None if task is None else objects.reference_to(task)
+
+    def on_call(self, frame: FrameType, name: str, target: Any) -> None:
+        kind = id(type(target))
+        if kind not in self._is_connection:
+            self._is_connection[kind] = any(map(CONNECTIONS.fullmatch, objects.class_names(target)))
+        route = self._snapshot.route_to(target)
+        if name in SETTERS or (name in RESETS and route):
+            is_wrapped = frame.f_code.co_name == name or module_of(frame) == "contextlib"
+            if self._rules.project.owns(frame) or (is_wrapped and self._rules.project.owns(frame.f_back or frame)):
+                self._note_use(frame, PROCESS, f"{name}()")
+        elif route and (
+            _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
+        ):
+            if not any("logging.Handler" in step.owner for step in route.steps()):  # a handler has a lock
+                self._note_use(frame, CONNECTION, self._history.expression(route))
+        elif kind in FILES and name in ("close", "__exit__") and (path := _written_path(target)):
+            self._note_use(frame, FILE, "open()", path)
+        if name in WAITS or name == "wait" or self._is_connection[kind]:
+            self._on_wait(frame)
+
+    def finish(self) -> Iterator[tuple[Hazard, bool]]:
+        """Yield what is suspicious, and whether an earlier run has done the same."""
+        self._compare(None, is_locked=False)
+        earlier = self._history.suspects.copy()
+        self._history.suspects.update(self._uses, self._changes)
+        for place, hazard in self._uses.items():
+            if place in earlier or hazard.kind != FILE:  # most files have a new name in each run
+                yield hazard, place in earlier or hazard.kind == CONNECTION
+        for place, changes in self._changes.items():
+            old, new = changes[0].old, changes[-1].new
+            is_lazy = old is objects.MISSING or (len(changes) == 1 and (old is None or new is objects.MISSING))
+            if place not in self._locked and (place in earlier or not is_lazy):
+                if found := self._history.judge(changes):
+                    yield found, place in earlier
+
+    def _on_wait(self, frame: FrameType) -> None:
+        if not self._snapshot.holders or len(self._waits) >= MAX_WAITS:
+            return
+        lines = tuple(each.f_lineno for each in self._rules.project.frames(frame))
+        if lines and lines not in self._waits:
+            self._waits.add(lines)
+            with self._pause():
+                self._compare(
+                    None if len(self._waits) in FULL_WAITS else NEAREST, is_locked=self._rules.is_locked(frame)
+                )
+
+    def _compare(self, count: int | None, *, is_locked: bool) -> None:
+        for name, read in PROCESS_STATE.items():
+            if read() != self._process[name]:
+                self._uses[hash(name)] = Hazard(self._history.task, CHANGED, name, False, False, *NO_LINE)
+        for holder in self._snapshot.holders[:count]:
+            for change in holder.changes():
+                place = hash(tuple(step.key for step in change.route.steps() if step.form != HIDDEN))
+                if is_locked and place not in self._changes:
+                    self._locked.add(place)
+                if len(self._changes) < MAX_PLACES:
+                    self._changes[place].append(change)
+
+    def _note_use(self, frame: FrameType, kind: str, expression: str, path: str = "") -> None:
+        place = hash((expression, path))
+        if place in self._uses or len(self._uses) >= MAX_PLACES:
+            return
+        callers = list(self._rules.project.frames(frame))
+        lines = (linecache.getline(each.f_code.co_filename, each.f_lineno) for each in callers)
+        if callers and not any(map(ACCEPTED.search, lines)) and not self._rules.is_locked(frame):
+            line = locate(callers[0].f_code, module_of(callers[0]), callers[0].f_lineno)
+            self._uses[place] = Hazard(self._history.task, kind, expression, False, False, *line)
+
+
+def _modules(names: set[str]) -> dict[str, ModuleType]:
+    return {name: sys.modules[name] for name in sorted(names) if name in sys.modules and not BOOKKEEPERS.match(name)}
+
+
+def _is_stream(connection: Any) -> bool:
+    """Datagrams, as for StatsD, do not get mixed up."""
+    is_socket = issubclass(type(connection), socket.SocketType)
+    return not is_socket or vars(socket.SocketType)["type"].__get__(connection) == socket.SOCK_STREAM
+
+
+def _written_path(file: Any) -> str | None:
+    while id(type(file)) in FILES and type(file) is not io.FileIO:
+        file = file.buffer if type(file) is io.TextIOWrapper else file.raw
+    if (
+        type(file) is io.FileIO
+        and file.mode in ("wb", "xb", "rb+")
+        and type(file.name) is str
+        and file.name != os.devnull
+    ):
+        return file.name
+    return None

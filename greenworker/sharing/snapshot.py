@@ -1,0 +1,224 @@
+"""Notes what the objects within a few steps of some modules hold, and finds what has changed since.
+
+Rules:
+
+* Run no code of the project: read through the built-in base class, and never hash or compare an unknown object.
+* Copy a container in one call of C code, which no other thread interrupts.
+* Refer to objects weakly where Python allows that, so that a file which a run drops is closed on time.
+"""
+
+from __future__ import annotations
+
+import datetime
+import functools
+import gc
+import io
+import re
+import threading
+import types
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from greenworker.sharing import objects
+from greenworker.sharing.objects import MISSING
+
+MAX_ITEMS = 2_000  # a larger container is a table or a cache
+MAX_BYTES = 100_000  # that are compared of a buffer
+ATTRIBUTES, ITEMS, SEQUENCE, HIDDEN = "attributes", "items", "sequence", "hidden"  # the last is only passed through
+# These keep their own books of concurrent runs: the worker's machinery, telemetry and the tools of tests.
+BOOKKEEPERS = re.compile(
+    r"_*(greenworker|gevent|eventlet|kombu|amqp|billiard|threading|concurrent|asyncio|weakref(set)?|(frozen_)?importlib"
+    r"|typing|pymongo|prometheus_client|sentry_sdk|opentelemetry|ddtrace|datadog|newrelic|elasticapm"
+    r"|pytest\w*|pluggy|coverage|unittest|responses|requests_mock|respx|fakeredis|moto)\b"
+)
+MADE_FOR_SHARING = re.compile(r"(Pool|PoolManager|Queue|Cache|ConnectionRecord|ScopedRegistry|AdaptersMap)$")
+VALUES = objects.PLAIN_TYPES | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}
+WRAPPERS = (
+    tuple,
+    types.MethodType,
+    staticmethod,
+    classmethod,
+    functools.partial,
+    type(functools.cache(id)),
+    ContextVar,
+)
+
+Contents = tuple[Iterable[Any], list[Any]]  # keys and values
+Reader = Callable[[Any], Contents]
+
+
+class Route(NamedTuple):
+    """The last step on the way to an object. ``owner`` names the classes of the nearest object with attributes."""
+
+    parent: Route | None
+    key: Any
+    form: str = ATTRIBUTES
+    owner: tuple[str, ...] = ()
+
+    def steps(self) -> list[Route]:
+        return [self] if self.parent is None else [*self.parent.steps(), self]
+
+
+class Change(NamedTuple):
+    """Two values of a place. An object appears as a tuple of its id, and a container that has lost items as a list."""
+
+    route: Route
+    old: Any
+    new: Any
+
+
+@dataclass(slots=True)
+class Holder:
+    """The attributes or the items of one object, as they were last seen."""
+
+    route: Route
+    form: str
+    owner: tuple[str, ...]
+    get: Callable[[], Any]
+    read: Reader
+    ids: list[int]
+    marks: dict[Any, Any]
+
+    def changes(self) -> Iterator[Change]:
+        target = self.get()
+        if type(target) is object:  # it has been freed
+            return
+        keys, values = self.read(target)
+        ids = list(map(id, values))
+        if ids == self.ids or len(ids) > MAX_ITEMS:
+            return
+        old, new = self.marks, _marks(keys, values)
+        self.ids, self.marks = ids, new
+        if self.form == SEQUENCE:
+            if not old.items() <= new.items():
+                yield Change(self.route, list(old.values()), list(new.values()))
+            return
+        if self.form == ITEMS and old and old.keys().isdisjoint(new):
+            yield Change(self.route, list(old), MISSING)
+        for key in old | new:
+            before, after = old.get(key, MISSING), new.get(key, MISSING)
+            if before is not after and not (type(before) is tuple and before == after):
+                yield Change(Route(self.route, key, self.form, self.owner), before, after)
+
+
+class Snapshot:
+    """Lasts for one run. ``routes`` has the way to each object by its id, and ``holders`` the nearest first."""
+
+    def __init__(self, project_modules: set[str]) -> None:
+        self.holders: list[Holder] = []
+        self.routes: dict[int, tuple[Route, Callable[[], Any]]] = {}
+        self._project_modules = project_modules
+        self._packages = {name.partition(".")[0] for name in project_modules}
+        self._layouts: dict[int, tuple[tuple[str, ...], list[tuple[str, Reader]]]] = {}  # by the id of a class
+
+    def add(self, roots: dict[str, Any], depth: int, max_values: int) -> None:
+        """Walk from the roots, breadth first."""
+        queue = deque((Route(None, name), root, 0) for name, root in roots.items())
+        thread = threading.get_ident()
+        while queue and max_values > 0:
+            route, target, distance = queue.popleft()
+            if id(target) in self.routes:
+                continue
+            get = objects.reference_to(target)
+            self.routes[id(target)] = route, get
+            classes, readers = self._layout(target)
+            for form, read in readers if distance < depth else ():
+                keys, values = read(target)
+                if len(values) > MAX_ITEMS and form != ATTRIBUTES:
+                    continue
+                max_values -= len(values) + 10
+                marks = _marks(keys, values)
+                owner = classes if form == ATTRIBUTES else route.owner
+                if form != HIDDEN:
+                    self.holders.append(Holder(route, form, owner, get, read, list(map(id, values)), marks))
+                for key, value in zip(marks, values, strict=False):
+                    if id(type(value)) not in VALUES and key != thread and self._is_worth_a_visit(key, value):
+                        queue.append((Route(route, key, form, owner), value, distance + (form != HIDDEN)))
+
+    def route_to(self, target: Any) -> Route | None:
+        route, get = self.routes.get(id(target), (None, object))
+        return route if get() is target else None
+
+    def _is_worth_a_visit(self, key: Any, value: Any) -> bool:
+        if type(value) is types.FunctionType:
+            return type(value.__module__) is str and value.__module__ in self._project_modules
+        if id(value) in self.routes or issubclass(type(value), types.ModuleType):
+            return False
+        return type(key) is not str or not key.endswith("__")
+
+    def _layout(self, target: Any) -> tuple[tuple[str, ...], list[tuple[str, Reader]]]:
+        kind = type(target)
+        if id(kind) not in self._layouts:
+            names = objects.class_names(target)
+            foreign = [name for name in names if name.partition(".")[0] not in self._packages]
+            is_closed = BOOKKEEPERS.match(names[0]) or any(map(MADE_FOR_SHARING.search, foreign))
+            is_closed = is_closed or any(name.endswith(objects.PRIVATE) for name in foreign)
+            self._layouts[id(kind)] = tuple(names), [] if is_closed else list(_readers(kind))
+        return self._layouts[id(kind)]
+
+
+def _marks(keys: Iterable[Any], values: list[Any]) -> dict[Any, Any]:
+    return {
+        key if id(type(key)) in objects.PLAIN_TYPES else (id(key),): value
+        if id(type(value)) in VALUES
+        else (id(value),)
+        for key, value in zip(keys, values, strict=False)  # another thread may have added one
+    }
+
+
+def _readers(kind: type) -> Iterator[tuple[str, Reader]]:
+    if issubclass(kind, type):
+        yield ATTRIBUTES, lambda target: _items(objects.namespace(target).copy())
+        return
+    if getter := objects.dictionary_getter(kind):
+        yield ATTRIBUTES, lambda target: _items(getter(target))
+    spaces = [space.copy() for space in map(objects.namespace, objects.bases(kind)) if "__slots__" in space]
+    if slots := [each for space in spaces for each in space.values() if type(each) is types.MemberDescriptorType]:
+        names = [slot.__name__ for slot in slots]
+        yield ATTRIBUTES, lambda target: (names, [_read_slot(slot, target) for slot in slots])
+    yield from ((form, read) for base, form, read in BUILT_IN if issubclass(kind, base))
+
+
+def _items(target: Any) -> Contents:
+    return list(dict.keys(target)), list(dict.values(target))
+
+
+def _numbered(values: Iterable[Any]) -> Contents:
+    return range(MAX_ITEMS), list(values)
+
+
+def _read_slot(slot: Any, target: Any) -> Any:
+    try:
+        return slot.__get__(target)
+    except (AttributeError, TypeError, ValueError):  # it is empty, or belongs to another class
+        return None
+
+
+def _closure(function: types.FunctionType) -> Contents:
+    contents = vars(types.CellType)["cell_contents"]
+    values = [_read_slot(contents, cell) for cell in function.__closure__ or ()]
+    return [*function.__code__.co_freevars, "defaults", "kwdefaults"], [
+        *values,
+        function.__defaults__,
+        function.__kwdefaults__,
+    ]
+
+
+def _text(base: Any, target: Any) -> Contents:
+    return _numbered([] if base.closed.__get__(target) else base.getvalue(target)[:MAX_BYTES].splitlines()[:MAX_ITEMS])
+
+
+BUILT_IN: list[tuple[Any, str, Reader]] = [
+    (dict, ITEMS, _items),
+    (set, ITEMS, lambda target: (members := list(set.__iter__(target)), members)),
+    (list, SEQUENCE, lambda target: _numbered(list.copy(target))),
+    (deque, SEQUENCE, lambda target: _numbered(() if _read_slot(deque.maxlen, target) else deque.__iter__(target))),
+    (bytearray, SEQUENCE, lambda target: _numbered(bytearray.__getitem__(target, slice(MAX_ITEMS)))),
+    (io.StringIO, SEQUENCE, functools.partial(_text, io.StringIO)),
+    (io.BytesIO, SEQUENCE, functools.partial(_text, io.BytesIO)),
+    (types.FunctionType, ATTRIBUTES, _closure),
+    (WRAPPERS, HIDDEN, lambda target: _numbered(gc.get_referents(target))),
+]
