@@ -88,6 +88,10 @@ class Stopwatch:
             host = OTHER_HOSTS
         self._hosts[host] = self._hosts.get(host, 0.0) + self._take(since)
 
+    def leave_out(self, seconds: float) -> None:
+        """Count that time for no query or call."""
+        self._blocked += seconds
+
     def _take(self, since: float) -> float:
         seconds = max(0.0, self.mark() - since)
         self._blocked += seconds

@@ -110,7 +110,7 @@ class WorkerSignals:
     def _start(self, sender: WorkController, **kwargs: Any) -> None:
         self._worker.start(sender)
         self._handover = sender.handover
-        self._index = sender.process_index(0)
+        self._controller = sender
         consumer_steps = project_steps(self._celery.steps["consumer"], self._worker.consumer_for_steps)
         sender.consumer_steps += [signals_step(self), *consumer_steps]
 
@@ -120,7 +120,7 @@ class WorkerSignals:
             self._worker.pool_cls = PREFORK_POOL  # so that Django's fixup keeps no connection pool in each child
         else:
             bypass_django_fixup()
-            billiard.current_process().index = self._index
+            billiard.current_process().index = self._controller.process_index(self._controller.isolation.own_index)
         random.seed()  # as billiard does: an import may have set a fixed seed
         set_up_django_when_spawned()
         self._celery.loader.init_worker_process()

@@ -14,11 +14,10 @@ from greenworker.broker.postgresql import schema
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
-from greenworker.green.fork_watch import FORK, TERMINAL
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
-from greenworker.isolation.profiles import FAILURES, LEAK, LONG_BLOCK, PINS, SHARED_STATE, blocks_heavily
+from greenworker.isolation.profiles import LONG_BLOCK, blocks_heavily
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``
@@ -315,12 +314,9 @@ def _severity(task: Mapping[str, Any], on_nodes: Sequence[Mapping[str, Any]]) ->
 def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
     if task.get("uses_gevent"):
         return {"behavior": "uses gevent", "suits": GREEN}
-    for cause, behavior in (SHARED_STATE, "shares state"), (FAILURES, "fails when green"), (LEAK, "keeps memory"):
-        if (task.get("reason") or "").startswith(PINS[cause]):
-            return {"behavior": behavior, "suits": PROCESS}
     if task.get("hangs_at"):
         return {"behavior": "has hung", "suits": PROCESS}
-    starts_processes = task.get("uses") or task.get("reason") in (PINS[FORK], PINS[TERMINAL])
+    starts_processes = task.get("uses")
     return {"behavior": "starts processes", "suits": PROCESS} if starts_processes else {}
 
 

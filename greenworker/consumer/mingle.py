@@ -208,6 +208,7 @@ class Mingle(ConsumerStep[Consumer]):
                             logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
                             self._take_share(consumer, answer.get("proven"))
+                            consumer.parts.services.adopt_verdicts(name, answer.get("verdicts"))
                             self._exchange(consumer, name, answer)
                             answered.add(name)
                             known.update(_strings(answer.get("nodes")))

@@ -12,8 +12,8 @@ from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.isolation.process_use import process_use
-from greenworker.isolation.profiles import has_own_isolation, isolation_modes
+from greenworker.isolation.modes import has_own_isolation, isolation_modes
+from greenworker.isolation.task_code import process_use
 from greenworker.settings.baseline import baseline_of
 from greenworker.settings.named import GREEN
 

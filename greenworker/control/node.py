@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol
 
@@ -101,6 +101,7 @@ class Node(Protocol):
     key_counts: KeyCounts
     dispatcher: Dispatcher
     scheduler: Scheduler
+    learned_verdicts: Callable[[], Mapping[str, object]]
     pool: Pool
     pool_size: PoolSize
     revocations: Revocations

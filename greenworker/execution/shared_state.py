@@ -41,6 +41,7 @@ class SharedState:
         timer: Timer,
         on_conflict: Callable[[Request, str], object],
         move: Callable[[Hazard], bool],
+        is_cleared: Callable[[Hazard], bool],
     ) -> None:
         """``on_conflict`` is called for runs that take turns. ``move`` returns whether it has moved the task name."""
         self.hazards = Hazards()
@@ -48,12 +49,15 @@ class SharedState:
         self._timer = timer
         self._on_conflict = on_conflict
         self._move = move
+        self._is_cleared = is_cleared
         self._writes: dict[str, tuple[Run, Hazard]] = {}  # the last of each, and what to report if another follows
         self._taking_turns: set[str] = set()  # the task names that have been logged
 
     def report(self, hazard: Hazard) -> None:
         """Act on a hazard. A tracer calls this, so the timer logs it: the log's handlers may be the project's."""
-        has_moved = hazard.is_firm and self._move(hazard)
+        if self._is_cleared(hazard):
+            return
+        has_moved = self._move(hazard)
         if self.hazards.add(hazard):
             verdict = f". {MOVE_NOTE}" if has_moved else ""
             message = "Task %s%s. To run it in green threads, %s"

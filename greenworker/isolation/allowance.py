@@ -1,11 +1,21 @@
-"""How many child processes a prefork-sized ``-c`` gets: that many, as far as the memory budget allows."""
+"""How many child processes fit into the memory budget.
+
+Rule: a new child shares nearly all of its memory, and copies it over its first runs. So at first only those start that
+would fit if they shared nothing. From there, the number doubles whenever the children have had time to show their size.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
+from greenworker.base.units import MIB
+
+logger = logging.getLogger(__name__)
+
 TARGET = 0.9  # of the budget
-GROWTH_FACTOR = 2  # from one measurement to the next, since a new child has yet to show its size
+GROWTH_FACTOR = 2
+SETTLE_TIME = 6.0  # seconds; longer than TreeMemory takes to count shared pages again
 
 
 class ChildAllowance:
@@ -14,22 +24,45 @@ class ChildAllowance:
     def __init__(
         self, least: int, most: int, budget_bytes: int, count: Callable[[], int], measure: Callable[[], int]
     ) -> None:
+        """Create it before the first child starts."""
         self._least = least
         self._most = most
         self._budget_bytes = budget_bytes
         self._count = count
         self._measure = measure
-        self._allowed = least
+        self._own_bytes = max(1, measure())
+        self._room_bytes = TARGET * budget_bytes - self._own_bytes
+        self._trusted = int(self._room_bytes / self._own_bytes)
+        self._fitting = most
+        self._peak = 0  # the most children so far
+        self._peak_at = 0.0
+        self._has_logged = False
 
     def children(self) -> int:
         """Return how many may run at once."""
-        return self._allowed
+        return max(self._least, min(self._most, self._trusted, self._fitting))
 
-    def update(self) -> None:
-        """Measure the children's memory, if there are enough of them for that to matter."""
+    @property
+    def is_exceeded(self) -> bool:
+        """Whether a child should exit when its task ends."""
+        return self._count() > max(self._least, self._fitting)
+
+    def update(self, now: float) -> None:
+        """Measure the children's memory. Call while tasks run."""
         count = self._count()
-        allowed = min(self._most, GROWTH_FACTOR * count)
-        if allowed > self._least:
-            fitting = int(count * TARGET * self._budget_bytes / max(1, self._measure()))
-            allowed = min(allowed, fitting)
-        self._allowed = max(self._least, allowed)
+        if not count:
+            return
+        if count > self._peak:
+            self._peak = count
+            self._peak_at = now
+        elif now >= self._peak_at + SETTLE_TIME:
+            self._trusted = max(self._trusted, GROWTH_FACTOR * count)
+        self._fitting = int(count * self._room_bytes / max(1, self._measure() - self._own_bytes))
+        if max(self._least, self._fitting) <= count < self._most and not self._has_logged:
+            self._has_logged = True
+            logger.warning(
+                "The memory budget of %.0f MiB has room for %d child process(es), so tasks may wait for one. To allow "
+                "more, raise [worker] memory_budget or set --children",
+                self._budget_bytes / MIB,
+                self.children(),
+            )

@@ -46,7 +46,7 @@ class Job(NamedTuple):
     acks_late: bool
     has_limits: bool
     state: Any
-    is_watched: bool = False  # for shared state
+    is_examined: bool = False  # for shared state
 
     def flatten(self) -> tuple[Any, ...]:
         """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""
@@ -68,16 +68,18 @@ class ReportKind(enum.IntEnum):
     DONE = 4  # with a flattened JobResult
     STACK = 5  # with the job's number and the locations of its body, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
-    USED_GEVENT = 7  # with the job's number
+    SEEN = 7  # with the job's number and the value of a Cause: the task has forked, for example
+    PAUSED = 8  # the time limits stop while the run is examined
+    RESUMED = 9  # with the seconds that the body has had so far
 
 
 class Usage(NamedTuple):
-    """What a run took, in seconds: in total, of computing that would block the worker, and of wanting a CPU."""
+    """What a run took, in seconds: in total, and of wanting a CPU. Neither includes the ``examination``."""
 
     total: float
-    blocked: float
     cpu: float
     core_wait: float = 0.0  # the part of ``cpu`` in which it had none
+    examination: float = 0.0
 
 
 class JobResult(NamedTuple):
@@ -88,12 +90,12 @@ class JobResult(NamedTuple):
     usage: Usage
     retire: bool
     breakdown: Breakdown | None = None
-    watched: WatchResult | None = None
+    examined: WatchResult | None = None
 
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""
         breakdown = self.breakdown and tuple(self.breakdown)
-        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown, self.watched
+        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown, self.examined
 
     @classmethod
     def unflatten(

@@ -22,7 +22,7 @@ from functools import partial
 from itertools import count
 from os import kill
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from greenworker.base.clock import Timer, TimerEntry
 from greenworker.base.observations import current_report
@@ -32,12 +32,18 @@ from greenworker.execution.middleware import HookLists
 from greenworker.execution.outcome import Outcome, TimedOut
 from greenworker.execution.request import Request
 from greenworker.green.stacks import Location
-from greenworker.isolation.channel import INTERRUPT_SIGNAL, Job, JobResult, Receiver, ReportKind, Usage, frame
+from greenworker.isolation.channel import (
+    INTERRUPT_SIGNAL,
+    Job,
+    JobResult,
+    Receiver,
+    ReportKind,
+    Usage,
+    WatchResult,
+    frame,
+)
 from greenworker.isolation.fork_server import ForkServer, kill_group
 from greenworker.isolation.handoff import Handoff, handoff_failure
-
-if TYPE_CHECKING:
-    from greenworker.isolation.state_watch import WorkerWatch
 
 logger = logging.getLogger(__name__)
 
@@ -57,19 +63,20 @@ class ChildServices:
     timer: Timer
     soft_limit_error: type[Exception]
     send_event: Callable[[str, Mapping[str, Any]], object]
-    watch: WorkerWatch | None = None
 
 
 class ChildProcess:
     """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
 
-    ``crashed``, ``usage`` and ``has_used_gevent`` describe its last task. A ``retired`` child gets no more tasks.
+    ``crashed``, ``usage``, ``seen`` and ``examined`` describe its last task. A ``retired`` child gets no more tasks.
     """
 
     def __init__(self, services: ChildServices, index: int) -> None:
         """Start a child, and wait until it is ready. Raise OSError."""
         self.crashed = self.retired = self.has_job = False
-        self.has_used_gevent = False
+        self.examines = False  # its next task
+        self.examined: WatchResult | None = None
+        self.seen: set[str] = set()  # see ReportKind.SEEN
         self.job_started_at = 0.0  # monotonic
         self.index = index
         self.server_pid = services.server.pid
@@ -106,9 +113,8 @@ class ChildProcess:
             before_run(request)
         handoff, state, after = self._services.handoff, None, hooks.after_run
         try:
-            outcome, state, self.usage, retire, request.breakdown, watched = self._run(request)
-            if watched is not None and self._services.watch is not None:
-                self._services.watch.on_child_run(request.name, watched)
+            outcome, state, self.usage, retire, request.breakdown, self.examined = self._run(request)
+            request.started_at += self.usage.examination  # so that no figure counts it
             self.retired, after = self.retired or retire, hooks.after_child
         except (EOFError, OSError):
             reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
@@ -129,7 +135,8 @@ class ChildProcess:
 
     def _run(self, request: Request) -> JobResult:
         delivery, self.usage = request.delivery, None
-        self.has_used_gevent = False
+        self.seen.clear()
+        is_paused = False
         job = Job(
             self._number,
             delivery.envelope,
@@ -138,7 +145,7 @@ class ChildProcess:
             request.acks_late,
             bool(request.time_limit or request.soft_time_limit),
             self._services.handoff.export(request, self.pid),
-            self._services.watch is not None and self._services.watch.should_watch(request.name, self.index),
+            self.examines,
         )
         self._jobs.sendall(frame(pickle.dumps(job.flatten())))
         self.job_started_at = time.monotonic()
@@ -152,22 +159,33 @@ class ChildProcess:
                 self._start_limits(request)
             elif kind == ReportKind.BODY_ENDED:
                 self._cancel_timers()
-            elif kind == ReportKind.STACK:
-                self.stack = value[1] if value[0] == self._number else ()
-            elif kind == ReportKind.USED_GEVENT:
-                self.has_used_gevent = value == self._number
-            elif kind == ReportKind.OBSERVED:
-                if value[0] == self._number and (report := current_report()) is not None:
-                    report(value[1])
+            elif kind == ReportKind.PAUSED:
+                if is_paused := not self.retired:  # otherwise it has been interrupted, and the remaining timers stand
+                    self._cancel_timers()
+            elif kind == ReportKind.RESUMED:
+                if is_paused:
+                    self._start_limits(request, value)
             else:
-                self._services.send_event(*value)
+                self._on_report(kind, value)
 
-    def _start_limits(self, request: Request) -> None:
+    def _on_report(self, kind: ReportKind, value: Any) -> None:
+        if kind == ReportKind.EVENT:
+            self._services.send_event(*value)
+        elif value[0] != self._number:  # from a thread that has outlived its task
+            return
+        elif kind == ReportKind.STACK:
+            self.stack = value[1]
+        elif kind == ReportKind.SEEN:
+            self.seen.add(value[1])
+        elif (report := current_report()) is not None:
+            report(value[1])
+
+    def _start_limits(self, request: Request, used: float = 0.0) -> None:
         timer, soft, hard = self._services.timer, request.soft_time_limit, request.time_limit
         if soft is not None:
-            self._entries.append(timer.call_later(soft, partial(self._soft_limit, request, soft)))
+            self._entries.append(timer.call_later(soft - used, partial(self._soft_limit, request, soft)))
         if hard is not None:
-            self._entries.append(timer.call_later(hard, partial(self._hard_limit, request, hard)))
+            self._entries.append(timer.call_later(hard - used, partial(self._hard_limit, request, hard)))
 
     def _soft_limit(self, request: Request, limit: float) -> None:
         logger.info("Task %s has reached its soft time limit of %g s", request, limit)
@@ -249,17 +267,15 @@ class ChildPool:
     As in prefork, each child has the lowest index that no other has, by which projects assign GPUs and ports.
     """
 
-    def __init__(self, services: ChildServices, first_index: int, kept: Callable[[], int], *, starts_one: bool) -> None:
-        """``kept`` returns how many stay, however long they are idle. ``starts_one``: one starts with the worker."""
-        self.starts_one = starts_one
+    def __init__(self, services: ChildServices, own_index: int | None, kept: Callable[[], int]) -> None:
+        """``own_index`` is the worker's, if it may run tasks. ``kept`` returns how many stay, however long idle."""
         self._kept = kept
         self.server = services.server
         self._services = services
         self._lock = threading.Lock()
         self._busy: set[ChildProcess] = set()
         self._idle: dict[ChildProcess, TimerEntry] = {}
-        self._first_index = first_index
-        self._indexes: set[int] = set()  # of the children that are starting, busy or idle
+        self._indexes = {own_index}  # and those of the children that are starting, busy or idle
         self._stopping: dict[int, threading.Thread] = {}  # by the child's index
 
     def __len__(self) -> int:
@@ -270,9 +286,12 @@ class ChildPool:
         """The ids of all children."""
         return sorted(child.pid for child in (*self._busy.copy(), *self._idle.copy()))
 
-    def acquire(self) -> ChildProcess:
+    def is_idle(self, child: ChildProcess) -> bool:
+        return child in self._idle
+
+    def acquire(self, preferred: ChildProcess | None = None) -> ChildProcess:
         """Return an idle child or a new one. Raise OSError if none can be started."""
-        while (child := self._take_idle()) is not None and not child.is_alive():
+        while (child := self._take_idle(preferred)) is not None and not child.is_alive():
             self._retire(child)
         child = child or self._start()
         self._busy.add(child)
@@ -280,7 +299,7 @@ class ChildPool:
 
     def _start(self) -> ChildProcess:
         with self._lock:
-            index = next(each for each in count(self._first_index) if each not in self._indexes)
+            index = next(each for each in count() if each not in self._indexes)
             self._indexes.add(index)
         try:
             if (predecessor := self._stopping.get(index)) is not None:
@@ -290,11 +309,14 @@ class ChildPool:
             self._indexes.discard(index)
             raise
 
-    def _take_idle(self) -> ChildProcess | None:
+    def _take_idle(self, preferred: ChildProcess | None = None) -> ChildProcess | None:
         with self._lock:
             if not self._idle:
                 return None
-            child, entry = self._idle.popitem()  # the most recently used, so that the others can time out
+            if preferred in self._idle:
+                child, entry = preferred, self._idle.pop(preferred)
+            else:
+                child, entry = self._idle.popitem()  # the most recently used, so that the others can time out
         entry.cancel()
         return child
 
@@ -320,6 +342,7 @@ class ChildPool:
 
     def _retire(self, child: ChildProcess) -> None:
         thread = threading.Thread(target=child.stop, name="child-exit", daemon=True)
+        child.retired = True
         thread.start()
         self._stopping[child.index] = thread
         self._indexes.discard(child.index)

@@ -11,13 +11,15 @@ import logging
 import posix
 import resource
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from greenworker.base.tree_memory import trim_memory
 from greenworker.base.units import MIB
 from greenworker.execution.request import Request
 from greenworker.green.block_timer import call_uncounted
-from greenworker.isolation.profiles import LEAK, Profile
+from greenworker.isolation.profiles import Profile
+from greenworker.isolation.table import VerdictTable
+from greenworker.isolation.verdicts import Cause
 
 logger = logging.getLogger(__name__)
 
@@ -31,12 +33,10 @@ RESTART_FACTOR = 2  # times the limit
 class LeakGuard:
     """Charges each change of the worker's resident memory to the name that was running."""
 
-    def __init__(
-        self, profiles: Mapping[str, Profile], max_bytes: int, budget_bytes: int, restart: Callable[[], None]
-    ) -> None:
+    def __init__(self, table: VerdictTable, max_bytes: int, budget_bytes: int, restart: Callable[[], None]) -> None:
         """``max_bytes`` is ``max_memory_per_child``, or 0. ``budget_bytes`` is this worker's ``memory_budget``."""
         self.suspect: Profile | None = None
-        self._profiles = profiles
+        self._table = table
         self._max_bytes = max_bytes
         self._budget_bytes = budget_bytes
         self._restart = restart
@@ -73,30 +73,29 @@ class LeakGuard:
             return
         self._reviewed_size = self._size
         for candidate, growth in self._growth.copy().most_common():
-            profile = self._profiles.get(candidate)
+            profile = self._table.profiles.get(candidate)
             is_excused = self._size < ACQUITTAL_FACTOR * self._healthy_sizes[candidate]
-            can_move = profile is not None and not profile.uses_gevent
+            can_move = profile is not None and profile.verdict.cause is not Cause.USES_GEVENT
             if can_move and candidate in self._warm_names and growth >= STEP_BYTES / 2 and not is_excused:
                 self.suspect = profile
                 self._suspected_size = self._size
                 self._suspected_growth = growth
                 return
 
-    def judge(self) -> Profile | None:
-        """Pin or acquit the suspect, and return it. Return None if there is none, or it still has green runs."""
+    def judge(self) -> None:
+        """Bar or acquit the suspect, once its green runs have ended."""
         profile = self.suspect
-        if profile is None or (profile.green_running > 0 and not profile.uses_gevent):
-            return None
+        if profile is None or profile.green_running > 0:
+            return
         self.suspect = None
         self._release_memory()
         self._reviewed_size = self._size
         del self._growth[profile.name]
         kept = self._suspected_growth + self._size - self._suspected_size
         if kept > self._suspected_growth / 2:
-            profile.pin(LEAK, f"by {kept / MIB:,.0f} MiB, to {self._size / MIB:,.0f} MiB")
+            self._table.propose(profile, Cause.LEAKS, f"by {kept / MIB:,.0f} MiB, to {self._size / MIB:,.0f} MiB")
         else:
             self._healthy_sizes[profile.name] = self._suspected_size
-        return profile
 
     def restart_if_too_large(self, *, is_idle: bool) -> None:
         """Restart the worker as the last resort. A busy one may first use its whole memory budget."""

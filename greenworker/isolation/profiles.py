@@ -1,83 +1,165 @@
-"""What is known about each task name: its isolation setting, how much it blocks, and so where it runs."""
+"""The evidence on each task name: what its runs take in children, how they block the worker, and its examination.
+
+Nothing here does I/O or changes a verdict. Durations are in seconds, and times are monotonic.
+"""
 
 from __future__ import annotations
 
-import json
-import logging
-import math
-import os
-import time
-from collections.abc import Mapping
+from collections import deque
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from greenworker.app.app import App
-from greenworker.app.send.routes import find_section
-from greenworker.base.units import DAY, HOUR
-from greenworker.green.fork_watch import FORK, TERMINAL
-from greenworker.isolation.process_use import process_use
-from greenworker.isolation.trial import ChildTrial, FailureHistory
-from greenworker.settings.named import AUTO, GREEN, PROCESS
-from greenworker.sharing.hazards import Hazard
+from greenworker.base.units import HOUR, MINUTE
+from greenworker.isolation.channel import Usage
+from greenworker.isolation.failures import Failures
+from greenworker.isolation.verdicts import DELAY_FACTOR, Cause, Place, Verdict
 
-logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from greenworker.isolation.children import ChildProcess
+
+BUSY_TASKS = 10  # in BUSY_PERIOD, or in the time that so many runs take, make a name busy
+BUSY_PERIOD = MINUTE
+MEASURED_RUNS = 9
+VERY_SHORT = 0.004  # of CPU time; handing such a run to a child costs a good part of that
+FIRST_RUN_LOAD = 0.6  # below which even a child's first run suggests that the name waits
+
+EXAMINED_RUNS = 5
+LONG_EXAMINATION = 10.0  # after which a name goes green with fewer. The others are examined afterwards
+MAX_ATTEMPTS = 20  # examined runs without a result, after which the examination pauses
+FIRST_PAUSE = MINUTE / 2
+MAX_PAUSE = HOUR
 
 WINDOW = 50  # runs that the mean blocking time covers, roughly
-# Seconds of blocking in the average run. A name moves to child processes above the first, and back below the second.
-HEAVY, LIGHT = 0.01, 0.003
+HEAVY = 0.01  # of blocking in the average run
 RUN_WEIGHT = 0.2  # of the latest run, in a moving average
 MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
-MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
-LONG_BLOCK = 2.0  # seconds; a run that blocks for longer is not given a second chance
+MAX_BLOCK = 1.0  # that one block counts for at most, so that one accident is soon forgotten
+LONG_BLOCK = 2.0  # a run that blocks for longer is not given a second chance
 WAITING_RUNS = 3  # that must have waited inside C. On a busy machine, a wait for the GIL or the kernel looks the same
-MIN_WAIT_PIN = HOUR
-WAIT_PIN_FACTOR = 10_000  # times a run's block, since learning it again costs a few of those
-RETRIAL_INTERVAL = 7 * DAY  # for a name that fails or leaks in the worker, or has used gevent
-UNPIN_RUNS = 4 * WINDOW  # runs in the worker without a wait inside C, which show that the earlier waits were accidents
-SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
-SAVED_PIN = ("pinned", "pinned_at", "evidence", "hazard")
-WAIT, SHARED_STATE = "wait", "shared state"
-FAILURES = "failures"
-LEAK = "leak"
-OVERRULE = "To keep it in the worker, set isolation = green for it"
-OVERRULE_IF_SAFE = "Only once you have removed that cause, set isolation = green for it"
-# Causes that keep a name in child processes, because a child cannot see them end
-PINS = {
-    FORK: "a run has forked or used multiprocessing",
-    TERMINAL: "a run has opened a pseudo-terminal",
-    SHARED_STATE: "concurrent runs overwrite shared state, or take turns with it",
-    WAIT: "it has waited inside a C library",
-    FAILURES: "it fails in a shared process",
-    LEAK: "its runs have made the worker grow",
-}
-
-
-def isolation_modes(app: App) -> dict[str, str]:
-    """Return the isolation of each task, by name. Celery's built-in tasks follow the project's."""
-    modes = {}
-    for task in app.tasks.values():
-        section = find_section(app.settings.tasks, task.name)
-        modes[task.name] = (section and section.isolation) or task.isolation
-    own = {mode for name, mode in modes.items() if not name.startswith("celery.")}
-    return modes | {name: PROCESS if own == {PROCESS} else GREEN for name in modes if name.startswith("celery.")}
-
-
-def has_own_isolation(app: App, name: str) -> bool:
-    """Return whether a section or a Celery task's option sets the task's isolation, or it differs from the default."""
-    task, section = app.tasks[name], find_section(app.settings.tasks, name)
-    has_option = hasattr(getattr(task, "celery", None), "isolation") or task.isolation != app.settings.task.isolation
-    return has_option or bool(section and section.isolation)
-
-
-def process_uses(app: App, modes: Mapping[str, str]) -> dict[str, str]:
-    """Return what each ``auto`` task visibly starts processes with, or "", by name."""
-    return {task.name: process_use(task) for task in app.tasks.values() if modes.get(task.name) == AUTO}
 
 
 def blocks_heavily(seconds: float, runs: float) -> bool:
     """Return whether a name belongs in children if its ``runs`` have blocked for ``seconds``, not counting one run."""
     return seconds >= HEAVY * max(runs, MIN_RUNS)
+
+
+class ChildRuns:
+    """The medians of a name's recent runs in children. ``load`` is the share of its time in which one wants a CPU."""
+
+    def __init__(self) -> None:
+        self.started = 0
+        self.cpu = 0.0
+        self.waited = 0.0
+        self.load = 1.0
+        self.recent: deque[Usage] = deque(maxlen=MEASURED_RUNS)
+
+    def add(self, usage: Usage, *, is_warm: bool) -> None:
+        """A child's first run also imports and connects, so it only stands in until there is another."""
+        if is_warm:
+            self.recent.append(usage)
+        runs = list(self.recent) or [usage]
+        middle = len(runs) // 2
+        self.cpu = sorted([each.cpu - each.core_wait for each in runs])[middle]
+        self.waited = max(0.0, sorted([each.total - each.cpu for each in runs])[middle])
+        self.load = min(1.0, sorted([each.cpu / each.total for each in runs])[middle])
+
+    def may_gain(self, max_load: float) -> bool:
+        """Return whether the runs mostly wait, or are very short."""
+        if not self.recent:
+            return self.load < FIRST_RUN_LOAD
+        return self.cpu < VERY_SHORT or self.load < max_load
+
+
+class Examination:
+    """The runs of a name that one child has examined for shared state."""
+
+    def __init__(self) -> None:
+        self.child: ChildProcess | None = None
+        self.passed = 0  # the successful runs, up to the last that has left no suspicion open
+        self.resume_at = 0.0
+        self._successes = 0
+        self._seconds = 0.0
+        self._attempts = 0
+        self._pause = FIRST_PAUSE
+
+    def begin(self, child: ChildProcess) -> None:
+        """Start over in another child, which knows nothing of the earlier runs."""
+        self.child = child
+        self._successes = 0
+        self._seconds = 0.0
+
+    def add(self, seconds: float, now: float, *, has_succeeded: bool, is_conclusive: bool) -> Cause | None:
+        """Count a run without findings. One that has failed may have skipped most of the code, so it shows nothing."""
+        self._attempts += 1
+        if has_succeeded:
+            self._successes += 1
+            self._seconds += seconds
+        if has_succeeded and is_conclusive:
+            self.passed = self._successes
+            if self.passed >= EXAMINED_RUNS or self._seconds >= LONG_EXAMINATION:
+                return Cause.EXAMINED
+        if self._attempts < MAX_ATTEMPTS:
+            return None
+        self._attempts = 0
+        self.resume_at = now + self._pause
+        self._pause = min(MAX_PAUSE, DELAY_FACTOR * self._pause)
+        return Cause.INCONCLUSIVE
+
+
+class Blocks:
+    """How a name's recent green runs have blocked the worker. Older runs count less in the sums."""
+
+    def __init__(self, runs: int, first_run: float) -> None:
+        """``runs`` have ended without a block, before the one that ``first_run`` identifies."""
+        self._runs = float(min(runs, WINDOW))
+        self._blocked = 0.0
+        self._in_c = 0.0  # the part of that which was spent waiting inside C
+        self._runs_in_c: set[float] = set()  # the first few that did so
+        self._first_run = first_run
+        self._in_first_run = 0.0  # which may only have loaded a library
+        self._yielded: float | None = None  # a moving average of the time in which a run lets others run
+
+    @property
+    def mean(self) -> float:
+        return self._blocked / max(self._runs, 1.0)
+
+    @property
+    def are_over(self) -> bool:
+        return self.mean < HEAVY / 300
+
+    def add_run(self, yielded: float) -> None:
+        before = yielded if self._yielded is None else self._yielded
+        self._yielded = before + RUN_WEIGHT * (yielded - before)
+        decay = 1 - 1 / WINDOW
+        self._runs = self._runs * decay + 1
+        self._blocked *= decay
+        self._in_c *= decay
+        self._in_first_run *= decay
+
+    def add_block(self, seconds: float, run: float, *, is_in_c: bool, children: int, waited: float) -> Cause | None:
+        """Return why the name must go to ``children`` child processes, if so. A run there has ``waited`` that long."""
+        counted = min(seconds, MAX_BLOCK)
+        self._blocked += counted
+        if run == self._first_run:
+            self._in_first_run += counted
+        if is_in_c:
+            self._in_c += counted
+            if len(self._runs_in_c) < WAITING_RUNS:
+                self._runs_in_c.add(run)
+        is_mostly_in_c = self._in_c > self._blocked / 2
+        yielded = self._yielded
+        if yielded is None:
+            yielded = 0.0 if is_mostly_in_c else waited  # in a child, a wait inside C looks like any other
+        # The worker can finish 1 / blocked runs a second, and each child 1 / (blocked + yielded).
+        blocked = max(self.mean, seconds) if self._yielded is not None else seconds
+        children_keep_up = blocked * children >= blocked + yielded
+        is_heavy = children_keep_up and blocks_heavily(self._blocked - self._in_first_run, self._runs + 1)
+        is_long = max(seconds, self._in_first_run) >= LONG_BLOCK
+        if is_heavy and is_mostly_in_c and len(self._runs_in_c) + is_long >= WAITING_RUNS:  # a long wait counts twice
+            return Cause.WAITS_IN_C
+        if is_long or (is_heavy and not is_mostly_in_c):
+            return Cause.BLOCKS
+        return None
 
 
 class Hang(NamedTuple):
@@ -89,265 +171,26 @@ class Hang(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Profile:
-    """The recent runs of one task name. Times are in seconds.
-
-    ``runs`` and ``blocked`` are sums in which older runs count less. ``waited`` (the time that a run yields for),
-    ``seconds`` (its whole time) and ``load`` (the share of a CPU that it wants) are moving averages.
-    """
+    """One task name. Only ``isolation/table`` changes its verdict, and ``isolation/placement`` gathers the rest."""
 
     name: str
-    mode: str
-    moved: bool = False  # its tasks run in child processes
-    spread: bool = False  # they do for now, to use the other cores: see isolation/spreading
-    needs_sample: bool = False  # a few runs in a child must show whether to spread it
-    known: bool = False  # a run has been seen, so ``moved`` means something
-    runs: float = 0.0
-    blocked: float = 0.0
-    waited: float = 0.0
-    seconds: float = 0.0
-    load: float = 1.0
-    computed: float | None = None  # the CPU time of a run in a child, likewise; only for reports, like the next
-    child_runs: int = 0
-    announced: tuple[bool, str] = False, ""  # ``moved`` and ``pinned``, as last logged
-    blocked_waiting: float = 0.0  # the part of ``blocked`` that was spent waiting inside C
-    waiting_runs: set[float] = field(default_factory=set)  # the first few runs that did so
-    first_blocking_run: float | None = None
-    first_blocked: float = 0.0  # the part of ``blocked`` from that run, which may only have loaded a library
-    runs_since_wait: int = 0  # in the worker
-    pinned: str = ""  # a key of PINS
-    uses: str = ""  # see ``process_use``; not saved, so that it follows the code
-    pinned_at: float = 0.0  # the Unix time at which ``pinned`` was last set or cleared
-    evidence: str = ""  # for ``pinned``
-    hazard: Hazard | None = None  # likewise; the pin lapses when its function changes
-    started: int = 0  # runs since the worker's start, like the next
-    ended: int = 0
+    verdict: Verdict
+    is_green: bool = field(init=False)  # the verdict's place, which each run needs several times
     green_running: int = 0  # without those that hang
-    failures: FailureHistory = field(default_factory=FailureHistory)
-    trial: ChildTrial | None = None
+    green_ended: int = 0  # since it last went green
+    has_been_busy: bool = False
+    starts: deque[float] = field(default_factory=lambda: deque(maxlen=BUSY_TASKS))
+    in_children: ChildRuns = field(default_factory=ChildRuns)
+    examination: Examination = field(default_factory=Examination)
+    blocks: Blocks | None = None
+    failures: Failures = field(default_factory=Failures)
     hang: Hang | None = None  # the last, unless a run has hung in a child since
-    uses_gevent: bool = False  # or eventlet. Nothing moves it, because children are not patched
-    gevent_seen_at: float = 0.0  # a Unix time
 
-    @property
-    def is_announced(self) -> bool:
-        """Whether the log is up to date on where it runs."""
-        return self.announced == (self.moved, self.pinned)
+    def __post_init__(self) -> None:
+        self.is_green = self.verdict.place is Place.GREEN
 
-    @property
-    def needs_own_process(self) -> bool:
-        """Whether it needs a process to itself, however little it blocks."""
-        return bool(self.uses) or self.pinned not in ("", WAIT)
-
-    @property
-    def only_computes(self) -> bool:
-        """Whether it runs in children only because of its CPU time, and not for its safety or a setting."""
-        return (self.moved or self.spread) and self.mode == AUTO and not (self.pinned or self.uses)
-
-    def pin(self, cause: str, evidence: str = "", hazard: Hazard | None = None) -> None:
-        """Move the name until ``pin_expires_at``. ``cause`` is a key of PINS."""
-        if self.uses_gevent:
-            return
-        self.moved = True
-        if not self.needs_own_process:
-            self.pinned = cause
-            self.pinned_at = time.time()
-            self.evidence = evidence
-            self.hazard = hazard
-
-    def unpin(self) -> None:
-        """Move the name back, and forget its blocks."""
-        self.moved = False
-        self.pinned = self.evidence = ""
-        self.hazard = None
-        self.pinned_at = time.time()
-        self.blocked = self.blocked_waiting = 0.0
-
-    def keep_patched(self, seen_at: float) -> None:
-        """Keep the name in the worker, because a run has used gevent or eventlet at this Unix time."""
-        self.unpin()
-        self.uses_gevent = True
-        self.gevent_seen_at = seen_at
-        self.known = True
-        self.spread = self.needs_sample = False
-        self.trial = None
-        self.announced = False, ""
-
-    @property
-    def pin_expires_at(self) -> float:
-        """The Unix time at which the name gets another chance in the worker."""
-        if self.pinned == WAIT:
-            return self.pinned_at + max(MIN_WAIT_PIN, WAIT_PIN_FACTOR * (self.seconds - self.waited))
-        if self.pinned in (FAILURES, LEAK):
-            return self.pinned_at + RETRIAL_INTERVAL
-        return math.inf
-
-    @property
-    def mean_blocked(self) -> float:
-        """The seconds for which the average run blocks."""
-        return self.blocked / max(self.runs, 1.0)
-
-    def add_block(self, seconds: float, run: float, *, waits: bool = False) -> None:
-        """Record that a run in the worker has blocked. ``run`` identifies it."""
-        if self.uses_gevent:
-            return
-        if not self.blocked:
-            self.blocked_waiting = self.first_blocked = 0.0
-            self.waiting_runs.clear()
-            self.first_blocking_run = run
-            self.runs = min(self.ended, WINDOW)  # runs that do not block are not tracked
-        counted = min(seconds, MAX_BLOCK)
-        self.blocked += counted
-        if run == self.first_blocking_run:
-            self.first_blocked += counted
-        if waits:
-            self.blocked_waiting += counted
-            self.runs_since_wait = 0
-            if len(self.waiting_runs) < WAITING_RUNS:
-                self.waiting_runs.add(run)
-        is_long = max(seconds, self.first_blocked) >= LONG_BLOCK
-        is_heavy = blocks_heavily(self.blocked - self.first_blocked, self.runs + 1)
-        mostly_waits = self.blocked_waiting > self.blocked / 2
-        has_waited_often = len(self.waiting_runs) + is_long >= WAITING_RUNS  # a long wait counts twice
-        if is_heavy and mostly_waits and has_waited_often:
-            self.pin(WAIT)
-        elif is_long or (is_heavy and not mostly_waits):
-            self.moved = True
-
-    def add_green_run(self, seconds: float, waited: float) -> None:
-        """Record a run in the worker. A moved name has those if it blocks too little to wait for a child."""
-        self.runs_since_wait += 1
-        if self.pinned == WAIT and self.runs_since_wait >= UNPIN_RUNS:
-            self.unpin()
-        self.add_run(seconds, waited)
-
-    def add_cpu_time(self, seconds: float) -> None:
-        self.computed = seconds if self.computed is None else self.computed + RUN_WEIGHT * (seconds - self.computed)
-
-    def add_child_run(self, seconds: float, cpu: float, blocked: float) -> None:
-        """Record a run in a child. There, waits inside C look like any other, so they keep their earlier share."""
-        if self.pinned == WAIT:
-            blocked = max(blocked, seconds * (1 - self.waited / self.seconds) if self.seconds else seconds)
-        self.add_run(seconds, seconds - max(blocked, cpu), blocked)
-
-    def add_run(self, seconds: float, waited: float, blocked: float = 0.0) -> None:
-        """Record a finished run. ``blocked`` is what ``add_block`` has not recorded already."""
-        weight = RUN_WEIGHT if self.seconds else 1.0
-        self.seconds += weight * (seconds - self.seconds)
-        self.waited += weight * (max(0.0, waited) - self.waited)
-        self.runs = self.runs * (1 - 1 / WINDOW) + 1
-        self.blocked = self.blocked * (1 - 1 / WINDOW) + min(blocked, MAX_BLOCK)
-        self.blocked_waiting *= 1 - 1 / WINDOW
-        self.first_blocked *= 1 - 1 / WINDOW
-        if self.mode == AUTO and self.mean_blocked < LIGHT and not (self.pinned or self.uses):
-            self.moved = False
-            if self.mean_blocked < LIGHT / 100:
-                self.blocked = 0.0
-
-    def needs_child(self, children: int) -> bool:
-        """Return whether its tasks should wait for one of ``children`` child processes rather than run in the worker.
-
-        Moving a name must not lower its throughput. The worker can run 1 / blocked tasks a second, and the children
-        ``children`` / (blocked + waited).
-        """
-        blocked = self.mean_blocked
-        always = self.mode == PROCESS or self.needs_own_process
-        return self.moved and (always or blocked * children >= blocked + self.waited)
-
-    def reason(self) -> str:
-        """Say why its tasks run in child processes."""
-        if self.mode == PROCESS:
-            return "isolation = process"
-        if self.uses:
-            return f"its code uses {self.uses}"
-        if self.evidence:
-            return f"{PINS[self.pinned]} ({self.evidence})"
-        if self.pinned:
-            return PINS[self.pinned]
-        if self.spread and not self.moved:
-            return "its backlog needs more than one core"
-        at_least = self.mean_blocked * 1000  # a block counts for MAX_BLOCK at most
-        return f"its average run keeps other tasks from running for {at_least:.0f} ms or more"
-
-
-def _has_lapsed(row: Mapping[str, Any]) -> bool:
-    """Return whether a saved move for shared state no longer holds.
-
-    Its function may have changed. And up to 0.6.0, a write to ``self`` moved a name, without evidence.
-    """
-    if row.get("pinned") != SHARED_STATE:
-        return False
-    return _current_hazard(row) is None if row.get("hazard") else not row.get("evidence")
-
-
-def _current_hazard(row: Mapping[str, Any]) -> Hazard | None:
-    try:
-        hazard = Hazard(*row["hazard"])._replace(needs_restart=False)
-        return hazard.in_current_code() if row["pinned"] == SHARED_STATE else None
-    except (KeyError, TypeError, AttributeError):  # it has none, or one that is damaged
-        return None
-
-
-class ProfileFile:
-    """Remembers the profiles of ``auto`` tasks across restarts. Workers of the same app share the file."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._warned = False
-
-    def load(self, modes: Mapping[str, str], uses: Mapping[str, str] | None = None) -> dict[str, Profile]:
-        """Return a profile for each task that may run in a child. ``uses`` comes from ``process_uses``."""
-        profiles = {name: Profile(name, mode) for name, mode in modes.items() if mode != GREEN}
-        saved = self._read()
-        for name, profile in profiles.items():
-            if profile.mode == PROCESS:
-                profile.moved, profile.known, profile.announced = True, True, (True, "")
-            elif uses and uses.get(name):
-                profile.moved, profile.known, profile.uses = True, True, uses[name]
-            elif name in saved and _has_lapsed(saved[name]):
-                profile.unpin()  # which is newer than the file's pin
-            elif name in saved:
-                for key in SAVED:
-                    setattr(profile, key, saved[name][key])
-                profile.moved, profile.known = bool(profile.moved), True
-                if (cause := str(saved[name].get("pinned"))) in PINS:
-                    hazard = _current_hazard(saved[name])
-                    profile.pin(cause, hazard.evidence if hazard else str(saved[name].get("evidence", "")), hazard)
-                    profile.pinned_at = saved[name]["pinned_at"] or profile.pinned_at
-                if time.time() < saved[name]["gevent_seen_at"] + RETRIAL_INTERVAL:
-                    profile.keep_patched(saved[name]["gevent_seen_at"])
-                if not profile.moved:  # or the slow first runs of several workers would add up
-                    profile.blocked = 0.0
-        return profiles
-
-    def save(self, changed: Mapping[str, Profile]) -> None:
-        """Write these profiles, and keep the others that the file has."""
-        rows = self._read()
-        for name, profile in changed.items():
-            if not profile.uses:
-                row = rows.setdefault(name, {})
-                has_newer_pin = profile.pinned_at > row.get("pinned_at", 0.0)
-                keys = SAVED + SAVED_PIN if has_newer_pin else SAVED
-                row.update({key: getattr(profile, key) for key in keys})
-                row["gevent_seen_at"] = max(profile.gevent_seen_at, row.get("gevent_seen_at", 0.0))
-        temporary = self._path.with_suffix(f".{os.getpid()}.tmp")
-        try:
-            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            temporary.write_text(json.dumps(rows))
-            temporary.replace(self._path)
-        except OSError as exc:
-            if not self._warned:
-                logger.info("Cannot save which tasks block, so it will be learned again after a restart: %s", exc)
-            self._warned = True
-
-    def _read(self) -> dict[str, dict[str, Any]]:
-        try:
-            rows = json.loads(self._path.read_text()).items()
-            dates = {"pinned_at": 0.0, "gevent_seen_at": 0.0}  # older versions did not save these
-            dated = {name: dates | row for name, row in rows}
-            numbers = (*SAVED, *dates)
-            return {name: row for name, row in dated.items() if all(0 <= row[key] < math.inf for key in numbers)}
-        except FileNotFoundError:
-            return {}
-        except (OSError, ValueError, TypeError, KeyError, AttributeError) as exc:
-            logger.debug("Ignoring %s, so which tasks block is learned again: %r", self._path, exc)
-            return {}
+    def add_start(self, now: float, waiting: int) -> None:
+        """Note that a task starts, while others of its name are ``waiting``."""
+        self.starts.append(now)
+        period = max(BUSY_PERIOD, BUSY_TASKS * self.failures.longest_success)
+        self.has_been_busy = waiting + sum(now - each < period for each in list(self.starts)) >= BUSY_TASKS

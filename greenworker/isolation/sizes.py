@@ -68,7 +68,12 @@ def describe_holding(pid: int, parent: int) -> str:
     grown = anonymous_bytes(pid) - anonymous_bytes(parent)
     if grown >= LARGE_BYTES:
         return f"{grown / MIB:,.0f} MiB"
-    with suppress(PermissionError):  # after --uid, only root may list them
+    return gpu_device(pid)
+
+
+def gpu_device(pid: int) -> str:
+    """Return a GPU device that a process has open, or ""."""
+    with suppress(OSError):  # it has exited. And after --uid, only root may list them
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(FileNotFoundError):  # it has been closed
                 target = str(descriptor.readlink())

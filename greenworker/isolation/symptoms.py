@@ -5,8 +5,8 @@ from __future__ import annotations
 from greenworker.adaptive.policy import Observed
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.isolation.trial import POLLING, REFUSAL, Symptom
-from greenworker.limits.verdict import describe, with_causes
+from greenworker.isolation.failures import REFUSAL, Symptom
+from greenworker.limits.verdict import with_causes
 from greenworker.protocol.display import safe_str
 
 # Parts of an exception's class name or message
@@ -38,17 +38,20 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
     if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
     symptom = _own_symptom(outcome, observed)
-    if symptom is None or symptom.sign:
+    if symptom is None or symptom.is_sign:
         return symptom
+    if request.child is not None and request.child.crashed:
+        return symptom._replace(is_contained=True)
     has_server_error = observed is not None and observed.has_server_error
     return REFUSAL if has_server_error or symptom.kind in REJECTED_MAIL else symptom
 
 
 def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:
     if isinstance(outcome, Retried) and _is_polling(outcome, observed):
-        return POLLING
+        return None
     if isinstance(outcome, Failed | Retried | TimedOut):
-        return Symptom(type(outcome.error).__name__, describe(outcome.error), _sign_of(outcome.error))
+        kind = type(outcome.error).__name__
+        return _sign_of(outcome.error) or Symptom(kind, is_contained="TimeLimit" in kind)
     return None if observed is None else _swallowed_symptom(observed)
 
 
@@ -61,15 +64,15 @@ def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
 
 def _swallowed_symptom(observed: Observed) -> Symptom | None:
     if observed.caught:
-        return Symptom(observed.caught, f"{observed.caught}, which the task caught", _sign_in(observed.caught))
+        return _sign_in(observed.caught) or Symptom(f"{observed.caught}, which the task caught")
     if observed.has_logged_error or observed.has_retried:
-        return Symptom("logged error or retry", "the task logged an error or sent its own retry")
+        return Symptom("the task logged an error or sent its own retry")
     return None
 
 
-def _sign_of(error: BaseException) -> str:
+def _sign_of(error: BaseException) -> Symptom | None:
     return _sign_in("\n".join(f"{type(each).__name__}: {safe_str(each)}" for each in with_causes(error)))
 
 
-def _sign_in(text: str) -> str:
-    return next((sign for sign in SIGNS_OF_SHARING if sign in text), "")
+def _sign_in(text: str) -> Symptom | None:
+    return next((Symptom(sign, is_sign=True) for sign in SIGNS_OF_SHARING if sign in text), None)

@@ -383,6 +383,23 @@ class Names:
 
 
 @record
+class Lines:
+    """One item on each line, which may contain spaces and commas."""
+
+    metavar: str
+    expected: str
+    multiline: bool = True
+
+    def parse(self, text: str) -> tuple[str, ...]:
+        if not text.strip():
+            raise ValueError(self.expected)
+        return tuple(line.strip() for line in text.splitlines() if line.strip())
+
+    def format(self, value: tuple[str, ...]) -> str:
+        return "\n".join(value)
+
+
+@record
 class Arguments:
     """Broker-specific queue arguments: ``x-max-length=1000, x-overflow=reject-publish``.
 

@@ -94,8 +94,9 @@ class TaskSettings:
         GREEN,
         Choice(ISOLATIONS),
         "Where tasks run. With green, they run in the worker's own process. With process, they run in child "
-        "processes, one task at a time in each. With auto, the worker moves a task name to child processes while its "
-        "runs are CPU-bound or block the other tasks. See docs/explanation/isolation.md.",
+        "processes, one task at a time in each. With auto, the worker chooses for each task name: in a project that "
+        "was written for prefork, a name starts in child processes, and goes green if it is busy, mostly waits, and no "
+        "shared state is found. In other projects it starts green. See docs/explanation/isolation.md.",
         flags=("--isolation",),
     )
     time_limit: float | None = optional(

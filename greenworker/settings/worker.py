@@ -15,6 +15,7 @@ from greenworker.settings.kinds import (
     Choice,
     Duration,
     Integer,
+    Lines,
     Names,
     Number,
     ProcessCount,
@@ -140,8 +141,15 @@ class WorkerSettings:
     watch_shared_state: bool = setting(
         True,
         Boolean(),
-        "Report the lines at which tasks keep the data of one run in shared state. Applies to a Celery project with "
-        "isolation = auto or process. See docs/how-to/finding-shared-state.md.",
+        "Examine tasks for keeping the data of one run in shared state. Applies to a Celery project with isolation = "
+        "auto or process. If this is off, tasks go green unexamined. See docs/how-to/finding-shared-state.md.",
+    )
+    shared_places: tuple[str, ...] = setting(
+        (),
+        Lines("PLACE", "one place on each line, as a finding prints it, such as shop.api.session.headers"),
+        "Places that tasks are meant to share, such as a token that they refresh, one on each line and as a finding "
+        "prints them. A change there, or in anything below, is no finding.",
+        default_note="none",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
@@ -182,7 +190,8 @@ class WorkerSettings:
         Integer(1, 1_000),
         "Maximum number of child processes, which run the tasks that [task] isolation takes out of the worker's own "
         "process. If this is not set, a concurrency of up to 64 allows that many children, as far as the memory "
-        "budget has room. Beyond the number that prefork would start, only one child per core may compute, and a "
+        "budget has room. Without a concurrency, isolation = auto uses as many as prefork would. "
+        "Beyond the number that prefork would start, only one child per core may compute, and a "
         "Celery project's children must be small. If it is not set and isolation = process, a concurrency that you "
         "set is the number of children. See docs/how-to/cpu-bound.md.",
         flags=("--children",),

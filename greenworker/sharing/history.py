@@ -59,7 +59,7 @@ class TaskHistory:
             return None  # see isolation/task_attributes
         if "http.CookieJar" in route.owner and BALANCER_COOKIE.match(str(route.key)):
             return None
-        if len(changes) == 1 and type(new) in MEASUREMENTS or type(new) is int and abs(new - time.time()) < DAY:
+        if (len(changes) == 1 and type(new) in MEASUREMENTS) or (type(new) is int and abs(new - time.time()) < DAY):
             return None
         if any(each.is_accepted for name in names for each in self._writers(name, in_project=True)):
             return None

@@ -27,9 +27,10 @@ class ProjectCode:
         self._packages = {module.partition(".")[0] for module in self.task_modules}
 
     def owns(self, frame: FrameType) -> bool:
-        module = module_of(frame)
+        return self.owns_module(module_of(frame), frame.f_code.co_filename)
+
+    def owns_module(self, module: str, path: str) -> bool:
         package = module.partition(".")[0]
-        path = frame.f_code.co_filename
         if package in NEVER_THE_PROJECT or path.startswith("<"):
             return False
         is_installed = "-packages" in path or path.startswith(STANDARD_LIBRARY)

@@ -17,13 +17,13 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Observation
@@ -40,12 +40,14 @@ from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
-from greenworker.green.block_timer import MIN_BLOCK, CoreWait, cpu_wait
+from greenworker.green.block_timer import CoreWait, cpu_wait
+from greenworker.green.fork_watch import watch_forks
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
+from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
     Job,
@@ -57,7 +59,7 @@ from greenworker.isolation.channel import (
     frame,
 )
 from greenworker.isolation.fork_server import ForkServer, flush_streams
-from greenworker.isolation.state_watch import ChildWatch
+from greenworker.isolation.verdicts import Cause
 from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
@@ -68,6 +70,9 @@ from greenworker.worker.execution import ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process
 from greenworker.worker.recovery import DeadChannel
 from greenworker.worker.timer import HeapTimer
+
+if TYPE_CHECKING:
+    from greenworker.sharing.examination import Examiner
 
 logger = logging.getLogger(__name__)
 
@@ -137,6 +142,7 @@ class ChildWorker:
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._current: ChildRun | None = None
         self._cpu_wait = 0.0  # at the end of the last job that was not short
+        self._cpu_at_start = 0.0  # of the current job
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
         if backend.green and not is_patched():  # as in the worker
@@ -155,8 +161,10 @@ class ChildWorker:
             registry.observe_calls()
         if settings.worker.time_breakdown:
             registry.time_queries()
-        worker.isolation.watch_gevent_use(self._on_gevent_use)
-        self._watch = ChildWatch(worker.isolation.project)
+        worker.isolation.watch_gevent_use(partial(self._on_seen, Cause.USES_GEVENT.value))
+        watch_forks(self._on_seen)
+        self._project = worker.isolation.project
+        self._names: set[str] = set()  # of the tasks that it has run
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
         if not self._keeps_context:
@@ -190,40 +198,87 @@ class ChildWorker:
     def run(self, job: Job) -> None:
         """Run a job, and report its result."""
         request = self._make_request(job)
-        run = request.run = self._current = ChildRun(self, job, request)
-        hooks = self._middleware.new
-        began, cpu = request.started_at, time.process_time()
-        self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
-        if self._app.settings.worker.time_breakdown:
-            request.stopwatch = Stopwatch(time.process_time, CoreWait().take)
-        watch = self._watch if job.is_watched else None
-        with nullcontext() if watch is None else watch.watching(request.name):
-            outcome = self._executor.execute(request, run, hooks)
-        breakdown = None if request.stopwatch is None else request.stopwatch.stop()
-        for on_release in hooks.on_release:
-            on_release(request)
-        self._current = None
-        run.ended = True
-        seconds, cpu = time.monotonic() - began, time.process_time() - cpu
-        blocked = cpu if cpu > MIN_BLOCK else 0.0
-        core_wait = 0.0
-        if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
-            before, self._cpu_wait = self._cpu_wait, cpu_wait()
-            core_wait = self._cpu_wait - before
-        usage = Usage(seconds, blocked, cpu + core_wait, core_wait)
+        if job.is_examined:
+            with self._examiner.examining(request.name, is_warm=request.name in self._names):
+                self._cpu_wait = cpu_wait()
+                result = self._execute(job, request)
+            examination = time.monotonic() - request.received_at - result.usage.total
+            result = result._replace(
+                usage=result.usage._replace(examination=examination), examined=self._examiner.result
+            )
+        else:
+            result = self._execute(job, request)
+        self._names.add(request.name)
+        outcome = result.outcome
         if type(outcome) is not Succeeded and self._app.settings.limits:
             from greenworker.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
 
             outcome = with_verdict(request, outcome)
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
-        retire = run.interrupted is not None or self._is_worn_out(job.number + 1)
-        result = JobResult(outcome, state, usage, retire, breakdown, None if watch is None else watch.result)
+        result = result._replace(outcome=outcome, state=state)
         self.send(ReportKind.DONE, result.flatten(), plain=type(outcome) is Succeeded)
 
-    def _on_gevent_use(self) -> None:
+    def _execute(self, job: Job, request: Request) -> JobResult:
+        run = request.run = self._current = ChildRun(self, job, request)
+        hooks = self._middleware.new
+        request.started_at = time.monotonic()
+        self._cpu_at_start = time.process_time()
+        self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
+        if self._app.settings.worker.time_breakdown:
+            request.stopwatch = Stopwatch(self._cpu_time, CoreWait().take)
+        outcome = self._executor.execute(request, run, hooks)
+        breakdown = None if request.stopwatch is None else request.stopwatch.stop()
+        for on_release in hooks.on_release:
+            on_release(request)
+        self._current = None
+        run.ended = True
+        seconds = time.monotonic() - request.started_at
+        core_wait = 0.0
+        if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
+            before, self._cpu_wait = self._cpu_wait, cpu_wait()
+            core_wait = self._cpu_wait - before
+        usage = Usage(seconds, self._cpu_time() + core_wait, core_wait)
+        retire = run.interrupted is not None or self._is_worn_out(job.number + 1)
+        return JobResult(outcome, None, usage, retire, breakdown)
+
+    def _cpu_time(self) -> float:
+        return time.process_time() - self._cpu_at_start
+
+    @cached_property
+    def _examiner(self) -> Examiner:
+        from greenworker.sharing.examination import Examiner  # most children never need it
+
+        examiner = Examiner(self._project, self._app.settings.worker.shared_places, self._pause)
+        SessionUsers.on_reuse = examiner.check_session
+        return examiner
+
+    @contextmanager
+    def _pause(self) -> Iterator[None]:
+        """Leave a step of the examination out of the run's time limits and figures."""
+        run = self._current
+        if run is None:
+            yield
+            return
+        began, cpu, core_wait = time.monotonic(), time.process_time(), cpu_wait()
+        if run.limits_started_at is not None:
+            self.send(ReportKind.PAUSED)
+        try:
+            yield
+        finally:
+            seconds = time.monotonic() - began
+            run.subject.started_at += seconds
+            self._cpu_at_start += time.process_time() - cpu
+            self._cpu_wait += cpu_wait() - core_wait
+            if run.subject.stopwatch is not None:
+                run.subject.stopwatch.leave_out(seconds)
+            if run.limits_started_at is not None:
+                self.send(ReportKind.RESUMED, began - run.limits_started_at)
+                run.limits_started_at += seconds
+
+    def _on_seen(self, cause: str) -> None:
         if self._current is not None:
-            self._current.report_gevent_use()
+            self._current.report_seen(cause)
 
     def _report_stack(self, thread: int) -> None:
         """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
@@ -248,7 +303,6 @@ class ChildWorker:
         request: Request = request_class(message, task, delivery, time.monotonic(), job.acks_late)
         request.move(SUBMIT)
         request.move(START)
-        request.started_at = request.received_at
         self._handoff.restore(request, job.state)
         return request
 
@@ -312,7 +366,8 @@ class ChildRun:
         self.interrupted: BaseException | None = None
         self._child = child
         self._has_limits = job.has_limits
-        self._has_used_gevent = False
+        self.limits_started_at: float | None = None  # while the worker keeps time limits for it
+        self._seen: set[str] = set()
         self._interruptible = False
         self._pid = os.getpid()
 
@@ -352,21 +407,23 @@ class ChildRun:
             with suppress(ConnectionError):  # the worker has died, which must not change the task's call
                 self._child.send(ReportKind.OBSERVED, (self.number, seen))
 
-    def report_gevent_use(self) -> None:
-        """Tell the worker, once, that the task has used gevent or eventlet."""
-        if os.getpid() == self._pid and not self._has_used_gevent:
-            self._has_used_gevent = True
+    def report_seen(self, cause: str) -> None:
+        """Tell the worker, once, that the task has forked or used gevent, for example."""
+        if os.getpid() == self._pid and cause not in self._seen:
+            self._seen.add(cause)
             with suppress(ConnectionError):  # as in ``observe``
-                self._child.send(ReportKind.USED_GEVENT, self.number)
+                self._child.send(ReportKind.SEEN, (self.number, cause))
 
     def start_body(self) -> ChildRun:
         """Have the worker start the time limits."""
         if self._has_limits:
             self._child.send(ReportKind.BODY_STARTED)
+            self.limits_started_at = time.monotonic()
         return self
 
     def end(self) -> None:
         """Have the worker cancel the time limits, and not kill this process."""
+        self.limits_started_at = None
         if self._has_limits or self.subject.stopping is not None:
             self._child.send(ReportKind.BODY_ENDED)
 

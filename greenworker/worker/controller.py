@@ -83,6 +83,8 @@ class TaskExecution(Protocol):
     database_gate: DatabaseGate | None  # None unless the pool is green
     start_context: StartContext
 
+    def start_observing(self) -> None: ...
+
     def prepare_project(self) -> None: ...
 
     def activate(self) -> None: ...
@@ -224,8 +226,9 @@ class WorkController:
 
     def _build(self) -> None:
         """Create the steps, start the fork server, and prepare this process for tasks."""
+        self._has_initialized_process = False
         if self.isolation.server is None:
-            worker_process_init.send(self.hostname)
+            self._init_process()
             self.blueprint.apply(self)
         else:  # as in Celery, children see what steps do when they are created, but no other process's initialization
             self.blueprint.apply(self)
@@ -233,9 +236,28 @@ class WorkController:
             self.execution.start_context.survey_modules([task.__module__ for task in tasks])
             self.isolation.server.start()
             Contention.max_children = lambda: int(self.isolation.info()["max_children"])
-            if self.isolation.in_worker:
-                worker_process_init.send(self.hostname)
-        self.execution.prepare_project()
+            if self.isolation.has_green_tasks:
+                self._init_process()
+            else:  # worker_process_init may load a model, which this process does not need yet
+                self.isolation.before_first_green_task(self._prepare_for_tasks_soon)
+        self.execution.start_observing()
+        if self._has_initialized_process:
+            self.execution.prepare_project()
+
+    def _init_process(self) -> None:
+        self._has_initialized_process = True
+        worker_process_init.send(self.hostname)
+
+    def _prepare_for_tasks_soon(self, then: Callable[[], None]) -> None:
+        """Use the consumer loop, since it has the thread that imported the project, with that thread's state."""
+
+        def prepare() -> None:
+            if not self._has_initialized_process:
+                self._init_process()
+                self.execution.prepare_project()
+            then()
+
+        self.call_soon(prepare)
 
     def run(self) -> int:
         """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""
@@ -274,7 +296,7 @@ class WorkController:
             self.consumer.wake()
 
     def process_index(self, position: int) -> int:
-        """Return a number for this process (0) or one of its children that no other of the same worker has."""
+        """Return a number for this process or one of its children that no other of the same worker has."""
         worker = self.settings.worker
         if worker.preload is False:  # each process is a whole worker
             return position
@@ -347,7 +369,7 @@ class WorkController:
             self.blueprint.stop(self)
             if self.shutdown.begun:
                 logger.info("Stopped; all running tasks finished")
-        if self.isolation.in_worker:
+        if self._has_initialized_process:
             worker_process_shutdown.send(self.hostname, pid=os.getpid(), exitcode=0)
         worker_shutdown.send(self)
         if self.guardian.has_deadline:

@@ -186,19 +186,22 @@ class Execution:
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
             fair=self.fair,
+            learned_verdicts=worker.isolation.learned_verdicts,
+            adopt_verdicts=worker.isolation.adopt_verdicts,
         )
 
-    def prepare_project(self) -> None:
-        """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
-        # These two also if only children run tasks: they tell which parts of a run's time are known.
+    def start_observing(self) -> None:
+        """Install the hooks, also if only children run tasks: they tell which parts of a run's time are known."""
         settings = self._worker.settings.worker
         if settings.observe_calls and (self._worker.capabilities.green or settings.time_breakdown):
             registry.observe_calls()
         if settings.time_breakdown:
             registry.time_queries()
-        if self._worker.isolation.in_worker:
-            _prepare_project(self._worker, self.start_context)
-            self._middleware.refresh()
+
+    def prepare_project(self) -> None:
+        """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
+        _prepare_project(self._worker, self.start_context)
+        self._middleware.refresh()
 
     def activate(self) -> None:
         """Note the end of the standby."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -23,8 +24,9 @@ from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.allowance import ChildAllowance
 from greenworker.isolation.fork_server import ForkServer
-from greenworker.isolation.leaks import LeakGuard
-from greenworker.isolation.profiles import SHARED_STATE, ProfileFile, has_own_isolation, isolation_modes, process_uses
+from greenworker.isolation.modes import first_verdict, has_own_isolation, isolation_modes
+from greenworker.isolation.verdict_file import VerdictFile, from_rows, to_rows
+from greenworker.isolation.verdicts import Cause
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
@@ -32,19 +34,22 @@ from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
-from greenworker.sharing.hazards import Hazard
+from greenworker.sharing.hazards import Hazard, is_cleared
 from greenworker.sharing.source import ProjectCode
 from greenworker.watchdog.loop_monitor import locations
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
     from greenworker.isolation.placement import ChildLimits, Placement
+    from greenworker.isolation.profiles import Profile
     from greenworker.isolation.state_watch import WorkerWatch
+    from greenworker.isolation.table import VerdictTable
     from greenworker.scheduling.gates.child import ChildGate
 
 CHILDREN_PER_CPU = 4
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
 CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
+UNSEEN = (Cause.NEW, Cause.BEGINS_GREEN, Cause.RUNS_OTHER_TASKS)  # not worth listing until the name has run
 
 
 class Isolation:
@@ -69,6 +74,10 @@ class Isolation:
         self.needs_server = bool(set(self.modes.values()) - {GREEN})
         self.server: ForkServer | None = None  # set by the controller
         self._baseline = baseline
+        self._starts_in_children = baseline.is_prefork and AUTO in self.modes.values()
+        # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.
+        children_come_first = baseline.is_prefork and self.needs_server and settings.task.isolation != GREEN
+        self.own_index = baseline.processes if children_come_first else 0
         self._has_child_per_slot = _has_child_per_slot(settings, baseline)
         self._prefork_children = _prefork_children(settings, baseline)
         if not self.in_worker and not has_fixed_concurrency(settings):
@@ -84,7 +93,8 @@ class Isolation:
         self._restart = restart
         self._gate: ChildGate | None = None
         self.project = ProjectCode(getattr(task, "celery", task).__module__ for task in app.tasks.values())
-        self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next
+        self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next two
+        self._table: VerdictTable | None = None
         self.watch: WorkerWatch | None = None
 
     def make_gate(
@@ -97,43 +107,72 @@ class Isolation:
         key: str,
         send_event: Callable[[str, Mapping[str, Any]], object],
     ) -> ChildGate | None:
-        """Create the gate, or return None if all tasks are green. Workers with one ``key`` share profiles."""
-        self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move)
+        """Create the gate, or return None if all tasks are green. Workers with one ``key`` share verdicts."""
+        self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move, self._is_cleared)
         if self.server is None:
             return None
         from greenworker.isolation.children import ChildPool, ChildServices
+        from greenworker.isolation.state_watch import WorkerWatch
         from greenworker.scheduling.gates.child import ChildGate
 
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        placement = self._make_placement(pool, timer, key)
-        self.watch = self._make_watch(placement, self._shared_state)
-        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event, self.watch)
-        starts_one = self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
-        kept = partial(self._kept_children, placement)
+        self._table = self._load_table(key, self._shared_state)
+        if self.settings.celery_pool is not None and self.settings.worker.watch_shared_state:
+            self.watch = WorkerWatch(self.project, self._shared_state.report)
+        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         self._gate = ChildGate(
-            pool=ChildPool(services, int(self.in_worker), kept, starts_one=starts_one),
-            placement=placement,
+            pool=ChildPool(services, self.own_index if self.in_worker else None, self._kept_children),
+            placement=self._make_placement(self._table, self._shared_state, pool, timer),
             statistics=statistics,
-            may_spread=placement.limits.may_spread and get_backend(self.settings.worker.pool).green,
             timer=timer,
             restart=self._restart,
+            starts_one=self._starts_one,
         )
         return self._gate
 
-    def _make_watch(self, placement: Placement, shared_state: SharedState) -> WorkerWatch | None:
-        from greenworker.isolation.state_watch import WorkerWatch
+    def _load_table(self, key: str, shared_state: SharedState) -> VerdictTable:
+        from greenworker.isolation.refreshes import find_refreshes
+        from greenworker.isolation.table import Project, VerdictTable
+        from greenworker.isolation.task_code import code_version
 
         worker = self.settings.worker
-        for profile in placement.profiles.values():
-            if profile.hazard is None:
-                continue
-            if worker.watch_shared_state or profile.hazard.expression.startswith(("os.environ", WORKING_DIRECTORY)):
-                shared_state.hazards.add(profile.hazard)
-            else:
-                profile.unpin()
-        if self.settings.celery_pool is None or not worker.watch_shared_state:
-            return None
-        return WorkerWatch(self.project, shared_state.report, placement.profiles, worker.max_tasks_per_child)
+        refreshes = []
+        if self._starts_in_children and worker.watch_shared_state:
+            found = find_refreshes({task.name: task for task in self._app.tasks.values()}, self.project)
+            refreshes = [each for each in found if not is_cleared(each.expression, worker.shared_places)]
+        table = VerdictTable(
+            {name: first_verdict(self._app, name, mode) for name, mode in self.modes.items() if mode != GREEN},
+            Project(self._baseline.is_prefork, code_version(self.project), refreshes, self._is_cleared),
+            VerdictFile(state_directory(self.settings), key),
+            shared_state.hazards,
+        )
+        table.load()
+        return table
+
+    @property
+    def _profiles(self) -> Mapping[str, Profile]:
+        return {} if self._table is None else self._table.profiles
+
+    @property
+    def has_green_tasks(self) -> bool:
+        """Whether any task would run in the worker's own process at present."""
+        has_green_name = GREEN in self.modes.values() or any(each.is_green for each in self._profiles.values())
+        return has_green_name or self._table is None or _has_batches(self._app)
+
+    def before_first_green_task(self, prepare: Callable[[Callable[[], None]], None]) -> None:
+        """See ``VerdictTable.prepare_worker``."""
+        assert self._table is not None
+        self._table.prepare_worker = prepare
+
+    def learned_verdicts(self) -> dict[str, Any]:
+        """Return what this worker tells a new one."""
+        return {} if self._table is None else to_rows(self._table.verdicts())
+
+    def adopt_verdicts(self, node: str, rows: Any) -> None:
+        """Take over the ``learned_verdicts`` of another worker."""
+        if self._table is not None:
+            self._table.adopt(from_rows(rows), f"learned from {node}")
+            self._table.announce()
 
     def watch_green_runs(self) -> None:
         """Start looking for state that the tasks in the worker share."""
@@ -143,11 +182,20 @@ class Isolation:
             self.watch.start()
 
     def _on_conflict(self, request: Request, what: str) -> None:
-        if self._gate is not None:
-            self._gate.placement.pin(request, SHARED_STATE, what)
+        if self._table is not None and request.name in self._profiles:
+            self._table.propose(self._profiles[request.name], Cause.SHARES, what)
 
     def _move(self, hazard: Hazard) -> bool:
-        return self._gate is not None and self._gate.placement.move(hazard)
+        profile = self._profiles.get(hazard.task)
+        if self._table is None or profile is None or not self._table.counts(hazard):
+            return False
+        self._table.propose(profile, Cause.SHARES, hazard.evidence, hazard)
+        return not profile.is_green and self.modes[hazard.task] == AUTO
+
+    def _is_cleared(self, hazard: Hazard) -> bool:
+        worker = self.settings.worker
+        is_watched = worker.watch_shared_state or hazard.expression.startswith(("os.environ", WORKING_DIRECTORY))
+        return not is_watched or is_cleared(hazard.expression, worker.shared_places)
 
     def _describe(self, hazard: Hazard) -> dict[str, Any]:
         """``is_isolated`` means that ``isolation = process`` was chosen for the task, and is not only the default."""
@@ -155,28 +203,42 @@ class Isolation:
         row = {key: getattr(hazard, key) for key in ("task", "expression", "text", "is_firm", "needs_restart")}
         return {**row, "fix": hazard.cure, "is_isolated": is_isolated}
 
-    def _kept_children(self, placement: Placement) -> int:
+    def _starts_one(self) -> bool:
+        if self._starts_in_children:
+            return not self.has_green_tasks
+        return self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
+
+    def _kept_children(self) -> int:
         """Return how many children outlast a lull, as in prefork: a new one's first task imports and connects."""
-        if not (self._baseline.is_prefork and any(each.moved for each in placement.profiles.values())):
+        in_children = [each for each in self._profiles.values() if each.starts and not each.is_green]
+        if not self._baseline.is_prefork or (self.has_green_tasks and not in_children):
             return 0
         autoscale = self.settings.worker.autoscale
         in_prefork = self._baseline.processes if autoscale is None else autoscale.minimum
         return min(in_prefork, _share(cpu_count(), self.settings))
 
-    def _make_placement(self, pool: Pool, timer: Timer, key: str) -> Placement:
+    def _make_placement(self, table: VerdictTable, shared_state: SharedState, pool: Pool, timer: Timer) -> Placement:
+        from greenworker.isolation.candidates import Candidates
+        from greenworker.isolation.leaks import LeakGuard
         from greenworker.isolation.placement import Placement
+        from greenworker.isolation.saturation import Saturation
 
-        file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
-        profiles = file.load(self.modes, process_uses(self._app, self.modes))
         worker = self.settings.worker
-        leaks = None
+        limits = self._limits(pool)
+        leaks = saturation = None
         if (worker.max_memory_per_child or worker.max_tasks_per_child) and AUTO in self.modes.values():
             max_bytes = (worker.max_memory_per_child or 0) * 1024
-            leaks = LeakGuard(profiles, max_bytes, _memory_budget(self.settings), self._restart)
+            leaks = LeakGuard(table, max_bytes, _memory_budget(self.settings), self._restart)
+        has_more_cores = cpu_limit() / (worker.processes or 1) >= MIN_SPREAD_CPUS
+        if has_more_cores and AUTO in self.modes.values() and get_backend(worker.pool).green:
+            cpus = limits.cpus or cpu_count()
+            children = limits.baseline if limits.keeps_to_baseline else max(limits.baseline, cpus + 1)
+            saturation = Saturation(table.profiles, children, cpus, time.monotonic())
         return Placement(
-            limits=self._limits(pool),
-            profiles=profiles,
-            file=file,
+            limits=limits,
+            table=table,
+            candidates=Candidates(table, limits.baseline, None if self.watch is None else shared_state.report),
+            saturation=saturation,
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
             running=partial(self._ledger.at, Stage.RUNNING),
@@ -190,9 +252,8 @@ class Isolation:
         from greenworker.isolation.sizes import ChildSizes
 
         settings = self.settings
-        may_spread = cpu_limit() / (settings.worker.processes or 1) >= MIN_SPREAD_CPUS and AUTO in self.modes.values()
         baseline = _baseline_children(settings, self._baseline)
-        limits = partial(ChildLimits, may_spread=may_spread, baseline=baseline)
+        limits = partial(ChildLimits, baseline=baseline)
         children = _max_children(settings)
         if settings.worker.children is not None:
             return limits(lambda: children, None)
@@ -202,15 +263,16 @@ class Isolation:
         if self._baseline.is_prefork:
             # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
             limits = partial(limits, sizes=ChildSizes(baseline), keeps_to_baseline=not self._baseline.is_given)
-        if not self._prefork_children:
+        if not (self._prefork_children or self._starts_in_children):
             return limits(lambda: children, cpus)
         memory = TreeMemory(os.getpid())
         budget = _memory_budget(settings)
         if settings.worker_name:  # all named workers share one budget
             memory = TreeMemory(os.getppid())
             budget = settings.worker.memory_budget or default_memory_budget()
-        allowance = ChildAllowance(children, self._prefork_children, budget, self.child_count, memory.measure)
-        return limits(allowance.children, cpus, update=allowance.update)
+        least = 1 if self._starts_in_children else children
+        allowance = ChildAllowance(least, self._prefork_children or children, budget, self.child_count, memory.measure)
+        return limits(allowance.children, cpus, allowance)
 
     def watch_gevent_use(self, notify: Callable[[], None]) -> None:
         """Call ``notify`` whenever the project's code uses gevent or eventlet in this process, if that matters."""
@@ -228,23 +290,27 @@ class Isolation:
         return 0 if self._gate is None else self._gate.child_count()
 
     def info(self) -> dict[str, Any]:
-        """See ChildGate.info. If all tasks are green, there are no children."""
+        """Return the children, the verdicts and the findings, as JSON-compatible data."""
+        no_children = {"children": [], "max_children": 0, "busy": 0, "waiting": 0}
         hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
-        sharing = {
+        known = {name: each for name, each in self._profiles.items() if each.starts or each.verdict.cause not in UNSEEN}
+        in_children = {name: each.in_children for name, each in known.items() if not each.is_green}
+        examined = Counter({name: each.examination.passed for name, each in known.items()})
+        return (no_children if self._gate is None else self._gate.info()) | {
+            "verdicts": {name: each.verdict.describe() for name, each in known.items()},
+            "tasks": {name: known[name].verdict.reason for name in in_children},
+            "cpu_seconds": {name: round(runs.cpu, 4) for name, runs in in_children.items() if runs.cpu},
+            "wait_seconds": {name: round(runs.waited, 4) for name, runs in in_children.items() if runs.cpu},
+            "child_runs": {name: runs.started for name, runs in in_children.items()},
+            "hangs": {name: each.hang.line for name, each in known.items() if each.hang is not None},
+            "use_gevent": [name for name, each in known.items() if each.verdict.cause is Cause.USES_GEVENT],
             "shared_state": [self._describe(hazard) for hazard in hazards],
-            "watched_runs": {} if self.watch is None else dict(self.watch.runs()),
+            "watched_runs": {} if self.watch is None else dict(self.watch.runs() + examined),
         }
-        if self._gate is None:
-            counts = {"max_children": 0, "busy": 0, "waiting": 0}
-            by_name: dict[str, Any] = {
-                key: {} for key in ("tasks", "cpu_seconds", "wait_seconds", "child_runs", "hangs")
-            }
-            return {"children": [], **counts, **by_name, "use_gevent": [], **sharing}
-        return self._gate.info() | sharing
 
     def check_children(self) -> None:
         """Raise GreenworkerError if all tasks run in children, and none can start."""
-        if self._gate is not None and not self.in_worker:
+        if self._gate is not None and not self.has_green_tasks:
             try:
                 self._gate.start_child()
             except OSError as exc:
@@ -252,8 +318,8 @@ class Isolation:
 
     def advice(self, task: str) -> str:
         """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
-        profile = None if self._gate is None else self._gate.placement.profiles.get(task)
-        if profile is not None and profile.uses_gevent:
+        profile = self._profiles.get(task)
+        if profile is not None and profile.verdict.cause is Cause.USES_GEVENT:
             return ". It stays in the worker because it uses gevent or eventlet; isolation = process overrules that"
         if self.modes.get(task) != GREEN:
             return ""
@@ -264,9 +330,13 @@ class Isolation:
         if self.server is None:
             return None
         counts = Counter(self.modes.values())
-        uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: "tasks that block (isolation = auto)"}
+        automatic = "tasks that have not gone green" if self._starts_in_children else "tasks that block"
+        uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: f"{automatic} (isolation = auto)"}
         tasks = " and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
-        return f"up to {self._prefork_children or self.info()['max_children']}, for {tasks}"
+        most = self._prefork_children or self.info()["max_children"]
+        if self._gate is not None and self._gate.placement.limits.keeps_to_baseline and not counts[PROCESS]:
+            most = self._baseline.processes
+        return f"up to {most}, for {tasks}"
 
 
 def _has_batches(app: App) -> bool:

@@ -1,0 +1,123 @@
+"""The way to green threads: which task names are candidates, and which of their runs a child examines.
+
+Rule: a name's runs are examined in one child, because findings come from comparing them, and because an examined run
+is slow. No task waits for that child: the others run meanwhile, unexamined.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from greenworker.green.block_timer import MIN_BLOCK
+from greenworker.isolation.children import ChildProcess
+from greenworker.isolation.profiles import EXAMINED_RUNS, LONG_EXAMINATION, Profile
+from greenworker.isolation.saturation import MIN_CORES
+from greenworker.isolation.sizes import gpu_device
+from greenworker.isolation.table import VerdictTable
+from greenworker.isolation.verdicts import Cause, Place
+from greenworker.sharing.hazards import Hazard
+
+# A run "mostly waits" if it wants a CPU for less than a share of its time. The share is the one at which the children
+# together could use little more than one core, within these bounds.
+MIN_LOAD, MAX_LOAD = 0.25, 0.5
+EXAMINER_TIMEOUT = 5.0  # seconds; if a run takes that much longer than expected, another child takes over
+
+
+class Candidates:
+    """``report`` takes the findings. Without it, nothing is examined."""
+
+    def __init__(self, table: VerdictTable, children: int, report: Callable[[Hazard], object] | None) -> None:
+        self.init_holds = ""  # what worker_process_init has loaded in a child, if that is large
+        self._table = table
+        self._report = report
+        self._max_load = min(MAX_LOAD, max(MIN_LOAD, MIN_CORES / children))
+        self._must_examine = table.project.is_prefork and report is not None
+        self._version = table.project.version
+
+    def needs_examination(self, profile: Profile) -> bool:
+        """Return whether the name's next run should be examined. Does not log, lock or wait."""
+        verdict = profile.verdict
+        if verdict.version == self._version or self._report is None or profile.examination.passed >= EXAMINED_RUNS:
+            return False
+        if verdict.cause is Cause.SETTING:  # only for the doctor's advice, which rare tasks need too
+            is_wanted = not profile.has_been_busy or profile.in_children.may_gain(self._max_load)
+        elif profile.is_green:
+            needs_worker = verdict.cause in (Cause.USES_GEVENT, Cause.FAILS_IN_CHILDREN)
+            is_wanted = self._must_examine and profile.has_been_busy and not needs_worker
+        else:
+            is_wanted = self._must_examine and self._is_candidate(profile)
+        return is_wanted and time.monotonic() >= profile.examination.resume_at
+
+    def examiner(self, profile: Profile) -> ChildProcess | None:
+        """Return the child that examines the name, unless it has exited or is stuck with a long task."""
+        child = profile.examination.child
+        if child is None or child.retired:
+            return None
+        patience = EXAMINER_TIMEOUT + 2 * profile.failures.longest_success
+        return None if child.has_job and time.monotonic() > child.job_started_at + patience else child
+
+    def is_examined_in(self, profile: Profile, child: ChildProcess) -> bool:
+        """Return whether ``child`` is to examine the run that it has just been given."""
+        if not self.needs_examination(profile):
+            return False
+        # A child's first run cannot be compared, and a candidate soon has children that are past it.
+        is_suitable = profile.name in child.names or profile.verdict.place is not Place.CHILDREN
+        if is_suitable and self.examiner(profile) is None:
+            profile.examination.begin(child)
+        return child is profile.examination.child
+
+    def after_run(self, profile: Profile, child: ChildProcess, seconds: float, *, has_succeeded: bool) -> None:
+        """Act on a run in a child, which may have been examined."""
+        result = None
+        if child.examined is not None and self._report is not None:
+            is_conclusive, hazards = child.examined
+            for hazard in hazards:
+                self._report(hazard)
+            if child is profile.examination.child:
+                now = time.monotonic()
+                result = profile.examination.add(seconds, now, has_succeeded=has_succeeded, is_conclusive=is_conclusive)
+        if result is Cause.INCONCLUSIVE:
+            self._table.propose(profile, result)
+        elif profile.verdict.place is Place.CHILDREN:
+            self._consider(profile, child, has_passed=result is Cause.EXAMINED)
+        elif result is Cause.EXAMINED and profile.examination.passed >= EXAMINED_RUNS:
+            self._propose_examined(profile)
+
+    def _consider(self, profile: Profile, child: ChildProcess, *, has_passed: bool) -> None:
+        runs = profile.in_children
+        is_measured = len(runs.recent) >= EXAMINED_RUNS or len(runs.recent) * runs.waited >= LONG_EXAMINATION
+        if not self._is_candidate(profile):
+            if is_measured and not runs.may_gain(self._max_load):
+                self._table.propose(profile, Cause.COMPUTES)
+            elif is_measured and self._would_load_again:
+                self._table.propose(profile, Cause.LARGE, f"{self.init_holds} after worker_process_init")
+            return
+        is_exempt = not self._must_examine or profile.verdict.version == self._version
+        is_ready = is_measured if is_exempt else has_passed or profile.examination.passed >= EXAMINED_RUNS
+        if not is_ready:
+            return
+        if device := gpu_device(child.pid):  # waiting for a GPU looks like waiting for the network
+            self._table.propose(profile, Cause.LARGE, device)
+        elif is_exempt:
+            self._table.propose(profile, Cause.MAY_GAIN)
+        else:
+            self._propose_examined(profile)
+
+    def _propose_examined(self, profile: Profile) -> None:
+        runs = profile.examination.passed
+        version = self._version if runs >= EXAMINED_RUNS else ""
+        self._table.propose(profile, Cause.EXAMINED, f"{runs} run{'s' * (runs > 1)}", version=version)
+
+    @property
+    def _would_load_again(self) -> bool:
+        return bool(self.init_holds) and self._table.prepare_worker is not None
+
+    def _is_candidate(self, profile: Profile) -> bool:
+        verdict = profile.verdict
+        if verdict.place is not Place.CHILDREN or time.time() < verdict.stands_until or self._would_load_again:
+            return False
+        may_gain = profile.in_children.may_gain(self._max_load)
+        if self._table.project.is_prefork:
+            return may_gain and profile.has_been_busy
+        return may_gain or verdict.cause is not Cause.BLOCKS or profile.in_children.cpu < MIN_BLOCK
