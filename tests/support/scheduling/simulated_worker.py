@@ -41,8 +41,11 @@ from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.backends import get_backend
+from greenworker.isolation.candidates import Candidates
 from greenworker.isolation.placement import ChildLimits, Placement
-from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.isolation.table import Project, VerdictTable
+from greenworker.isolation.verdict_file import VerdictFile
+from greenworker.isolation.verdicts import Cause, Verdict
 from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit
@@ -69,6 +72,7 @@ from greenworker.scheduling.queue import QueueOrder
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.side_queues.listing import SideQueueListing
 from greenworker.scheduling.stats import Statistics
+from greenworker.sharing.hazards import Hazards
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_app, make_executor
 from tests.support.scheduling.dispatch_bench import IdleMover, make_side_queues
@@ -427,18 +431,19 @@ class Worker:
         return limiter
 
     def _make_child_gate(self) -> Gate:
+        file = VerdictFile(self.world.folder, "key")
+        table = VerdictTable({HELD: Verdict(Cause.SETTING)}, Project(is_prefork=False), file, Hazards())
         placement = Placement(
-            limits=ChildLimits(lambda: 2, None, may_spread=False),
-            profiles={HELD: Profile(HELD, "process", moved=True, known=True)},
-            file=ProfileFile(self.world.folder / "profiles"),
+            limits=ChildLimits(lambda: 2, None),
+            table=table,
+            candidates=Candidates(table, 2, None),
             backend=get_backend("threads"),
             timer=FakeTimer(self.world.clock),
         )
         return ChildGate(
-            pool=SimpleNamespace(acquire=object),
+            pool=SimpleNamespace(acquire=lambda preferred: SimpleNamespace()),
             placement=placement,
             statistics=self.statistics,
-            may_spread=False,
             timer=self.world.timer,
             restart=None,
         )

@@ -5,7 +5,7 @@ from celery import Celery
 from django.utils.functional import SimpleLazyObject
 
 from greenworker import App
-from greenworker.isolation.process_use import process_use
+from greenworker.isolation.task_code import process_use
 
 
 def use_in(source: str) -> str:
