@@ -34,8 +34,9 @@ class ChildAllowance:
         self._room_bytes = TARGET * budget_bytes - self._own_bytes
         self._trusted = int(self._room_bytes / self._own_bytes)
         self._fitting = most
-        self._peak = 0  # the most children so far
-        self._peak_at = 0.0
+        self._used_bytes = 0
+        self._last_count = 0
+        self._grown_at = 0.0
         self._has_logged = False
 
     def children(self) -> int:
@@ -45,19 +46,23 @@ class ChildAllowance:
     @property
     def is_exceeded(self) -> bool:
         """Whether a child should exit when its task ends."""
-        return self._count() > max(self._least, self._fitting)
+        return self._used_bytes > self._budget_bytes and self._count() > max(self._least, self._fitting)
 
     def update(self, now: float) -> None:
         """Measure the children's memory. Call while tasks run."""
         count = self._count()
+        if count > self._last_count:
+            self._grown_at = now
+        self._last_count = count
         if not count:
             return
-        if count > self._peak:
-            self._peak = count
-            self._peak_at = now
-        elif now >= self._peak_at + SETTLE_TIME:
+        self._used_bytes = self._measure()
+        fitting = int(count * self._room_bytes / max(1, self._used_bytes - self._own_bytes))
+        if now >= self._grown_at + SETTLE_TIME:
             self._trusted = max(self._trusted, GROWTH_FACTOR * count)
-        self._fitting = int(count * self._room_bytes / max(1, self._measure() - self._own_bytes))
+            self._fitting = fitting
+        else:
+            self._fitting = min(self._fitting, fitting)
         if max(self._least, self._fitting) <= count < self._most and not self._has_logged:
             self._has_logged = True
             logger.warning(

@@ -279,7 +279,8 @@ class ChildPool:
         self._stopping: dict[int, threading.Thread] = {}  # by the child's index
 
     def __len__(self) -> int:
-        return len(self._busy) + len(self._idle)
+        """Include the children that are starting, which take memory already."""
+        return len(self._indexes) - 1
 
     @property
     def pids(self) -> list[int]:

@@ -39,8 +39,10 @@ def first_verdict(app: App, name: str, mode: str) -> Verdict:
         return Verdict(Cause.STARTS_PROCESSES, starter)
     if app.settings.celery_pool != PREFORK:
         return Verdict(Cause.BEGINS_GREEN, "the project is not one for prefork")
-    section = find_section(app.settings.tasks, name)
-    if section and section.begins_green:
+    begins_green = getattr(find_section(app.settings.tasks, name), "begins_green", None)
+    if begins_green is None:
+        begins_green = app.settings.task.begins_green
+    if begins_green:
         return Verdict(Cause.BEGINS_GREEN, "begins_green is set")
     if name in MAP_TASKS:
         return Verdict(Cause.RUNS_OTHER_TASKS)

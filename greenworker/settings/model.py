@@ -99,6 +99,12 @@ class TaskSettings:
         "shared state is found. In other projects it starts green. See docs/explanation/isolation.md.",
         flags=("--isolation",),
     )
+    begins_green: bool = setting(
+        False,
+        Boolean(),
+        "With isolation = auto, run tasks green from the start, although the project was written for prefork. Unlike "
+        "with isolation = green, the worker still examines them, and moves them to child processes if need be.",
+    )
     time_limit: float | None = optional(
         _DELAY,
         "Hard time limit: a task is terminated after this time.",

@@ -181,9 +181,8 @@ class TaskPatternSettings:
     )
     begins_green: bool | None = optional(
         Boolean(),
-        "With isolation = auto, run these tasks green from the start, although the project was written for prefork. "
-        "Unlike with isolation = green, the worker still examines them, and moves them to child processes if need be.",
-        default_note="no",
+        "Whether these tasks run green from the start: see [task] begins_green.",
+        default_note="[task] begins_green",
     )
     time_limit: float | None = optional(
         _TIME_LIMIT, "Hard time limit. It also overrides a limit that is given with the call.", default_note=_OWN

@@ -88,6 +88,8 @@ class ChildGate(Gate, Middleware):
         child = self._pool.acquire()
         self._pool.release(child)
         self._candidates.init_holds = describe_holding(child.pid, child.server_pid)
+        if self._limits.allowance is not None:
+            self._limits.allowance.update(time.monotonic())
 
     def stop(self) -> None:
         """Stop the children, and save the verdicts."""

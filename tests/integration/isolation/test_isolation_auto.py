@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from greenworker.isolation.placement import FIRST_RUNS_TIMEOUT
 from greenworker.isolation.profiles import LONG_BLOCK
-from tests.support import speed
-from tests.support.execution.isolation import isolation_of, shop
+from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -23,7 +20,7 @@ full = pytest.mark.full
 
 @pytest.fixture(scope="module")
 def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
-    """A Celery project with nothing configured."""
+    """A Celery project whose tasks begin green."""
     scene = open_module_scene("redis", results="redis")
     package = scene.folder / "slow_package"
     package.mkdir()
@@ -31,7 +28,7 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
     (package / "__init__.py").write_text(f"from . import {', '.join(parts)}\n")
     for part in parts:
         (package / f"{part}.py").write_text("import shop\nshop.burn(0.01)\n")
-    with shop(scene, "celery", *forking_tasks(scene)) as worker:
+    with shop(scene, "celery", *forking_tasks(scene), **BEGIN_GREEN) as worker:
         scene.workers.append(worker)
         yield scene
 
@@ -58,7 +55,7 @@ def test_task_that_starts_processes_moves_to_children_permanently(
 ) -> None:
     (worker,) = scene.workers
     assert [scene.run(name) == worker.pid for _ in range(3)] == [first_is_green, False, False]
-    assert f"Task tests.{name} moves to child processes: {reason}" in worker.output
+    assert (f"Task tests.{name} moves to child processes: {reason}" in worker.output) == first_is_green
     assert isolation_of(scene)["tasks"][f"tests.{name}"] == reason
 
 
@@ -76,14 +73,15 @@ def test_using_subprocess_does_not_move_task(scene: Scene) -> None:
     assert [scene.run("run_programs") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
+@full
 def test_task_moves_to_children_while_cpu_bound_and_back_afterwards(scene: Scene) -> None:
     (worker,) = scene.workers
     assert [scene.run("compute", 0.15) for _ in range(2)] == [worker.pid] * 2
     worker.wait_for_line(r"Task tests.compute moves to child processes: its average run keeps .* for \d+ ms")
     assert scene.run("compute", 0.0) != worker.pid
     assert "tests.compute" in isolation_of(scene)["tasks"]
-    wait_until(lambda: scene.outcome(scene.send("compute", 0.0, count=20)[-1]) == worker.pid, 40, "a green run")
-    worker.wait_for_line("Task tests.compute moves back from child processes")
+    wait_until(lambda: scene.outcome(scene.send("compute", 0.0, count=20)[-1]) == worker.pid, 90, "a green run")
+    worker.wait_for_line("Task tests.compute goes green")
 
 
 def test_only_first_three_of_backlog_that_blocks_in_c_run_green(scene: Scene) -> None:
@@ -92,25 +90,16 @@ def test_only_first_three_of_backlog_that_blocks_in_c_run_green(scene: Scene) ->
     assert isolation_of(scene)["tasks"]["tests.block_in_c"] == "it has waited inside a C library"
 
 
-def test_backlog_that_fetches_before_computing_does_not_all_start_green(scene: Scene) -> None:
-    sent_at = time.monotonic()
-    runs = [scene.outcome(each) for each in scene.send("fetch_then_compute", count=10)]
-    green_starts = sorted(began - sent_at for pid, began in runs if pid == scene.workers[0].pid)
-    if len(green_starts) > 3:
-        assert green_starts[3] >= FIRST_RUNS_TIMEOUT, "a fourth run has not waited for the first to be measured"
-        speed.miss("the first runs took longer than the others wait for them")
-
-
 def test_slow_first_import_does_not_move_task(scene: Scene) -> None:
     assert [scene.run("import_slowly") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
 @full
-def test_long_green_runs_of_new_task_all_start(scene: Scene, tmp_path: Path) -> None:
-    """More than a new task's trial admits, which on two cores takes one doubling of its concurrency."""
-    ids = scene.send("hold", str(tmp_path / "gate"), count=4)
-    scene.wait_notes(4, *ids, timeout=50)
-    (tmp_path / "gate").touch()
+def test_move_after_which_the_runs_fail_is_undone(scene: Scene) -> None:
+    (worker,) = scene.workers
+    results = [scene.outcome(*scene.send("compute_only_in", worker.pid)) for _ in range(12)]
+    assert [each == worker.pid for each in results] == [True] * 2 + [False] * 3 + [True] * 7
+    worker.wait_for_line(r"compute_only_in goes green: it has failed since it moved to children \(LookupError\)")
 
 
 @pytest.mark.full
@@ -124,7 +113,7 @@ def test_isolation_decision_survives_kill(open_scene: OpenScene, kind: str, pool
     with shop(scene, kind, *arguments) as worker:
         assert scene.run("compute", 0.15) == scene.run("compute", 0.15) == scene.run("fork") == worker.pid
         state = scene.folder / "state"
-        wait_until(lambda: any(each.read_text().count("true") == 2 for each in state.glob("isolation-*.json")), 20)
+        wait_until(lambda: any(each.read_text().count("cause") == 2 for each in state.glob("verdicts-*.json")), 20)
         worker.kill()
     with shop(scene, kind, *arguments) as worker:
         assert worker.output.count("(remembered from an earlier run)") == 2

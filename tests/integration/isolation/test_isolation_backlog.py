@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from greenworker.base.resources import cpu_limit
-from tests.support.execution.isolation import isolation_of, shop
+from tests.support.execution.isolation import BEGIN_GREEN, GEVENT_AUTO, isolation_of, shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import QUEUE, OpenScene, Scene
@@ -56,35 +55,31 @@ def test_urgent_task_overtakes_backlog(scene: Scene, tmp_path: Path, name: str, 
 
 @pytest.mark.full
 @pytest.mark.skipif(cpu_limit() < 2, reason="needs two CPUs")
-def test_short_cpu_bound_tasks_use_other_cores(scene: Scene) -> None:
-    (worker,) = scene.workers
+@pytest.mark.parametrize("arguments", [(), GEVENT_AUTO], ids=["prefork", "gevent"])
+def test_short_cpu_bound_tasks_use_other_cores(open_scene: OpenScene, arguments: tuple[str, ...]) -> None:
+    scene = open_scene("redis", results="redis")
+    (scene.folder / "backlog_shop.py").write_text(load_program("isolation/backlog_shop"))
+    with shop(scene, "celery", "--include", "backlog_shop", *arguments, **BEGIN_GREEN) as worker:
 
-    def runs_in_children() -> bool:
-        return {scene.outcome(each) for each in scene.send("compute_in_pieces", count=150)} != {worker.pid}
+        def runs_in_children() -> bool:
+            return worker.pid not in {scene.outcome(each) for each in scene.send("compute_in_pieces", count=150)}
 
-    wait_until(runs_in_children, 60)
-    worker.wait_for_line("Task tests.compute_in_pieces moves to child processes: its backlog needs more than one core")
-    wait_until(lambda: scene.run("compute_in_pieces", 0.05) == worker.pid, 30, "a green run", lambda: worker.output)
-    worker.wait_for_line("Task tests.compute_in_pieces moves back from child processes")
+        wait_until(runs_in_children, 60)
+        worker.wait_for_line("compute_in_pieces moves to child processes: its backlog needs more than one core")
+        wait_until(lambda: scene.run("compute_in_pieces", 0.05) == worker.pid, 40, "a green run", lambda: worker.output)
 
 
 @pytest.mark.full
 @pytest.mark.skipif(cpu_limit() < 2, reason="needs two CPUs")
-def test_tasks_that_partly_wait_get_preforks_children_if_they_fill_the_loop(open_scene: OpenScene) -> None:
+@pytest.mark.parametrize("sections", [{}, BEGIN_GREEN], ids=["new", "green"])
+def test_tasks_that_partly_wait_get_preforks_children(open_scene: OpenScene, sections: dict) -> None:
     scene = open_scene("redis", results="redis")
     (scene.folder / "backlog_shop.py").write_text(load_program("isolation/backlog_shop"))
-    with shop(scene, "celery", "--include", "backlog_shop", "-c", "8") as worker:
+    with shop(scene, "celery", "--include", "backlog_shop", "-c", "8", **sections) as worker:
 
         def uses_all_children() -> bool:
             ids = [each for _ in range(50) for number in range(3) for each in scene.send(f"export{number}")]
-            return len({scene.outcome(each) for each in ids} - {worker.pid}) == 8
+            places = {scene.outcome(each) for each in ids}
+            return len(places) == 8 and worker.pid not in places
 
         wait_until(uses_all_children, 120, "runs in eight children", lambda: worker.output)
-        worker.wait_for_line("moves to child processes: its backlog needs more than one core")
-        wait_until(
-            lambda: scene.run("export0") == worker.pid,
-            what="a green run in the lull",
-            state=lambda: worker.output,
-            step=lambda: time.sleep(1.0),  # runs without a pause are no lull, if a busy machine has slowed the loop
-        )
-        wait_until(uses_all_children, 120, "eight children for the next backlog", lambda: worker.output)

@@ -10,7 +10,7 @@ import pytest
 from greenworker.base.resources import cpu_count
 from greenworker.isolation.children import IDLE_TIMEOUT
 from greenworker.worker.isolation import CHILDREN_PER_CPU
-from tests.support.execution.isolation import isolation_of, pids, shop
+from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import run
@@ -66,9 +66,9 @@ def test_as_many_children_as_prefork_keeps_outlast_a_lull(open_scene: OpenScene)
 
 @full
 @pytest.mark.parametrize("flags", ["-c 1 -P gevent", "--max-tasks-per-child 1 --isolation auto", "--min-concurrency 1"])
-def test_other_flags_leave_tasks_green(open_scene: OpenScene, flags: str) -> None:
+def test_other_flags_allow_green_tasks(open_scene: OpenScene, flags: str) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery", *flags.split()) as worker:
+    with shop(scene, "celery", *flags.split(), **BEGIN_GREEN) as worker:
         assert scene.run("where") == worker.pid
 
 
@@ -78,7 +78,7 @@ def test_tasks_that_compute_and_wait_get_more_children_than_in_prefork_only_with
     open_scene: OpenScene, flags: str
 ) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery", *flags.split()) as worker:
+    with shop(scene, "celery", *flags.split(), **BEGIN_GREEN) as worker:
         wait_until(lambda: scene.run("compute_then_wait") != worker.pid, 60.0, "the move to a child")
         places = {scene.outcome(each) for each in scene.send("compute_then_wait", count=10 * cpu_count())}
         assert (len(places - {worker.pid}) > cpu_count()) == bool(flags)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.execution.isolation import isolation_of, shop
+from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, shop
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker
@@ -14,15 +14,15 @@ from tests.support.worker import Worker
 EVENTLET = pytest.param(("-P", "eventlet", "--isolation", "auto"), marks=pytest.mark.full)
 
 
-def gevent_shop(scene: Scene, *arguments: str) -> Worker:
+def gevent_shop(scene: Scene, *arguments: str, **sections) -> Worker:
     (scene.folder / "gevent_shop.py").write_text(load_program("isolation/gevent_shop"))
-    return shop(scene, "celery", "--include", "gevent_shop", *arguments)
+    return shop(scene, "celery", "--include", "gevent_shop", *arguments, **sections)
 
 
-@pytest.fixture(scope="module", params=[(), EVENTLET], ids=["default", "eventlet"])
+@pytest.fixture(scope="module", params=[(), EVENTLET], ids=["prefork", "eventlet"])
 def scene(open_module_scene: OpenScene, request: pytest.FixtureRequest) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis")
-    with gevent_shop(scene, *request.param) as worker:
+    with gevent_shop(scene, *request.param, **BEGIN_GREEN) as worker:
         scene.workers.append(worker)
         yield scene
 
@@ -37,7 +37,7 @@ def test_task_stays_although_it_blocks(scene: Scene, name: str) -> None:
     assert f"tests.{name}" in isolation_of(scene)["use_gevent"]
 
 
-def test_timeouts_start_no_trial(scene: Scene) -> None:
+def test_timeouts_move_nothing(scene: Scene) -> None:
     outcomes = [scene.outcome(each) for each in scene.send("times_out", count=20)]
     assert all(isinstance(each, Exception) for each in outcomes)
 
@@ -56,9 +56,10 @@ def test_explicit_process_isolation_wins(scene: Scene) -> None:
 
 
 @pytest.mark.full
-def test_use_is_remembered_after_a_restart(open_scene: OpenScene) -> None:
+def test_use_is_found_in_the_code_or_in_a_child_and_is_remembered(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with gevent_shop(scene):
-        scene.run("may_spawn", True)
+    with gevent_shop(scene) as worker:
+        assert scene.run("names_gevent") == worker.pid
+        assert scene.run("may_spawn", True) != worker.pid
     with gevent_shop(scene) as worker:
         assert {scene.run("may_spawn", False) for _ in range(3)} == {worker.pid}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.execution.isolation import is_running, pids, shop
+from tests.support.execution.isolation import GEVENT_AUTO, is_running, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import READY
@@ -85,9 +85,11 @@ def test_a_reload_lets_children_finish_and_forks_new_ones(
 
 
 @pytest.mark.full
-def test_if_no_child_can_start_auto_tasks_run_in_the_worker_and_the_others_wait(open_scene: OpenScene) -> None:
+def test_if_no_child_can_start_tasks_of_a_gevent_project_run_in_the_worker_and_the_others_wait(
+    open_scene: OpenScene,
+) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery") as worker:
+    with shop(scene, "celery", *GEVENT_AUTO) as worker:
         (scene.folder / "no-children").touch()
         assert [scene.run("compute", seconds) for seconds in (0.15, 0.15, 0.0)] == [worker.pid] * 3
         worker.wait_for_line("Cannot start a child process: it ended during worker_process_init: exitcode 3")
@@ -95,6 +97,17 @@ def test_if_no_child_can_start_auto_tasks_run_in_the_worker_and_the_others_wait(
         assert scene.run("where") == worker.pid
         assert waiting.state == "PENDING"
     assert scene.waiting() == 1
+
+
+@full
+def test_if_no_child_can_start_tasks_of_a_prefork_project_wait(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery") as worker:
+        (scene.folder / "no-children").touch()
+        waiting = scene.call("where")
+        worker.wait_for_line("Cannot start a child process")
+        (scene.folder / "no-children").unlink()
+        assert waiting.get(timeout=40) != worker.pid
 
 
 @full

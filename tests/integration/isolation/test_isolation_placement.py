@@ -17,14 +17,14 @@ import pytest
 
 from greenworker.base.resources import cpu_count
 from greenworker.base.units import MIB
-from tests.support.execution.isolation import isolation_of, shop
+from tests.support.execution.isolation import BEGIN_GREEN, GEVENT_AUTO, isolation_of, shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker, run
 
 full = pytest.mark.full
-MOVES = r"moves to child processes: it fails in a shared process \(\d+ of \d+ runs failed in the worker, and 0 of \d+"
+MOVES = "moves to child processes: it fails more often in the worker than in children"
 MOVES_AT_ONCE = r"moves to child processes: it fails in a shared process \(a run has failed with"
 
 
@@ -64,7 +64,7 @@ def run_all(scene: Scene, name: str, *args: object, count: int) -> list:
 @pytest.fixture(scope="module")
 def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis")
-    with fragile_shop(scene) as worker:
+    with fragile_shop(scene, *GEVENT_AUTO) as worker:
         scene.workers.append(worker)
         yield scene
 
@@ -87,7 +87,7 @@ def test_task_with_one_global_socket_moves_after_few_failures(
 ) -> None:
     scene = open_scene(broker, results="redis")
     arguments = ["-c", str(slots)] if slots else []
-    arguments += ["--isolation", "auto"] if kind == "app" else []
+    arguments += ["--isolation", "auto"] if kind == "app" else GEVENT_AUTO
     ids = scene.send(name, ftp_port, count=500)
     with fragile_shop(scene, *arguments, kind=kind) as worker:
         successes = sum(isinstance(scene.outcome(each), int) for each in ids)
@@ -100,57 +100,54 @@ def test_task_with_one_global_socket_moves_after_few_failures(
 
 
 @full
-def test_error_that_every_run_catches_costs_only_the_children_of_a_sample(open_scene: OpenScene) -> None:
+@pytest.mark.parametrize("name", ["raises", "warns"])
+def test_task_with_one_global_socket_never_fails_in_a_prefork_project(
+    open_scene: OpenScene, ftp_port: int, name: str
+) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "-c", "10") as worker:
-        run_all(scene, "always_warns", count=3)
-        pids = set(run_all(scene, "always_warns", count=40))
-        worker.wait_for_line("does no better in child processes")
-    assert len(pids - {worker.pid}) <= 2
+    with fragile_shop(scene) as worker:
+        assert {type(each) for each in run_all(scene, name, ftp_port, count=300)} == {int}
+        worker.wait_for_line(f"Task tests.{name} stays in child processes: .*shared state")
 
 
 @full
-def test_move_is_reported_survives_a_restart_and_is_tried_again_much_later(
+def test_error_that_every_run_catches_keeps_no_name_in_children(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with fragile_shop(scene, "-c", "10") as worker:
+        wait_until(lambda: worker.pid in run_all(scene, "always_warns", count=20), 60, "a green run")
+        assert set(run_all(scene, "always_warns", count=60)) == {worker.pid}
+
+
+@full
+def test_move_is_reported_survives_a_restart_and_lapses_much_later_with_new_code(
     open_scene: OpenScene, ftp_port: int
 ) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene):
+    with fragile_shop(scene, *GEVENT_AUTO):
         run_all(scene, "raises", ftp_port, count=300)
         reason = isolation_of(scene)["tasks"]["tests.raises"]
-    with fragile_shop(scene) as worker:
+    with fragile_shop(scene, *GEVENT_AUTO) as worker:
         assert scene.run("raises", ftp_port, priority=3) != worker.pid
         report = json.loads(run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "5").stdout)
     assert report["tasks"]["tests.raises"]["behavior"] == "fails when green"
     assert f"tests.raises runs in child processes: {reason}" in [each["text"] for each in report["findings"]]
-    (path,) = (scene.folder / "state").glob("isolation-*.json")
+    (path,) = (scene.folder / "state").glob("verdicts-*.json")
     rows = json.loads(path.read_text())
-    rows["tests.raises"]["pinned_at"] = 1
+    rows["tests.raises"]["since"] = 1
     path.write_text(json.dumps(rows))
-    with fragile_shop(scene) as worker:
-        scene.run("raises", ftp_port)
-        worker.wait_for_line("Task tests.raises is tried in the worker again")
+    (scene.folder / "new_feature.py").touch()
+    with fragile_shop(scene, *GEVENT_AUTO) as worker:
+        assert scene.run("raises", ftp_port) == worker.pid
         outcomes = run_all(scene, "raises", ftp_port, count=300)
-        worker.wait_for_line(MOVES_AT_ONCE, count=2)
+        worker.wait_for_line(MOVES_AT_ONCE)
     assert sum(isinstance(each, Exception) for each in outcomes) <= 10
 
 
 def test_task_with_a_bug_is_tried_once_and_stays(scene: Scene) -> None:
     (worker,) = scene.workers
-    wait_until(lambda: run_all(scene, "has_bug", count=5) and "the same there (KeyError)" in worker.output, 60)
+    wait_until(lambda: run_all(scene, "has_bug", count=5) and "it fails there too: KeyError" in worker.output, 60)
     ids = scene.send("has_bug", count=10)
     assert {note["pid"] for note in scene.wait_notes(10, *ids, timeout=60)} == {worker.pid}
-
-
-@pytest.mark.full
-def test_trial_takes_two_children_and_leaves_the_rest_green(open_scene: OpenScene, tmp_path: Path) -> None:
-    scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "-c", "100") as worker:
-        run_all(scene, "checks_input", None, count=3)
-        worker.wait_for_line("trying a sample in children")
-        ids = scene.send("checks_input", str(tmp_path / "gate"), count=40)
-        places = [note["pid"] for note in scene.wait_notes(40, *ids, timeout=60)]
-        (tmp_path / "gate").touch()
-    assert places.count(worker.pid) in (38, 39)
 
 
 def test_one_error_of_sharing_moves_a_name_until_children_have_it_too(scene: Scene) -> None:
@@ -159,7 +156,7 @@ def test_one_error_of_sharing_moves_a_name_until_children_have_it_too(scene: Sce
     worker.wait_for_line(f"{MOVES_AT_ONCE} .*attached to a different loop")
     assert scene.run("awaits_foreign_future", False) != worker.pid
     run_all(scene, "awaits_foreign_future", True, count=2)
-    worker.wait_for_line("awaits_foreign_future moves back from child processes: it fails there too")
+    worker.wait_for_line("awaits_foreign_future goes green: .*it fails there too")
     run_all(scene, "awaits_foreign_future", True, count=1)
     assert scene.run("awaits_foreign_future", False) == worker.pid
 
@@ -171,11 +168,10 @@ def test_one_hang_is_reported_until_the_run_ends_by_itself(open_scene: OpenScene
     def doctor() -> dict:
         return json.loads(run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "5").stdout)
 
-    with fragile_shop(scene) as worker:
+    with fragile_shop(scene, *GEVENT_AUTO) as worker:
         scene.run("checks_input", str(tmp_path))
         (task_id,) = scene.send("checks_input", str(tmp_path / "gate"))
         worker.wait_for_line(rf"{task_id}\] may hang.* at \S+shop.py:\d+ \(wait_for_file\)", timeout=60)
-        worker.wait_for_line(r"has had errors \(hang\)")
         report = doctor()
         assert report["tasks"]["tests.checks_input"]["suits"] == "process"
         assert "set isolation = process in [task tests.checks_input]" in str(report["findings"])
@@ -186,7 +182,7 @@ def test_one_hang_is_reported_until_the_run_ends_by_itself(open_scene: OpenScene
         )
 
 
-def test_refusals_start_no_trial(scene: Scene) -> None:
+def test_refusals_move_nothing(scene: Scene) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         for _ in range(4):
@@ -195,7 +191,7 @@ def test_refusals_start_no_trial(scene: Scene) -> None:
     assert scene.notes(task_id)[0]["pid"] == scene.workers[0].pid
 
 
-def test_errors_of_a_server_start_no_trial(scene: Scene) -> None:
+def test_errors_of_a_server_move_nothing(scene: Scene) -> None:
     with HTTPServer(("127.0.0.1", 0), Broken) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         for _ in range(4):
@@ -205,7 +201,7 @@ def test_errors_of_a_server_start_no_trial(scene: Scene) -> None:
     assert scene.notes(task_id)[0]["pid"] == scene.workers[0].pid
 
 
-def test_rejected_mail_starts_no_trial(scene: Scene) -> None:
+def test_rejected_mail_moves_nothing(scene: Scene) -> None:
     for _ in range(4):
         (task_id,) = scene.send("mails_nobody")
         assert "No such user" in str(scene.outcome(task_id))
@@ -215,12 +211,11 @@ def test_rejected_mail_starts_no_trial(scene: Scene) -> None:
 @full
 def test_task_that_hangs_beside_others_moves(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "-c", "20") as worker:
+    with fragile_shop(scene, "-c", "20", *GEVENT_AUTO) as worker:
         scene.run("hangs")
         scene.send("hangs", count=6)
-        worker.wait_for_line(r"has had errors \(hang\)", timeout=60)
-        scene.send("hangs", count=10_000)
-        worker.wait_for_line(f"{MOVES}.*a run that does not end", timeout=200)
+        worker.wait_for_line(f"{MOVES}.*a run that does not end", timeout=60)
+        assert worker.pid not in run_all(scene, "hangs", count=6)
         worker.kill()
 
 
@@ -228,7 +223,7 @@ def test_task_that_hangs_beside_others_moves(open_scene: OpenScene) -> None:
 @pytest.mark.parametrize("flag", ["--max-memory-per-child=150000", "--max-tasks-per-child=20"])
 def test_task_that_leaks_moves_and_others_stay(open_scene: OpenScene, flag: str) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "-c", "4", flag) as worker:
+    with fragile_shop(scene, "-c", "4", flag, **BEGIN_GREEN) as worker:
         for _ in range(20):
             scene.send("where", count=5)
             run_all(scene, "leaks", 3, count=4)
@@ -241,7 +236,9 @@ def test_task_that_leaks_moves_and_others_stay(open_scene: OpenScene, flag: str)
 @full
 def test_memory_that_running_tasks_hold_is_no_leak(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "-c", "20", "--max-memory-per-child=100000", "--max-tasks-per-child=10") as worker:
+    with fragile_shop(
+        scene, "-c", "20", "--max-memory-per-child=100000", "--max-tasks-per-child=10", **BEGIN_GREEN
+    ) as worker:
         run_all(scene, "borrows", 10, count=200)
         assert scene.run("borrows", 1) == worker.pid
         assert "made the worker grow" not in worker.output
@@ -251,7 +248,7 @@ def test_memory_that_running_tasks_hold_is_no_leak(open_scene: OpenScene) -> Non
 @full
 def test_worker_restarts_if_the_leaking_task_cannot_move(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "--max-memory-per-child=100000") as worker:
+    with fragile_shop(scene, "--max-memory-per-child=100000", **BEGIN_GREEN) as worker:
         assert run_all(scene, "leaks_green", 5, count=50) == [None] * 50
         worker.wait_for_line("Restarting the worker to honor max_memory_per_child")
         worker.wait_for_line(" ready", count=2)
@@ -300,5 +297,5 @@ def test_polling_by_retry_is_no_failure(scene: Scene) -> None:
     worker = scene.workers[0]
     scene.run("polls", 10)
     scene.run("retries_quietly", 10)
-    worker.wait_for_line("Task tests.retries_quietly has had errors")
-    assert "Task tests.polls has had errors" not in worker.output
+    worker.wait_for_line("Task tests.retries_quietly moves")
+    assert "Task tests.polls moves" not in worker.output

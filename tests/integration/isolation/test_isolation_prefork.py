@@ -24,7 +24,7 @@ def project_worker(scene: Scene, *arguments: str, **settings: object) -> Worker:
 @pytest.fixture(scope="module")
 def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis")
-    with project_worker(scene, "--children", "2", worker_max_tasks_per_child=1):
+    with project_worker(scene, "--children", "2", "--min-concurrency", "2", worker_max_tasks_per_child=1):
         yield scene
 
 
@@ -38,11 +38,11 @@ def test_child_has_unique_name_and_index(scene: Scene, tmp_path: Path) -> None:
     scene.wait_notes(2, *ids)
     (tmp_path / "gate").touch()
     assert {tuple(scene.outcome(each)) for each in ids} == {
-        (index, f"ForkPoolWorker-{index + 1}", f"ForkPoolWorker-{index + 1}") for index in (1, 2)
+        (index, f"ForkPoolWorker-{index + 1}", f"ForkPoolWorker-{index + 1}") for index in (0, 1)
     }
     events = [(line["index"], line["event"]) for line in scene.journal.lines() if "index" in line]
-    assert events[0] == (0, "holds"), "the worker, which runs tasks too"
-    first = [event for index, event in events if index == 1]
+    assert events[0] == (2, "holds"), "the worker, which runs tasks too"
+    first = [event for index, event in events if index == 0]
     assert first == (["holds", "released"] * len(first))[: len(first)]
 
 

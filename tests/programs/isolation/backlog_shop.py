@@ -6,10 +6,10 @@ import time
 from celery import signals
 from shop import app, begin, burn, wait_for_file
 
-from greenworker.isolation import spreading
+from greenworker.isolation import saturation
 from tests.support.journal import note
 
-spreading.idle_seconds = lambda cpus: time.monotonic()  # other tests keep the real ones busy
+saturation.idle_seconds = lambda cpus: time.monotonic()  # other tests keep the real ones busy
 
 
 @signals.task_received.connect

@@ -28,6 +28,14 @@ def sets_timeout(self):
 
 
 @task
+def names_gevent(self):
+    import gevent
+
+    with gevent.Timeout(30):
+        return os.getpid()
+
+
+@task
 def maps(self):
     list(Pool(2).imap(abs, [1, 2]))
     return block()

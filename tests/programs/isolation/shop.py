@@ -102,11 +102,11 @@ def compute(self, seconds):
 
 
 @task
-def fetch_then_compute(self):
-    began = time.monotonic()
-    time.sleep(0.2)
-    burn(0.12)
-    return os.getpid(), began
+def compute_only_in(self, pid):
+    if os.getpid() != pid:
+        raise LookupError("this process has not been set up")
+    burn(0.15)
+    return pid
 
 
 @task

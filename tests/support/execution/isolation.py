@@ -9,6 +9,10 @@ from tests.support.programs import load_program
 from tests.support.scene import Scene
 from tests.support.worker import Worker
 
+# For tests of what happens to green tasks under ``auto``: in a project for prefork, and in one for green threads
+BEGIN_GREEN = {"task": {"begins_green": "yes"}}
+GEVENT_AUTO = ("-P", "gevent", "--isolation", "auto")
+
 
 def shop(scene: Scene, kind: str, *arguments: str, celery: dict | None = None, **sections) -> Worker:
     """Return an unstarted worker. ``kind`` is "celery" or "app", and ``celery`` has the project's settings."""

@@ -1,15 +1,23 @@
-"""The number of children under a prefork-sized ``-c``."""
+"""The number of children that the memory budget allows."""
 
 import pytest
 
 from greenworker.isolation.allowance import ChildAllowance
 
 
-@pytest.mark.parametrize(("child_bytes", "expected"), [(1, [16, 32, 40]), (50, [16, 18, 18]), (500, [8, 8, 8])])
-def test_busy_children_grow_to_the_concurrency_within_the_budget(child_bytes: int, expected: list[int]) -> None:
-    counts = [8]
-    allowance = ChildAllowance(8, 40, 1000, lambda: counts[-1], lambda: counts[-1] * child_bytes)
-    for _ in expected:
-        allowance.update()
-        counts.append(allowance.children())
-    assert counts[1:] == expected
+@pytest.mark.parametrize(("child_bytes", "expected"), [(1, [8, 16, 32, 40]), (50, [8, 16]), (100, [8]), (900, [8, 1])])
+def test_children_grow_in_number_only_once_they_have_shown_their_size(child_bytes, expected):
+    ages, counts = [], []
+
+    def measure():
+        return 100 + sum(child_bytes * min(age, 3) // 3 for age in ages)
+
+    allowance = ChildAllowance(1, 40, 1000, ages.__len__, measure)
+    for second in range(60):
+        ages[:] = [age + 1 for age in ages] + [0] * (allowance.children() - len(ages))
+        allowance.update(second)
+        while allowance.is_exceeded:
+            ages.pop()
+        if second % 4 == 0:
+            counts.append(len(ages))
+    assert list(dict.fromkeys(counts)) == expected

@@ -17,4 +17,4 @@ ERRORS = {
 
 @pytest.mark.parametrize("client", ERRORS)
 def test_the_error_of_a_shared_client_is_a_sign(client):
-    assert symptom_of(SimpleNamespace(run=None), Failed(RuntimeError(ERRORS[client]), "")).sign
+    assert symptom_of(SimpleNamespace(run=None), Failed(RuntimeError(ERRORS[client]), "")).is_sign

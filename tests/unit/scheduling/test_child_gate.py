@@ -9,43 +9,47 @@ from types import SimpleNamespace
 import pytest
 
 from greenworker.green.backends import get_backend
+from greenworker.isolation.candidates import Candidates
 from greenworker.isolation.placement import ChildLimits, Placement
-from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.isolation.table import Project, VerdictTable
+from greenworker.isolation.verdict_file import VerdictFile
+from greenworker.isolation.verdicts import Cause, Verdict
 from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.pacer import Batch
-from greenworker.scheduling.waits import CHILD, LOOP, SPARE_CORE
+from greenworker.scheduling.waits import CHILD
+from greenworker.sharing.hazards import Hazards
 from tests.support.clocks import FakeClock, FakeTimer
 
 
 class Task:
     child = stopping = None
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, parent: Task | None = None) -> None:
         self.name = name
-        self.message = SimpleNamespace(task=name)
+        self.id = object()
+        self.started_at = time.monotonic()
+        self.message = SimpleNamespace(task=name, parent_id=parent and parent.id)
 
 
 @pytest.fixture
 def gate(tmp_path: Path) -> ChildGate:
-    return make_gate(tmp_path, ChildLimits(lambda: 1, 1, may_spread=False))
+    return make_gate(tmp_path, ChildLimits(lambda: 1, 1))
 
 
 def make_gate(tmp_path: Path, limits: ChildLimits) -> ChildGate:
-    profiles = {
-        "heavy": Profile("heavy", "auto", moved=True, known=True, runs=1, blocked=1, seconds=6),
-        "spread": Profile("spread", "auto", spread=True, known=True),
-        "new": Profile("new", "auto"),
-        "light": Profile("light", "auto", known=True),
-    }
+    causes = {"heavy": Cause.BLOCKS, "parent": Cause.NEW, "light": Cause.EXAMINED, "set": Cause.SETTING}
+    verdicts = {name: Verdict(cause) for name, cause in causes.items()}
+    table = VerdictTable(verdicts, Project(is_prefork=True), VerdictFile(tmp_path, "key"), Hazards())
+    statistics = SimpleNamespace(by_name={name: SimpleNamespace(awaits_results=name == "parent") for name in causes})
     placement = Placement(
         limits=limits,
-        profiles=profiles,
-        file=ProfileFile(tmp_path / "profiles"),
+        table=table,
+        candidates=Candidates(table, 1, None),
         backend=get_backend("threads"),
         timer=FakeTimer(FakeClock()),
     )
-    pool = SimpleNamespace(acquire=object)
-    return ChildGate(pool=pool, placement=placement, statistics=None, may_spread=False, timer=None, restart=pytest.fail)
+    pool = SimpleNamespace(acquire=lambda preferred: SimpleNamespace())
+    return ChildGate(pool=pool, placement=placement, statistics=statistics, timer=None, restart=pytest.fail)
 
 
 def ask(gate: ChildGate, task: Task, batch: Batch | None = None) -> object:
@@ -67,37 +71,28 @@ def test_a_free_child_is_kept_for_a_more_urgent_task_that_waits(gate: ChildGate)
     assert ask(gate, Task("light"), batch) is None
 
 
-def test_spread_tasks_wait_for_each_other_until_they_move_back(gate: ChildGate) -> None:
-    first, second = Task("spread"), Task("spread")
-    assert [ask(gate, first), ask(gate, second)] == [None, SPARE_CORE]
-    gate.placement.profiles["spread"].spread = False
-    assert ask(gate, second) is None
-
-
-def test_spread_tasks_run_green_rather_than_wait_behind_long_ones(gate: ChildGate) -> None:
-    task = Task("spread")
-    assert [ask(gate, Task("heavy")), ask(gate, task)] == [None, None]
-    assert gate.may_start(task) and task.child is None
-
-
 def test_a_task_whose_name_has_moved_since_the_gate_goes_back(gate: ChildGate) -> None:
     task = Task("light")
     assert ask(gate, task) is None
-    gate.placement.profiles["light"] = gate.placement.profiles["heavy"]
+    gate.placement.table.propose(gate.placement.table.profiles["light"], Cause.BLOCKS)
     assert not gate.may_start(task)
 
 
-@pytest.mark.parametrize(("name", "wait"), [("heavy", CHILD), ("new", LOOP)])
-def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path, name: str, wait: object) -> None:
-    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, may_spread=False, baseline=6))
-    for _ in range(6):
-        task = Task(name)
-        assert ask(gate, task) is None
-        gate.on_start(task, None, None)
-    assert ask(gate, Task(name)) is wait
+def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path) -> None:
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, baseline=6))
+    assert [ask(gate, Task("heavy")) for _ in range(7)] == [None] * 6 + [CHILD]
 
 
-@pytest.mark.parametrize(("cpus", "baseline", "children"), [(1, 6, 6), (4, 2, 4)])
-def test_spread_tasks_get_preforks_children_or_one_per_cpu(tmp_path: Path, cpus, baseline, children) -> None:
-    gate = make_gate(tmp_path, ChildLimits(lambda: 8, cpus, may_spread=False, baseline=baseline))
-    assert [ask(gate, Task("spread")) for _ in range(children + 1)] == [None] * children + [SPARE_CORE]
+def test_without_flags_only_a_setting_gets_more_children_than_prefork(tmp_path: Path) -> None:
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 8, baseline=2, keeps_to_baseline=True))
+    assert [ask(gate, Task(name)) for name in ("heavy", "parent", "heavy", "set")] == [None, None, CHILD, None]
+
+
+def test_task_that_all_children_may_wait_for_gets_another(gate: ChildGate) -> None:
+    assert [ask(gate, Task(name)) for name in ("parent", "parent", "heavy", "heavy")] == [None, CHILD, None, CHILD]
+
+
+def test_subtasks_of_subtasks_get_a_limited_number_of_children(gate: ChildGate) -> None:
+    first = Task("parent")
+    second = Task("parent", first)
+    assert [ask(gate, each) for each in (first, second, Task("parent", second))] == [None, None, CHILD]

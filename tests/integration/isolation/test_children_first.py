@@ -1,0 +1,184 @@
+"""In a project that was written for prefork, task names start in children, and earn their green threads."""
+
+
+import pytest
+
+from greenworker.base.resources import cpu_count
+from tests.support.execution.isolation import isolation_of, pids
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+
+full = pytest.mark.full
+SOURCE = load_program("isolation/billing")
+CHANGING_LINE = "time.sleep(0.1)  # a later version changes this line"
+
+
+def billing(scene, *arguments, name="worker", source=SOURCE, environ=(), **sections):
+    (scene.folder / "billing.py").write_text(source)
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **dict(environ)}
+    return scene.worker(name, app="billing:app", arguments=arguments, environ=environ, **sections)
+
+
+def burst(scene, name, count=20, **options):
+    return [scene.outcome(each) for each in scene.send_each(name, [[number] for number in range(count)], **options)]
+
+
+def verdict(scene, name):
+    return isolation_of(scene)["verdicts"][f"tests.{name}"]
+
+
+def run_until(scene, name, cause, **options):
+    """Send bursts until the name has this verdict, and return their results."""
+    results = []
+
+    def has_verdict():
+        results.extend(burst(scene, name, **options))
+        return verdict(scene, name)["cause"] == cause
+
+    wait_until(has_verdict, 90, f"the verdict {cause}", lambda: verdict(scene, name))
+    return results
+
+
+@pytest.fixture(scope="module")
+def scene(open_module_scene):
+    scene = open_module_scene("redis", results="redis")
+    with billing(scene) as worker:
+        scene.workers.append(worker)
+        yield scene
+
+
+@pytest.fixture
+def own_scene(open_scene):
+    return open_scene("redis", results="redis")
+
+
+@pytest.mark.parametrize("name", ["notify", "ping"])
+def test_name_that_waits_or_is_short_goes_green_once_it_is_busy(scene, name):
+    (worker,) = scene.workers
+    assert worker.pid not in [scene.run(name, number) for number in range(7)]
+    assert verdict(scene, name)["cause"] == "new"
+    run_until(scene, name, "examined")
+    assert set(burst(scene, name)) == {worker.pid}
+    worker.wait_for_line(rf"Task tests.{name} goes green: nothing found in \d runs")
+
+
+def test_name_that_shares_state_is_barred_without_one_wrong_run(scene):
+    results = run_until(scene, "bill", "shares")
+    assert results == [f"key {number % 20}" for number in range(len(results))]
+    assert "client.key at" in verdict(scene, "bill")["reason"]
+
+
+def test_name_that_computes_stays(scene):
+    assert scene.workers[0].pid not in run_until(scene, "report", "computes")
+
+
+@full
+def test_retries_for_one_customer_keep_no_name_in_children(scene):
+    run_until(scene, "sync", "examined", priority=3)
+    assert set(burst(scene, "sync", 60, priority=6)) == {scene.workers[0].pid}
+
+
+def test_reader_of_a_global_stays_with_the_task_that_refreshes_it(scene):
+    assert scene.workers[0].pid not in [pid for _, pid in burst(scene, "convert", 60)]
+    assert "tests.refresh_rates changes billing.rates" in verdict(scene, "convert")["reason"]
+
+
+@full
+def test_chunks_do_not_take_a_barred_task_to_the_worker(scene):
+    signature = {"task": "tests.bill"}
+    ids = [scene.call("celery.starmap", signature, [[number]]).id for number in range(30)]
+    assert [scene.outcome(each) for each in ids] == [[f"key {number}"] for number in range(30)]
+
+
+@full
+@pytest.mark.parametrize(("name", "count"), [("wait_for_subtask", 40), ("poll_subtask", 2 * cpu_count())])
+def test_tasks_that_fill_all_children_still_get_their_subtasks(own_scene, name, count):
+    with billing(own_scene):
+        assert burst(own_scene, name, count) == list(range(1, count + 1))
+
+
+@full
+def test_processes_are_those_of_prefork_until_a_name_goes_green_and_then_exit(own_scene):
+    hasty = "from greenworker.isolation import children\nchildren.IDLE_TIMEOUT = 2\n"
+    with billing(own_scene, source=SOURCE + hasty) as worker:
+        assert pids(own_scene, "process_init")
+        assert worker.pid not in pids(own_scene, "process_init")
+        run_until(own_scene, "notify", "examined")
+        indexes = {line["pid"]: line["index"] for line in own_scene.journal.lines()}
+        assert indexes.pop(worker.pid) == cpu_count()
+        assert set(indexes.values()) <= set(range(cpu_count()))
+        wait_until(lambda: not isolation_of(own_scene)["children"], 30, "the children to exit")
+
+
+@full
+def test_worker_does_not_load_another_copy_of_a_model(own_scene):
+    with billing(own_scene, "-c", "2", environ={"MODEL_MIB": "120"}):
+        run_until(own_scene, "notify", "large")
+        assert len(pids(own_scene, "process_init")) == 2
+
+
+@full
+def test_children_stay_within_the_memory_budget(own_scene):
+    with billing(own_scene, "-c", "8", environ={"MODEL_MIB": "120"}, worker={"memory_budget": "500MiB"}) as worker:
+        assert len(set(burst(own_scene, "notify", 60))) in (2, 3)
+        worker.wait_for_line("The memory budget of 500 MiB has room for")
+
+
+@full
+def test_verdict_survives_a_restart_and_new_code_is_examined_while_it_runs_green(own_scene):
+    with billing(own_scene):
+        run_until(own_scene, "notify", "examined")
+    with billing(own_scene) as worker:
+        assert set(burst(own_scene, "notify", 40)) == {worker.pid}
+        assert not isolation_of(own_scene)["children"]
+    with billing(own_scene, source=SOURCE.replace(CHANGING_LINE, "time.sleep(0.11)")) as worker:
+        places = []
+        wait_until(lambda: places.extend(burst(own_scene, "notify")) or "notify stays green" in worker.output, 60)
+        assert len(set(places) - {worker.pid}) == 1
+        assert places.count(worker.pid) > len(places) / 2
+    with billing(own_scene, source=SOURCE.replace(CHANGING_LINE, "bill.run(customer)")):
+        run_until(own_scene, "notify", "shares")
+
+
+@full
+def test_new_worker_asks_its_neighbor(own_scene):
+    with billing(own_scene) as first:
+        run_until(own_scene, "notify", "examined")
+        run_until(own_scene, "bill", "shares")
+        elsewhere = {"state_directory": own_scene.folder / "elsewhere"}
+        with billing(own_scene, "-n", "second@lab", name="second", worker=elsewhere) as second:
+            second.wait_for_line(r"Task tests.notify goes green: .* \(learned from ")
+            first.stop()
+            assert set(burst(own_scene, "notify")) == {second.pid}
+            assert verdict(own_scene, "bill")["place"] == "barred"
+
+
+@full
+def test_name_that_begins_green_keeps_the_way_back_and_a_place_can_be_cleared(own_scene):
+    with billing(own_scene, **{"task tests.*": {"begins_green": "yes"}}) as worker:
+        assert own_scene.run("notify", 1) == worker.pid
+        run_until(own_scene, "bill", "shares")
+        places = "\n  ".join(row["expression"] for row in isolation_of(own_scene)["shared_state"])
+    with billing(own_scene, worker={"shared_places": places}):
+        run_until(own_scene, "bill", "examined")
+
+
+@full
+def test_examination_is_outside_the_time_limits_and_the_figures(own_scene):
+    slow = """
+import contextlib
+from greenworker.worker.child import ChildWorker
+pause = ChildWorker._pause
+@contextlib.contextmanager
+def long_pause(self):
+    with pause(self):
+        note(event="pause", pid=os.getpid())
+        threading.Event().wait(2.5)
+        yield
+ChildWorker._pause = long_pause
+"""
+    with billing(own_scene, "-c", "1", source=SOURCE + slow):
+        assert len(set(burst(own_scene, "notify", 3, soft_time_limit=2, time_limit=2.2))) == 1
+        assert pids(own_scene, "pause")
+        assert isolation_of(own_scene)["wait_seconds"]["tests.notify"] < 2
+        assert "TimeLimit" in repr(burst(own_scene, "notify", 1, time_limit=0.05))

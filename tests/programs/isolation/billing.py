@@ -1,0 +1,90 @@
+"""A Celery project that was written for prefork, and sets no isolation."""
+
+import os
+import threading
+import time
+import types
+
+import billiard
+from celery import Celery, signals
+
+from tests.support.journal import note
+
+app = Celery("billing", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+client = types.SimpleNamespace(key=None)
+local = threading.local()
+rates = {}
+
+
+def task(function):
+    return app.task(name=f"tests.{function.__name__}")(function)
+
+
+@signals.worker_process_init.connect
+def set_up(**kwargs):
+    global model
+    model = b"x" * int(os.environ.get("MODEL_MIB", "0")) * 2**20
+    local.pid = os.getpid()
+    note(event="process_init", pid=os.getpid(), index=billiard.current_process().index)
+
+
+@task
+def notify(customer):
+    time.sleep(0.1)  # a later version changes this line
+    return local.pid
+
+
+@task
+def bill(customer):
+    client.key = f"key {customer}"
+    time.sleep(0.1)
+    return client.key
+
+
+@task
+def ping(customer):
+    return os.getpid()
+
+
+@task
+def report(customer):
+    end = time.thread_time() + 0.02
+    while time.thread_time() < end:
+        pass
+    return os.getpid()
+
+
+@app.task(name="tests.sync", bind=True, autoretry_for=(LookupError,), default_retry_delay=0, time_limit=30)
+def sync(self, customer):
+    time.sleep(0.1)
+    if customer % 5 == 0 and not self.request.retries:
+        raise LookupError(customer)
+    return os.getpid()
+
+
+@task
+def refresh_rates():
+    rates.update(euro=2)
+
+
+@task
+def convert(customer):
+    return rates.get("euro"), os.getpid()
+
+
+@task
+def add_one(number):
+    return number + 1
+
+
+@task
+def wait_for_subtask(number):
+    return add_one.delay(number).get(timeout=60, disable_sync_subtasks=False)
+
+
+@task
+def poll_subtask(number):
+    result = add_one.delay(number)
+    while not result.ready():
+        time.sleep(0.05)
+    return result.result
