@@ -156,7 +156,7 @@ def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return run_checks(CeleryWorker(folder, PROJECT, place, pool="prefork"), place, BETTER)
 
 
-@pytest.mark.quick_cases("fast path, auto")
+@pytest.mark.quick_cases("fast path, begins green")
 @pytest.mark.timeout(240)  # longer than the client waits, so that a missing result is named
 @pytest.mark.parametrize(
     ("way", "variant"),

@@ -14,6 +14,7 @@ from celery.exceptions import WorkerLostError as CeleryWorkerLostError
 
 from greenworker.errors import WorkerLostError
 from greenworker.worker.recovery import MAX_REPORTS
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, counted
 from tests.support.worker import Worker
@@ -88,8 +89,8 @@ def test_other_pools_run_an_early_acked_task_at_most_once(open_scene: OpenScene,
 def test_a_celery_project_fails_its_chords_and_calls_its_errbacks(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, app=APP, results="redis")
     client = scene.new_celery(task_queues=None)
-    environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
-    with Worker(scene.folder, app=APP, environ={**scene.journal.environ, **environ}, arguments=["--processes", "1"]):
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **scene.journal.environ}
+    with Worker(scene.folder, app=APP, ini=BEGIN_GREEN, environ=environ, arguments=["--processes", "1"]):
         plain = client.send_task("tests.early", [LONG])
         traced = client.send_task("tests.tracked", [LONG], link_error=client.signature("tests.errback"))
         header = [client.signature("tests.early", [seconds]) for seconds in (0, LONG)]

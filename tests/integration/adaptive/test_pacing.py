@@ -1,4 +1,4 @@
-"""A Django project written for prefork drains a backlog on a worker without any flags."""
+"""A Django project written for prefork drains a backlog on green threads, with ``concurrency = auto``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def scene(open_module_scene: OpenScene) -> Scene:
 def worker(scene: Scene, server: Postgres) -> Iterator[Worker]:
     environ = {**django_environ(server, scene.url), "RESULT_URL": scene.results_url}
     environ["PYTHONPATH"] += f":{scene.folder}"
-    ini = {"worker": {"include": "paced_tasks", "database_connections": 4}}
+    # The tasks count each other in globals, for which an examination would bar them.
+    ini = {"worker": {"include": "paced_tasks", "database_connections": 4}, "task": {"isolation": "green"}}
     files = {"paced_tasks.py": load_program("pacing/tasks")}
     with Worker(scene.folder, app="mysite", ini=ini, files=files, environ=environ) as started:
         yield started

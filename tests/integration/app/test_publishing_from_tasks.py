@@ -16,20 +16,25 @@ from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, amqp_channel
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
+from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 full = pytest.mark.full
+each_place = pytest.mark.parametrize("begins_green", quick_only([True, False], True), ids=["green", "child"])
 OUTAGE = 1.5  # seconds; kombu's producer gives up after less than one
 LONG_OUTAGE = 12.0  # the default publish_timeout is 10
 
 
-def worker_of(scene: Scene, kind: str, url: str | None = None, settings: dict | None = None, **sections) -> Worker:
+def worker_of(
+    scene: Scene, kind: str, url: str | None = None, settings: dict | None = None, begins_green: bool = True, **sections
+) -> Worker:
     url = url or scene.url
     environ = {"BROKER": url, "SETTINGS": json.dumps(settings or {})}
     if scene.results_url != "none":
         environ["BACKEND"] = scene.results_url
     sections["broker"] = {"url": url, **sections.get("broker", {})}
     sections.setdefault("worker", {"concurrency": 100})
+    sections["task"] = {"begins_green": begins_green, **sections.get("task", {})}
     return scene.worker(app=f"tests.support.task_modules.publishing_tasks:{kind}", environ=environ, **sections)
 
 
@@ -99,13 +104,15 @@ def test_publish_survives_redis_restart(
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("kind", "acks_late"),
-    [pytest.param("celery", False, marks=pytest.mark.full), ("celery", True), pytest.param("app", True, marks=full)],
+    ("kind", "acks_late", "begins_green"),
+    [("celery", False, False), ("celery", False, True), ("celery", True, True), ("app", True, True)],
 )
-def test_publish_survives_rabbitmq_outage(open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool) -> None:
+def test_publish_survives_rabbitmq_outage(
+    open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool, begins_green: bool
+) -> None:
     scene, gate = open_scene("rabbitmq", results="redis"), tmp_path / "gate"
     proxy = scene.proxy()
-    with worker_of(scene, kind, scene.through(proxy), {"task_acks_late": acks_late}):
+    with worker_of(scene, kind, scene.through(proxy), {"task_acks_late": acks_late}, begins_green):
         ids = start_all(scene, kind, gate)
         proxy.refuse()
         proxy.cut()
@@ -119,10 +126,15 @@ def test_publish_survives_rabbitmq_outage(open_scene: OpenScene, tmp_path: Path,
 
 
 @pytest.mark.full
-def test_short_publish_timeout_fails_calls_but_not_retries(open_scene: OpenScene, tmp_path: Path) -> None:
+@each_place
+def test_short_publish_timeout_fails_calls_but_not_retries(
+    open_scene: OpenScene, tmp_path: Path, begins_green: bool
+) -> None:
     scene, gate = open_scene("redis"), tmp_path / "gate"
     proxy = scene.proxy()
-    with worker_of(scene, "celery", scene.through(proxy), broker={"publish_timeout": "300ms"}) as worker:
+    with worker_of(
+        scene, "celery", scene.through(proxy), begins_green=begins_green, broker={"publish_timeout": "300ms"}
+    ) as worker:
         retried = scene.celery.send_task("shop.retry", (str(gate),)).id
         scene.celery.send_task("shop.parent", (str(gate),))
         wait_for(scene, "waiting", 2)
@@ -138,13 +150,15 @@ def test_short_publish_timeout_fails_calls_but_not_retries(open_scene: OpenScene
 
 
 @pytest.mark.full
-def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: Path) -> None:
+@each_place
+def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: Path, begins_green: bool) -> None:
     """With another URL for writing, the project's own producer is used."""
     scene, gates = open_scene("rabbitmq"), {name: tmp_path / name for name in ("shop.parent", "shop.retry")}
     proxy = scene.proxy()
     urls = {"broker_read_url": scene.url, "broker_write_url": scene.through(proxy)}
     environ = {**scene.journal.environ, "SETTINGS": json.dumps(urls)}
-    with Worker(tmp_path, app="tests.support.task_modules.publishing_tasks:celery", environ=environ):
+    ini = {"task": {"begins_green": begins_green}}
+    with Worker(tmp_path, app="tests.support.task_modules.publishing_tasks:celery", ini=ini, environ=environ):
         ids = [scene.celery.send_task(name, (str(gate),)).id for name, gate in gates.items()]
         wait_for(scene, "waiting", 2)
         proxy.refuse()
@@ -175,7 +189,7 @@ def test_cpu_bound_tasks_do_not_use_up_publish_timeout(
 ) -> None:
     """One iteration of the event loop takes 0.4 s, and opening a connection takes several."""
     scene, gate, end = open_scene(broker), tmp_path / "gate", tmp_path / "end"
-    with worker_of(scene, kind, broker={"publish_timeout": "2s"}):
+    with worker_of(scene, kind, broker={"publish_timeout": "2s"}, task={"isolation": "green"}):
         scene.send("shop.parent", str(gate), 3, count=60)
         wait_for(scene, "waiting", 60)
         scene.send("shop.compute", str(end), 20)
@@ -209,7 +223,7 @@ def test_early_acked_retries_do_not_pile_up_in_the_worker(
     open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path
 ) -> None:
     scene, gate, count = open_scene("rabbitmq"), tmp_path / "gate", 2 * MAX_ACKED
-    with worker_of(scene, "celery", worker={"concurrency": 50}):
+    with worker_of(scene, "celery", worker={"concurrency": 50}, task={"isolation": "green"}):
         scene.send("shop.autoretry", str(gate), count=count)
         wait_for(scene, "waiting", 50)
         with memory_alarm(rabbitmq):
@@ -253,27 +267,32 @@ def test_nack_is_retried_without_blocking_other_tasks(open_scene: OpenScene, tmp
         assert result.get(timeout=20) == "last"
 
 
-def test_the_state_of_a_run_is_stored_before_its_retry_starts(open_scene: OpenScene) -> None:
+@each_place
+def test_the_state_of_a_run_is_stored_before_its_retry_starts(open_scene: OpenScene, begins_green: bool) -> None:
     scene = open_scene("redis", results="redis")
-    with worker_of(scene, "celery") as worker:
+    with worker_of(scene, "celery", begins_green=begins_green) as worker:
         result = scene.celery.send_task("shop.retry_then_fail")
         worker.wait_for_line("second run")
         assert worker.stop() == 0
     assert result.state == "FAILURE"
 
 
-def test_a_retry_that_cannot_be_encoded_fails_its_task(open_scene: OpenScene) -> None:
+@each_place
+def test_a_retry_that_cannot_be_encoded_fails_its_task(open_scene: OpenScene, begins_green: bool) -> None:
     scene = open_scene("rabbitmq", results="redis")
-    with worker_of(scene, "celery"):
+    with worker_of(scene, "celery", begins_green=begins_green):
         error = scene.celery.send_task("shop.unsendable_retry").get(timeout=20, propagate=False)
     assert "cannot be encoded" in str(error)
 
 
-def test_redelivered_replacement_is_not_mistaken_for_replaced_task(open_scene: OpenScene) -> None:
+@each_place
+def test_redelivered_replacement_is_not_mistaken_for_replaced_task(open_scene: OpenScene, begins_green: bool) -> None:
     """Both have the same id and no retries."""
     scene = open_scene("rabbitmq", results="redis")
     proxy = scene.proxy()
-    with worker_of(scene, "celery", scene.through(proxy), worker={"queues": "celery"}) as worker:
+    with worker_of(
+        scene, "celery", scene.through(proxy), begins_green=begins_green, worker={"queues": "celery"}
+    ) as worker:
         result = scene.celery.send_task("shop.replace_elsewhere")
         with amqp_channel(scene.url) as channel:
             channel.queue_declare("later", durable=True, auto_delete=False)

@@ -20,10 +20,11 @@ from greenworker.cli.main import run
 from greenworker.errors import EXIT_INTERRUPTED, UsageError
 from greenworker.limits.store import paused_queue
 from greenworker.protocol.redelivery import mark_returned
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.monitoring.diagnosis import NODE, Shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.scene import BROKERS, OpenScene, Scene, counted
+from tests.support.scene import BROKERS, OpenScene, Scene, counted, merged
 from tests.support.servers.redis_server import RedisServer, client
 from tests.support.worker import Worker
 
@@ -42,7 +43,8 @@ class Incident(Shop):
         (scene.folder / "shop.py").write_text(load_program("task_controls/shop"))
 
     def start(self, **sections: Any) -> Worker:
-        return super().start(worker={"concurrency": 10}, **{f"task {CHILD}": {"isolation": "process"}}, **sections)
+        places = {**BEGIN_GREEN, f"task {CHILD}": {"isolation": "process"}}
+        return super().start(worker={"concurrency": 10}, **merged(places, sections))
 
     def control(self, command: str, *args: Any) -> dict[str, str]:
         [reply] = getattr(self.scene.client.control, command)(*args, reply=True, limit=1, timeout=20.0)

@@ -16,7 +16,7 @@ import redis
 from celery import chain, chord, group, uuid
 
 from tests.support.celery_compat.celery_worker import CeleryWorker
-from tests.support.celery_compat.configurations import CONFIGURATIONS, Configuration
+from tests.support.celery_compat.configurations import BEGINS_GREEN, CONFIGURATIONS, Configuration
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, counted
 
@@ -61,7 +61,7 @@ def shared(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iter
     scene, way = open_module_scene("redis", app=APP, results="redis"), request.param
     if isinstance(way, Configuration):
         chords = Chords(scene, "project", **way.environ(scene.folder))
-        worker = chords.start(arguments=way.arguments)
+        worker = chords.start(arguments=[*way.arguments, "--children", "4"])  # two are for slow errbacks
     else:
         chords = Chords(scene, "app")
         worker = chords.start(arguments=["--isolation", way.removeprefix("app, ")])
@@ -124,12 +124,12 @@ def test_slow_errbacks_delay_no_other_task(shared: Chords) -> None:
 
 
 def test_parts_are_counted_both_green_and_in_children(shared: Chords) -> None:
-    """Under ``auto``, the first parts block the worker, so later ones move to children."""
-    results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(30))))
-    assert [value for value, _ in results] == list(range(30))
+    """By default the later parts go green. If the first ones begin green, they block, and the later ones move."""
+    results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(100))))
+    assert [value for value, _ in results] == list(range(100))
     places = {"green" if pid == shared.scene.workers[0].pid else "process" for _, pid in results}
     isolation = str(shared.way).rpartition(", ")[2]
-    assert places == ({"green", "process"} if isolation == "auto" else {isolation})
+    assert places == ({"green", "process"} if isolation in ("auto", BEGINS_GREEN) else {isolation})
 
 
 NESTED: dict[str, Callable[[Chords, Any], Any]] = {

@@ -25,7 +25,11 @@ from tests.support.worker import Worker
 
 pytestmark = pytest.mark.quick_cases("celery redis")
 
-SECTIONS: dict[str, Any] = {"task child.*": {"isolation": "process"}, "task shop.secret": {"keep_failed": "no"}}
+SECTIONS: dict[str, Any] = {
+    "task green.*": {"begins_green": "yes"},
+    "task child.*": {"isolation": "process"},
+    "task shop.secret": {"keep_failed": "no"},
+}
 KEPT = [f"{where}.{name}" for where in ("green", "child") for name in ("early", "late", "hooked", "retrying", "slow")]
 KEY = "a-key-of-at-least-thirty-two-characters"
 

@@ -51,7 +51,7 @@ def starts_before(scene: Scene, task: str, *args: object, **options: object) -> 
     ids="-".join,
 )
 def backlog(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Backlog]:
-    """The worker has no flags but its queues. The tests share the backlog, and the last one ends it."""
+    """The worker has no limits of its own. The tests share the backlog, and the last one ends it."""
     broker, task = request.param
     queues = {"queue celery": {"max_priority": 9}} if broker == "rabbitmq" else {}
     with open_module_scene(broker, **queues) as scene:
@@ -149,13 +149,15 @@ def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScen
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("task", ["ask", "ask_in_child"])
+@pytest.mark.parametrize(("task", "begins_green"), [("ask", False), ("ask", True), ("ask_in_child", False)])
 @pytest.mark.parametrize("broker", [*BROKERS, "quorum"])
-def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(open_scene: OpenScene, broker: str, task: str) -> None:
+def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(
+    open_scene: OpenScene, broker: str, task: str, begins_green: bool
+) -> None:
     """They give up before their limit would grow for runs that do not end."""
     scene = open_scene(broker, results="redis")
     scene.send(task, count=150)
-    worker = start(scene, "first", result_backend=scene.results_url)
+    worker = start(scene, "first", begins_green=begins_green, result_backend=scene.results_url)
     wait_until(lambda: len(scene.ids("answered")) == 150, 60, "all answers", lambda: worker.output[-2_000:])
 
 

@@ -16,6 +16,7 @@ from celery import Celery
 
 from tests.support import speed
 from tests.support.celery_compat.event_receiver import EventReceiver
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
 from tests.support.scene import OpenScene, node
@@ -38,7 +39,8 @@ def blocked(folder: Path, url: str, *flags: str, pool: str = "gevent", **more: A
     settings = {"broker_url": url, **more}
     files = {"shop.py": fill(load_program("blocked_probes/shop"), settings=settings)}
     arguments = [*flags] if pool == "gevent" else ["-P", pool, *flags]
-    with Worker(folder, app="shop", files=files, arguments=arguments) as worker, Celery(set_as_current=False) as client:
+    worker = Worker(folder, app="shop", ini=BEGIN_GREEN, files=files, arguments=arguments)
+    with worker, Celery(set_as_current=False) as client:
         client.conf.update(settings)
         client.send_task("shop.compute", [str(folder / "gate")])
         try:

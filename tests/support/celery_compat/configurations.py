@@ -22,13 +22,19 @@ TRACERS = {
     ("greenworker.celery_compat.fast_path", "_run"): FAST,
     ("celery.app.trace", "trace_task"): TRACER,
 }  # by their frames
-BLOCK = 0.15  # seconds of CPU, for which isolation = auto moves a new task name
+BEGINS_GREEN = "begins green"
+ISOLATIONS = ("green", "process", "auto", BEGINS_GREEN)
+BLOCK = 0.15  # seconds of CPU, for which isolation = auto moves a green task name
 BLOCKING_RUNS = 2  # it excuses the first
 
 
 @dataclass(frozen=True)
 class Configuration:
-    """``path`` is FAST or TRACER. Under ``auto``, the first runs of some task names block, which moves them."""
+    """``path`` is FAST or TRACER, and ``isolation`` is one of ISOLATIONS.
+
+    ``auto`` is the default, under which names start in children. Under BEGINS_GREEN, the first runs of some names
+    block, which moves them there.
+    """
 
     path: str
     isolation: str
@@ -39,24 +45,29 @@ class Configuration:
     @property
     def arguments(self) -> list[str]:
         """The worker's flags."""
-        return [] if self.isolation == "auto" else ["--isolation", self.isolation]  # auto is the default
+        return [] if self.isolation in ("auto", BEGINS_GREEN) else ["--isolation", self.isolation]
 
     def environ(self, folder: Path) -> dict[str, str]:
-        return {VARIABLE: json.dumps([self.path, self.isolation, str(folder / "runs")])}
+        environ = {VARIABLE: json.dumps([self.path, self.isolation, str(folder / "runs")])}
+        if self.isolation == BEGINS_GREEN:
+            environ["GREENWORKER_TASK_BEGINS_GREEN"] = "yes"
+        return environ
 
     def assert_taken(self, folder: Path, worker_pid: int, *, moves: bool = True) -> None:
-        """Check the path and process of every run. If ``moves``, a name under ``auto`` has left the worker midway."""
+        """Check the path and process of every run. If ``moves``, a name that began green has left the worker."""
         runs = [json.loads(line) for line in (folder / "runs").read_text().splitlines()]
         assert {path for _, path, _ in runs} == {self.path}, {(name, path) for name, path, _ in runs}
         green = {name for name, _, pid in runs if pid == worker_pid}
         in_children = {name for name, _, pid in runs if pid != worker_pid}
-        if self.isolation != "auto":
+        if self.isolation == "auto":
+            assert green <= in_children
+        elif self.isolation != BEGINS_GREEN:
             assert not (in_children if self.isolation == "green" else green)
-        elif moves:  # not each name: on a busy machine a task seems to wait, and then takes only a spare child
+        elif moves:
             assert green & in_children
 
 
-CONFIGURATIONS = [Configuration(path, where) for where in ("green", "process", "auto") for path in (FAST, TRACER)]
+CONFIGURATIONS = [Configuration(path, where) for where in ISOLATIONS for path in (FAST, TRACER)]
 
 
 def observe(app: Any, moving: Collection[str]) -> None:
@@ -70,7 +81,7 @@ def observe(app: Any, moving: Collection[str]) -> None:
     for task in set(app.tasks.values()):
         if path == TRACER:  # any hook requires it
             type(task).before_start = functools.partialmethod(type(task).before_start)
-        task.run = _recorded(task, task.run, file, blocks=isolation == "auto" and task.name in moving)
+        task.run = _recorded(task, task.run, file, blocks=isolation == BEGINS_GREEN and task.name in moving)
 
 
 def _recorded(task: Any, body: Callable[..., Any], file: str, *, blocks: bool) -> Callable[..., Any]:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.programs import load_program
 from tests.support.scene import QUEUE, Scene
 from tests.support.worker import Worker
 
 
-def start(scene: Scene, name: str, *arguments: str, **settings: object) -> Worker:
+def start(scene: Scene, name: str, *arguments: str, begins_green: bool = True, **settings: object) -> Worker:
+    """Only green tasks share the project's pool of connections. ``settings`` are Celery's."""
     (scene.folder / "project.py").write_text(load_program("scheduling/project"))
     environ = {"BROKER": scene.url, "SETTINGS": json.dumps(settings), "NODE": name}
-    (worker,) = scene.start(name, app="project:app", arguments=["-Q", f"{QUEUE},urgent", *arguments], environ=environ)
+    flags = ["-Q", f"{QUEUE},urgent", *arguments]
+    sections = BEGIN_GREEN if begins_green else {}
+    (worker,) = scene.start(name, app="project:app", arguments=flags, environ=environ, **sections)
     return worker
 
 

@@ -76,6 +76,7 @@ def slow_errback(request, exc, traceback, path):
 
 @app.task(name="moves")
 def moves(value):
+    time.sleep(0.1)
     return [value, os.getpid()]
 
 
