@@ -14,7 +14,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rich.console import Console
 
@@ -32,6 +32,7 @@ PYTHON = "3.11"  # the records hold for it, with the versions in constraints.txt
 TOLERANCE = 0.05
 TRIES = 2
 WARMUP_TASKS = 50
+MAX_WARMUPS = 20  # until the task name has gone green
 SKIPPING_SHARE = 0.1  # of the tasks may skip a call within a task that still counts, such as a wait for a socket
 COUNTER_TASKS = 2  # start_counting and stop_counting, which are partly counted too
 SHOWN_MODULES = 15
@@ -156,17 +157,23 @@ def _run_backlog(workload: Workload, stand: Stand) -> list[CallSite]:
         # Different rows, or the webhooks would wait for each other's locks
         templates = [feed.template(workload.task, (1 + row,)) for row in range(WARMUP_TASKS)]
         steps = {
-            "the warm-up": [template.message for template in templates],
             "start_counting": [feed.template("start_counting", ()).message],
             "the backlog": [templates[number % WARMUP_TASKS].copies([number])[0] for number in range(workload.backlog)],
             "stop_counting": [feed.template("stop_counting", (str(report),)).message],
         }
         with stand.worker("--include", "benchmarks.apps.call_counter") as worker:
-            for name, messages in steps.items():
-                goal = tally.ended + len(messages)
+
+            def count_runs_in_children(name: str, messages: list[Any]) -> int:
+                goal, in_worker = tally.ended + len(messages), tally.ended_in_each[0]
                 feed.send(messages)
-                worker.expect(f"{name} to end", lambda goal=goal: tally.ended >= goal)
-    elsewhere = tally.ended - tally.ended_in_each[0]
+                worker.expect(f"{name} to end", lambda: tally.ended >= goal)
+                return len(messages) - (tally.ended_in_each[0] - in_worker)
+
+            for warmup in range(MAX_WARMUPS):
+                copies = [template.copies([workload.backlog + warmup])[0] for template in templates]
+                if not count_runs_in_children("the warm-up", copies):
+                    break
+            elsewhere = sum(count_runs_in_children(name, messages) for name, messages in steps.items())
     if elsewhere:
         raise CountError(
             f"Expected {workload.title} to stay in the worker, but {elsewhere} tasks ran in children, uncounted. "

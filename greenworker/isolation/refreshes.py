@@ -73,10 +73,12 @@ def _writes(function: FunctionType) -> Iterator[tuple[Target, str]]:
             roots[start] = scope[each.argval], f"{function.__module__}.{each.argval}"
         elif start in roots:
             value, expression = roots[start]
+            if type(value) is ModuleType:
+                expression = value.__name__
             is_lookup = each.opname in ("LOAD_ATTR", "LOAD_METHOD")
             fills = is_lookup and each.argval in CHANGERS and issubclass(type(value), dict | list | set | deque)
             if is_lookup and type(value) is ModuleType and each.argval in vars(value):
-                roots[start] = vars(value)[each.argval], f"{value.__name__}.{each.argval}"
+                roots[start] = vars(value)[each.argval], f"{expression}.{each.argval}"
             elif each.opname == "STORE_ATTR" and not objects.is_private(value):
                 yield (_identity(value), each.argval), f"{expression}.{each.argval}"
             elif fills or (each.opname == "STORE_SUBSCR" and not objects.is_private(value)):

@@ -336,7 +336,7 @@ class Isolation:
         most = self._prefork_children or self.info()["max_children"]
         if self._gate is not None and self._gate.placement.limits.keeps_to_baseline and not counts[PROCESS]:
             most = self._baseline.processes
-        return f"up to {most}, for {tasks}"
+        return f"up to {min(most, self.settings.worker.slots.maximum)}, for {tasks}"
 
 
 def _has_batches(app: App) -> bool:

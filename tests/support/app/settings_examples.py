@@ -25,6 +25,7 @@ _TEXTS = {
     "password": "p%t #;@/ss",
     "priority_steps": "0, 5",
     "app": "shop.tasks:app",
+    "shared_places": "shop.api.session.headers",
     "include": "shop.tasks, shop.mail",
     "file": "/var/log/shop/%n.log",
     "name": "100%;#%h",
