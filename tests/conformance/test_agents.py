@@ -19,6 +19,7 @@ import pytest
 from celery import Celery
 
 from tests.support.celery_compat.celery_versions import install
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.programs import load_program
 from tests.support.servers.agent_sink import Sink, open_sink
 from tests.support.servers.amqp_certificates import Certificates, make_certificates
@@ -77,6 +78,7 @@ class Project:
         with Worker(
             self.folder,
             app="proj",
+            ini=BEGIN_GREEN,
             files={"proj.py": load_program("agents/project")},
             environ=environ,
             arguments=arguments,

@@ -13,6 +13,7 @@ import pytest
 from amqp.exceptions import ResourceLocked
 
 from tests.support.celery_compat.celery_versions import VERSIONS, packages
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.programs import load_program
 from tests.support.scene import amqp_channel, node
 from tests.support.worker import REPOSITORY, Worker
@@ -25,13 +26,14 @@ CLIENT = load_program("celery_versions/client")
 
 @pytest.mark.full
 @pytest.mark.parametrize(("version", "broker"), list(product(VERSIONS, ["rabbitmq", "redis"])))
+@pytest.mark.parametrize("ini", [{}, BEGIN_GREEN], ids=["default", "green"])
 def test_project_runs_with_each_supported_celery(
-    version: str, broker: str, tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
+    *, version: str, broker: str, ini: dict, tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
 ) -> None:
     path = os.pathsep.join([str(packages(version)), str(tmp_path), str(REPOSITORY)])
     url = request.getfixturevalue(f"{broker}_url")
     environ = {"PYTHONPATH": path, "BROKER": url, "BACKEND": redis_url}
-    with Worker(tmp_path, app="proj", files={"proj.py": PROJECT}, environ=environ):
+    with Worker(tmp_path, app="proj", ini=ini, files={"proj.py": PROJECT}, environ=environ):
         if broker == "rabbitmq":  # RabbitMQ 4.3 refuses such queues unless they are exclusive
             with amqp_channel(url) as channel, pytest.raises(ResourceLocked):
                 channel.queue_declare(f"worker@{socket.gethostname()}.celery.pidbox", passive=True)

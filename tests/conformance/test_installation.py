@@ -14,6 +14,7 @@ import pytest
 
 from greenworker.cli.project import OLDEST_DJANGO
 from tests.support.celery_compat.celery_versions import install, python_with
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import PROGRAMS, load_program
 from tests.support.scene import BROKERS, OpenScene
@@ -63,7 +64,7 @@ def check_project(folder: Path, celery_version: str, broker: str, backend: str) 
     environ = {"PYTHONPATH": f"{folder}:{REPOSITORY}", "BROKER": broker, "BACKEND": backend}
     files = {"proj.py": load_program("celery_versions/project")}
     with Worker(
-        folder, app="proj", files=files, environ=environ, launcher=launcher(folder), start_timeout=90
+        folder, app="proj", ini=BEGIN_GREEN, files=files, environ=environ, launcher=launcher(folder), start_timeout=90
     ) as worker:
         client = [python, "-c", load_program("celery_versions/client")]
         done = subprocess.run(client, env=os.environ | environ, capture_output=True, text=True, timeout=90, check=False)

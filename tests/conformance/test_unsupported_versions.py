@@ -36,7 +36,7 @@ CLIENT = "from proj import parts\nprint(*parts.delay().get(timeout=30))\n" + loa
         ),
     ],
 )
-@pytest.mark.parametrize("isolation", ["auto", pytest.param("process", marks=pytest.mark.full)])
+@pytest.mark.parametrize("isolation", ["green", pytest.param("process", marks=pytest.mark.full)])
 def test_tasks_use_celerys_own_tracer_and_backend(
     change: str, reason: str, isolation: str, tmp_path: Path, redis_url: str
 ) -> None:

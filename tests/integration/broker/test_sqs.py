@@ -90,7 +90,7 @@ def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sequence[str]
         yield launcher
 
 
-@pytest.mark.parametrize(("has_prefix", "isolation"), [(True, "auto"), (True, "process"), (False, "auto")])
+@pytest.mark.parametrize(("has_prefix", "isolation"), [(True, "green"), (True, "process"), (False, "auto")])
 def test_tasks_and_retries_run_from_predefined_queues(tmp_path, launcher, has_prefix, isolation):
     project = Project(tmp_path, launcher, has_prefix=has_prefix)
     project.call("send", "celery", "send.mail")

@@ -147,7 +147,7 @@ def test_dashboard_shows_keys_only_with_token(tmp_path: Path, request: pytest.Fi
         browser.wait_for(f"!{table}.includes('acme')")
 
 
-@pytest.mark.parametrize("isolation", quick_only(["auto", "process"], "auto"))
+@pytest.mark.parametrize("isolation", quick_only(["green", "process"], "green"))
 @pytest.mark.parametrize("app", quick_only(["celery", "app"], "celery"))
 def test_json_lines_have_key(app: str, isolation: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with open_store(tmp_path, request, "sqlite", **LIMITS) as store:

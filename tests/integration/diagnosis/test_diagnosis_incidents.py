@@ -12,6 +12,7 @@ from celery import Celery
 
 from greenworker.app.remote.survey import impatient_driver
 from greenworker.broker.health import StrayQueue
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -26,7 +27,7 @@ def shop(request, open_module_scene):
     shop = Shop(open_module_scene(request.param), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/incidents"))
     sections = {"task shop.child": {"isolation": "process"}, "task shop.leak": {"isolation": "green"}}
-    worker = shop.start(worker={"concurrency": 4, "children": 2}, **sections)
+    worker = shop.start(worker={"concurrency": 4, "children": 2}, **BEGIN_GREEN, **sections)
     yield shop
     worker.kill()
 

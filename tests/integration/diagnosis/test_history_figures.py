@@ -35,7 +35,7 @@ def test_the_wait_includes_the_queue_or_says_that_it_does_not(open_scene, broker
     assert ("waited at least" if broker == "sqlite" else "in the worker") in shop.run("task", plain).stdout
 
 
-@pytest.mark.parametrize("isolation", [{}, {"isolation": "process"}], ids=["default", "children"])
+@pytest.mark.parametrize("isolation", [{}, {"isolation": "green"}], ids=["default", "green"])
 def test_tasks_that_end_without_a_run_are_in_the_history(open_scene, isolation):
     scene = open_scene("redis", results="redis")
     shop = Shop(scene, "celery", scene.results_url)

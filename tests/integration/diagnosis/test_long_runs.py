@@ -26,7 +26,7 @@ def worker_in(folder, isolation):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_finished_run_is_reported_once_and_only_if_acked_late(isolation, tmp_path, client):
     with worker_in(tmp_path, isolation) as worker:
         for result in [client.send_task(name, (0.6,)) for name in ("proj.late", "proj.late", "proj.early")]:
@@ -41,7 +41,7 @@ def test_finished_run_is_reported_once_and_only_if_acked_late(isolation, tmp_pat
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_run_is_logged_before_it_ends(isolation, tmp_path, client):
     with worker_in(tmp_path, isolation) as worker:
         client.send_task("proj.late", (600,))

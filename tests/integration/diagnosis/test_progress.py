@@ -8,6 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.monitoring.dashboard import TOKEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -34,7 +35,7 @@ def test_progress_is_shown_only_with_the_token(
     monkeypatch.setenv("BROKER", scene.url)
     monkeypatch.setenv("BACKEND", scene.results_url)
     sections = {"http": {"listen": "127.0.0.1:0", "token": TOKEN}, "task jobs.steps_process": {"isolation": "process"}}
-    (worker,) = scene.start("worker", **sections)
+    (worker,) = scene.start("worker", **BEGIN_GREEN, **sections)
     url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
     result = scene.call(f"jobs.steps_{isolation}", str(scene.folder / "gate"))

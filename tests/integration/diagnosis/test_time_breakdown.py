@@ -15,6 +15,7 @@ from greenworker.diagnosis.costs import MIN_SHARE
 from greenworker.protocol.costs import describe_tasks
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -169,7 +170,7 @@ def test_queries_of_old_sqlalchemy_are_counted(shop, version):
     packages = install(f"sqlalchemy-{version}", ["--no-deps", f"sqlalchemy=={version}.*"])
     (shop.scene.folder / "sqlalchemy").symlink_to(packages / "sqlalchemy")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/counted_queries"))
-    worker = shop.start(worker={"concurrency": 100})
+    worker = shop.start(worker={"concurrency": 100}, **BEGIN_GREEN)
     row = measure(shop, {"four": 30})["four"]
     assert (row["failed"], row["queries"]) == (0, 120)
     assert "Cannot a" not in worker.output  # adapt, or ask

@@ -419,7 +419,7 @@ def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request
         scene.send_each("tests.rate.plain", [(account,) for _ in range(240) for account in "abc"])
         for account in "abc":
             scene.ended(account, 240)
-            starts = scene.starts(account)[20:]  # by then the children have started, or the tasks stay green
+            starts = scene.starts(account)[20:]  # by then the children have started
             print(rate := (len(starts) - 1) / (starts[-1] - starts[0]))
             assert 0 < 240 / (starts[-1] - sent_at) <= 20 * 1.05  # a stall can only lower this
             assert rate < 25, "more than late first starts explain"

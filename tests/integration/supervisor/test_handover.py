@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from celery import Celery
 
@@ -74,7 +75,9 @@ def test_reload_hands_node_over_to_new_process(tmp_path: Path, url: str, client:
         assert ask(client, "active") == []
         assert queues(client) == {"celery": "celery", "extra": "extras"}
         client.send_task("name", exchange="", routing_key="extra")
-        new = pid_in(worker.wait_for_line(f"^ran as {WEB}", TIMEOUT))
+        child = pid_in(worker.wait_for_line(f"^ran as {WEB}", TIMEOUT))
+        new = ask(client, "stats")["pid"]
+        assert psutil.Process(new) in psutil.Process(child).parents()
 
         (tmp_path / "release").touch()
         worker.wait_for_line(f"^bound in {new}", TIMEOUT)

@@ -31,6 +31,7 @@ NODES = ("worker", "worker-2", "worker-3")
 NODE_READY = r"@\S+ ready$"
 MODES = {
     "default": (),
+    "green": ("--task-begins-green",),
     "children": ("--isolation", "process"),
     "eventlet": ("-P", "eventlet", "--worker-preload"),
     "threads": ("-P", "threads", "--worker-preload"),
@@ -63,7 +64,8 @@ class Project:
         return [self.send(task, name).get(TIMEOUT) for name in NODES]
 
     def pid_of(self, name: str) -> int:
-        return self.send("describe", name).get(TIMEOUT)["pid"]
+        (reply,) = self.scene.celery.control.broadcast("stats", destination=[node(name)], reply=True, timeout=TIMEOUT)
+        return reply[node(name)]["pid"]
 
     def pids(self, event: str) -> list[int]:
         lines = map(str.split, (self.scene.folder / "events").read_text().splitlines())
@@ -99,7 +101,7 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("mode", "preload"), [("default", "yes"), ("children", "no")])
+@pytest.mark.parametrize(("mode", "preload"), [("default", "yes"), ("green", "yes"), ("children", "no")])
 def test_fork_imports_no_more_of_greenworker(project: Project, mode: str, preload: str) -> None:
     """Each fork would have its own copy, and after an upgrade it would be of another version."""
     project.write_extra(load_program("preload/late_imports"))
@@ -107,16 +109,18 @@ def test_fork_imports_no_more_of_greenworker(project: Project, mode: str, preloa
         assert project.run_on_each("use") == [[], [], []]
 
 
-def test_killed_fork_is_replaced_without_an_import_and_its_task_is_reported(project: Project) -> None:
-    with project.worker() as worker:
+@pytest.mark.parametrize("mode", quick_only(["green", "default"], "green"))
+def test_killed_fork_is_replaced_without_an_import_and_its_task_is_reported(project: Project, mode: str) -> None:
+    with project.worker(*MODES[mode]) as worker:
         held = project.send("hold", "worker-2")
         wait_until(lambda: project.pids("hold"), TIMEOUT)
         assert project.send("is_held", "worker-2").get(TIMEOUT), "file locks are per task in a fork too"
-        (pid,) = project.pids("hold")
+        pid = project.pid_of("worker-2")
+        assert (project.pids("hold") == [pid]) == (mode == "green")
         os.kill(pid, signal.SIGKILL)
         worker.wait_for_line(rf"worker process {pid} exited \(by SIGKILL\)")
         assert "WorkerLost" in repr(held.get(TIMEOUT, propagate=False))
-        assert project.pid_of("worker-2") != pid
+        assert project.send("describe", "worker-2").get(TIMEOUT)["pid"] not in project.pids("hold")
         assert len(project.pids("import")) == 1
 
 
@@ -190,8 +194,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
         assert project.pids("cleared") == [template_of(worker)], "before any task starts"
         first = project.run_on_each("use")
         for name, signum in ("worker", signal.SIGKILL), ("worker-2", signal.SIGTERM):
-            (reply,) = project.scene.celery.control.broadcast("stats", destination=[node(name)], reply=True, timeout=30)
-            os.kill(reply[node(name)]["pid"], signum)
+            os.kill(project.pid_of(name), signum)
             worker.wait_for_line(rf"^{name}{NODE_READY}", TIMEOUT, count=2)
         later = project.run_on_each("use")
         assert [each["count"] for each in first + later] == [1, 2, 3, 4, 5, 6]
@@ -206,7 +209,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
     for event in "worker_init", "worker_ready", "cleared", "worker_shutdown", "atexit":
         assert project.pids(event) == [template_of(worker)], event
     assert len(project.pids("greeted")) == 1
-    assert len(project.pids("late")) == (0 if mode == "children" else 5)
+    assert len(project.pids("late")) == (0 if mode in ("default", "children") else 5)
     assert not list(project.scene.folder.glob("certificate-*"))
     assert "Traceback" not in worker.output
 
@@ -215,6 +218,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
 def test_recycled_processes_are_forks_with_the_same_names(project: Project) -> None:
     with project.worker("--worker-max-tasks", "1"):
         old = [project.pid_of(name) for name in NODES]
+        project.run_on_each("describe")
         wait_until(lambda: not any(map(is_running, old)), TIMEOUT)
         assert project.run_on_each("use") == ["old"] * 3
         assert len(project.pids("import")) == len(project.pids("worker_ready")) == 1
@@ -294,7 +298,7 @@ def test_libraries_that_connect_at_import_reconnect(postgresql_session: Postgres
 @pytest.mark.packages
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("mode", "at_import", "imports"), [("default", "", 1), ("eventlet", "", 1), ("default", "yes", 3)]
+    ("mode", "at_import", "imports"), [("default", "", 1), ("green", "", 1), ("eventlet", "", 1), ("green", "yes", 3)]
 )
 def test_grpcio_and_numpy(project: Project, mode: str, at_import: str, imports: int) -> None:
     project.write_extra(load_program("preload/with_grpcio"))

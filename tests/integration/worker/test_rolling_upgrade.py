@@ -34,13 +34,15 @@ SECTIONS = {
 }
 
 
-def start(scene: Scene, version: str, kind: str, **sections: object) -> Worker:
+def start(scene: Scene, version: str, kind: str, begins_green: bool = True, **sections: object) -> Worker:
     """Start the "old" or the "new" version, for a project of the kind "celery" or "own"."""
     (scene.folder / "shop.py").write_text(load_program("rolling_upgrade/shop"))
     environ = {"KIND": kind, "BROKER": scene.url, "BACKEND": scene.results_url}
     if version == "old":
         folders = (released(RELEASES[-1], scene.folder), scene.folder, REPOSITORY)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
+    else:
+        environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
     [worker] = scene.start(version, environ=environ, **sections)
     return worker
 
@@ -204,7 +206,7 @@ def test_an_old_worker_runs_the_tasks_that_were_parked_for_their_turn(broker: st
     """The key of ``max_running`` implies ``fair``, so these side queues appear without any new setting."""
     limit = {"limit shop.limited": {"max_running": "10 per argument account"}}
     scene = open_scene(broker, app="shop:app", results="redis", **limit)
-    new = start(scene, "new", "celery", worker={"concurrency": 2})
+    new = start(scene, "new", "celery", begins_green=False, worker={"concurrency": 2})
     ids = scene.send_each("shop.limited", [(None, account) for account in "abc" for _ in range(100)])
 
     def is_parked() -> bool:

@@ -71,7 +71,7 @@ def names_the_cures(text):
 
 @pytest.mark.parametrize("parameters", ["", JOINED], ids=["apart", "joined"])
 @pytest.mark.parametrize(
-    ("kind", "isolation", "orders", "size"), [("celery", "auto", 24, 20), ("native", "process", 2, 2)]
+    ("kind", "isolation", "orders", "size"), [("celery", "green", 24, 20), ("native", "process", 2, 2)]
 )
 @pytest.mark.every_environment
 def test_tasks_that_hold_the_whole_pool_do_not_stand_still(
