@@ -8,6 +8,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene, node
 from tests.support.worker import Worker
@@ -21,7 +22,10 @@ Project = tuple[Scene, Worker]
 def project(open_module_scene: OpenScene) -> Iterator[Project]:
     """The worker finds its app next to Django's lazy settings, or it would not start."""
     scene = open_module_scene("redis")
-    with Worker(scene.folder, app="proj", files=FILES, arguments=["-c", "5"], environ={"BROKER": scene.url}) as worker:
+    environ = {"BROKER": scene.url}
+    with Worker(
+        scene.folder, app="proj", ini=BEGIN_GREEN, files=FILES, arguments=["-c", "5"], environ=environ
+    ) as worker:
         yield scene, worker
 
 
@@ -51,7 +55,8 @@ def test_a_task_that_the_project_has_revoked_does_not_run(project: Project) -> N
     assert "is_revoked never" not in worker.output
 
 
-def test_a_task_sees_what_was_revoked_by_remote_control(project: Project) -> None:
+def test_a_green_task_sees_what_was_revoked_by_remote_control(project: Project) -> None:
+    """As in prefork, a child has only a copy of the set."""
     scene, worker = project
     task_id = str(UUID(int=2))
     ask(scene, "revoke", task_id=task_id)
