@@ -1,7 +1,7 @@
 """The way to green threads: which task names are candidates, and which of their runs a child examines.
 
 Rule: a name's runs are examined in one child, because findings come from comparing them, and because an examined run
-is slow. No task waits for that child: the others run meanwhile, unexamined.
+is slow. The other tasks run meanwhile, unexamined.
 """
 
 from __future__ import annotations
@@ -57,13 +57,24 @@ class Candidates:
         patience = EXAMINER_TIMEOUT + 2 * profile.failures.longest_success
         return None if child.has_job and time.monotonic() > child.job_started_at + patience else child
 
+    def expects_examiner(self, profile: Profile) -> bool:
+        """Return whether the examiner of a name with long runs should be free in a moment.
+
+        It finishes after the children that started with it. So it would miss the rest of a short backlog, and with that
+        the second run that it needs.
+        """
+        child = profile.examination.child
+        usual = profile.failures.longest_success
+        if child is None or not (child.has_job and child.examines) or 2 * usual < LONG_EXAMINATION:
+            return False
+        is_wanted = not profile.examination.passed and profile.verdict.cause is Cause.NEW
+        return is_wanted and abs(child.job_started_at + usual - time.monotonic()) < EXAMINER_TIMEOUT
+
     def is_examined_in(self, profile: Profile, child: ChildProcess) -> bool:
         """Return whether ``child`` is to examine the run that it has just been given."""
         if not self.needs_examination(profile):
             return False
-        # A child's first run cannot be compared, and a candidate soon has children that are past it.
-        is_suitable = profile.name in child.names or profile.verdict.place is not Place.CHILDREN
-        if is_suitable and self.examiner(profile) is None:
+        if self.examiner(profile) is None:
             profile.examination.begin(child)
         return child is profile.examination.child
 

@@ -64,9 +64,9 @@ class ChildRuns:
         self.load = min(1.0, sorted([each.cpu / each.total for each in runs])[middle])
 
     def may_gain(self, max_load: float) -> bool:
-        """Return whether the runs mostly wait, or are very short."""
+        """Return whether the runs mostly wait or are very short, or none has ended yet."""
         if not self.recent:
-            return self.load < FIRST_RUN_LOAD
+            return not self.cpu or self.load < FIRST_RUN_LOAD
         return self.cpu < VERY_SHORT or self.load < max_load
 
 

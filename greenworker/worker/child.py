@@ -64,6 +64,7 @@ from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
+from greenworker.settings.named import AUTO
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
@@ -162,7 +163,8 @@ class ChildWorker:
         if settings.worker.time_breakdown:
             registry.time_queries()
         worker.isolation.watch_gevent_use(partial(self._on_seen, Cause.USES_GEVENT.value))
-        watch_forks(self._on_seen)
+        if AUTO in worker.isolation.modes.values():
+            watch_forks(self._on_seen)
         self._project = worker.isolation.project
         self._names: set[str] = set()  # of the tasks that it has run
         start_context = StartContext()

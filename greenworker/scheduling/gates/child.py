@@ -123,6 +123,8 @@ class ChildGate(Gate, Middleware):
         needs_child = self._needs_child(profile)
         if not (needs_child or (self._candidates.needs_examination(profile) and self._can_examine_green(profile))):
             return None
+        if needs_child and stats.waiting == 1 and self._candidates.expects_examiner(profile):
+            return CHILD
         is_next = not (batch.lacks_child or self._acked)
         if (is_next and self._has_room(profile)) or (needs_child and self._may_be_awaited(request, profile)):
             self._loads[request] = profile.in_children.load

@@ -53,7 +53,7 @@ def make_gate(tmp_path: Path, limits: ChildLimits) -> ChildGate:
 
 
 def ask(gate: ChildGate, task: Task, batch: Batch | None = None) -> object:
-    return gate.acquire(task, None, batch or Batch(time.monotonic()))
+    return gate.acquire(task, SimpleNamespace(waiting=1), batch or Batch(time.monotonic()))
 
 
 def test_a_reserved_child_is_free_again_if_a_later_gate_objects(gate: ChildGate) -> None:
