@@ -97,7 +97,7 @@ def test_nobody_waits_behind_large_customers(scene: FairScene, limit: dict[str, 
 @pytest.mark.parametrize("broker", BROKERS)
 def test_lone_customer_uses_all_slots_and_keeps_its_order(scene: FairScene) -> None:
     ids = scene.send(TASK, "alone", 0.05, count=300)
-    scene.start_with(FAIR, **FOUR_SLOTS)
+    scene.start_with(FAIR, task={"isolation": "green"}, **FOUR_SLOTS)  # children may write their notes in any order
     scene.wait_finished(300)
     assert len(scene.side_queues()) == 1
     lines = scene.journal.lines()

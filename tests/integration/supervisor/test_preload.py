@@ -199,7 +199,8 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
         later = project.run_on_each("use")
         assert [each["count"] for each in first + later] == [1, 2, 3, 4, 5, 6]
         assert all(each["is_whole"] for each in first + later)
-        assert sorted(each["index"] for each in later) == [0, 1, 2]
+        indexes = [6, 7, 8] if mode == "green" else [0, 1, 2]  # the first six are kept for children
+        assert sorted(each["index"] for each in later) == indexes
         assert {served_by(int(port)) for port in ports.values()} == {template_of(worker)}
         assert project.send("asks", "worker").get(TIMEOUT) is False
         for name in NODES:
@@ -259,7 +260,7 @@ def test_own_app_is_preloaded_only_on_request(open_scene: OpenScene, preload: bo
 @pytest.mark.full
 def test_what_would_break_in_a_fork_is_named_and_keeps_working(project: Project) -> None:
     project.write_extra(load_program("preload/hazards"))
-    with project.worker() as worker:
+    with project.worker(*MODES["green"]) as worker:
         assert project.run_on_each("use") == [True] * 3
         assert len(project.pids("import")) == 3
         (warning,) = re.findall("Not preloading.*", worker.output)
