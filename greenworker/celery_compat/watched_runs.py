@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import functools
 import logging
+import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
 from celery import Task, signals
 
 from greenworker.base.current import current_run
+from greenworker.sharing.examination import ComparedRun
 from greenworker.sharing.hazards import Hazard, Hazards
+from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import WatchedRun
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import FIRST_RUNS, MONITORING, Watch, thread_waits
 
 logger = logging.getLogger(__name__)
+
+COMPARED_RUNS = 5  # of each task name
 
 _RUN: ContextVar[WatchedRun | None] = ContextVar("greenworker_watched_run", default=None)
 
@@ -28,12 +33,14 @@ class CeleryWatch:
 
     def __init__(self, *, in_tests: bool) -> None:
         self.hazards = Hazards()
-        self.clean_runs: Counter[str] = Counter()
+        self.judged_runs: Counter[str] = Counter()
         self.isolation: dict[str, Any] = {}  # the option of each registered task name
         self._in_tests = in_tests
         self._watch = Watch(ProjectCode(()), _RUN.get)
         self._watch.is_thorough = in_tests
         self._open: dict[WatchedRun | None, ExitStack] = {}
+        self._histories: dict[str, TaskHistory] = {}
+        self._latest: WatchedRun | None = None
         signals.task_prerun.connect(self._on_prerun, weak=False)
         signals.task_postrun.connect(self._on_postrun, weak=False)
         if in_tests:
@@ -70,14 +77,26 @@ class CeleryWatch:
         # Tests mock their I/O, so there any two lines may have a wait between them.
         waits = object if self._in_tests else thread_waits
         run = WatchedRun(task.name, self._watch.count_run(task.name), waits, found.add)
+        self._latest = run
+        is_alone = threading.current_thread() is threading.main_thread()  # unlike in a pool of threads or greenlets
+        is_known = any(each.task == task.name for each in self.hazards.all())
+        run.is_examined = is_alone and run.number <= COMPARED_RUNS and not is_known
+        history = self._histories.pop(task.name, None) or TaskHistory(task.name)
+        if run.is_examined and run.number < COMPARED_RUNS:
+            self._histories[task.name] = history
+        compared = ComparedRun(self._watch, history)
         token = _RUN.set(run)
         try:
-            with self._watch.watching(run):
+            with compared.comparing(is_warm=True) if run.is_examined else nullcontext(), self._watch.watching(run):
                 yield run
         finally:
             _RUN.reset(token)
-            self.clean_runs[task.name] += run.is_conclusive
-            for hazard in found.all():
+            self.judged_runs[task.name] += run.is_conclusive
+            hazards = found.all()
+            # The comparison cannot tell this run from an eager subtask, and the watch of lines is more precise.
+            if self._latest is run and (run.is_conclusive or run.number == COMPARED_RUNS):
+                _, hazards = compared.verdict(hazards)
+            for hazard in hazards:
                 self._add(hazard)
 
     def _add_tasks(self, tasks: list[Any]) -> None:

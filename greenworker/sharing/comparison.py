@@ -115,11 +115,11 @@ class Comparison:
             if place in earlier or hazard.kind != FILE:  # most files have a new name in each run
                 yield hazard, place in earlier or hazard.kind == CONNECTION
         for place, changes in self._changes.items():
-            old, new = changes[0].old, changes[-1].new
-            is_lazy = old is objects.MISSING or (len(changes) == 1 and (old is None or new is objects.MISSING))
-            if place not in self._locked and (place in earlier or not is_lazy):
-                if found := self._history.judge(changes):
-                    yield found, place in earlier
+            old = changes[0].old
+            is_lazy = len(changes) == 1 and (old is None or old is objects.MISSING)
+            is_new_entry = old is objects.MISSING and place not in earlier  # its key may be the run's own
+            if not (is_lazy or is_new_entry or place in self._locked) and (found := self._history.judge(changes)):
+                yield found, place in earlier
 
     def _on_wait(self, frame: FrameType) -> None:
         if not self._snapshot.holders or len(self._waits) >= MAX_WAITS:

@@ -16,7 +16,7 @@ def export(watch: CeleryWatch) -> dict[str, Any]:
     own = {str(name): isolation for name, isolation in watch.isolation.items() if not str(name).startswith("celery.")}
     return {
         "hazards": [tuple(each) for each in watch.hazards.all()],
-        "clean_runs": {name: runs for name, runs in watch.clean_runs.items() if name in own},
+        "judged_runs": {name: runs for name, runs in watch.judged_runs.items() if name in own},
         "is_isolated": {name: isolation == "process" for name, isolation in own.items()},
     }
 
@@ -26,13 +26,13 @@ class WatchSummary:
 
     def __init__(self) -> None:
         self._hazards = Hazards()
-        self._clean_runs: Counter[str] = Counter()
+        self._judged_runs: Counter[str] = Counter()
         self._is_isolated: dict[str, bool] = {}
 
     def add(self, seen: dict[str, Any]) -> None:
         for fields in seen["hazards"]:
             self._hazards.add(Hazard(*fields))
-        self._clean_runs.update(seen["clean_runs"])
+        self._judged_runs.update(seen["judged_runs"])
         self._is_isolated |= seen["is_isolated"]
 
     @property
@@ -41,16 +41,19 @@ class WatchSummary:
         return sorted(each for each in self._hazards.all() if not self._is_isolated.get(each.task))
 
     def lines(self) -> Iterator[str]:
-        if not self._clean_runs:
+        if not self._judged_runs:
             yield "No Celery task has run, so nothing was watched. Call tasks directly, or set task_always_eager."
             return
         sharing = {each.task for each in self._hazards.all()}
-        others = {name: runs for name, runs in self._clean_runs.items() if name not in sharing}
+        others = {name: runs for name, runs in self._judged_runs.items() if name not in sharing}
         groups = {
-            "Clean, in this many runs": [f"{name}({runs})" for name, runs in others.items() if runs],
+            f"Nothing found in {count} run{'s' * (count > 1)}": [name for name, runs in others.items() if runs == count]
+            for count in sorted(set(others.values()) - {0})
+        }
+        groups |= {
             "Assigned shared state, but ran too rarely to judge": [name for name, runs in others.items() if not runs],
             "Share state, and have isolation = process": [name for name in sharing if self._is_isolated.get(name)],
-            "Have not run": [name for name in self._is_isolated if name not in self._clean_runs],
+            "Have not run": [name for name in self._is_isolated if name not in self._judged_runs],
         }
         for title, names in groups.items():
             if names:
@@ -58,4 +61,4 @@ class WatchSummary:
                 yield textwrap.fill(text, 120, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
         for hazard in self.failures:
             yield f"\nTask {hazard.text}.\nFix: {hazard.cure}"
-        yield f"\n{len(self.failures)} finding(s) of shared state in {len(self._clean_runs)} watched task name(s)"
+        yield f"\n{len(self.failures)} finding(s) of shared state in {len(self._judged_runs)} watched task name(s)"

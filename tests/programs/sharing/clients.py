@@ -1,0 +1,142 @@
+"""Tasks that use common libraries. Each task's docstring has the place that it must report, if any."""
+
+import os
+import threading
+import uuid
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import botocore.session
+import django
+import flask
+import flask_sqlalchemy
+import httpx
+import openai
+import prometheus_client
+import psycopg
+import redis
+import requests
+import sentry_sdk
+import sqlalchemy
+import stripe
+import structlog
+from celery import Celery
+from django.conf import settings
+from django.core import mail
+from django.core.cache import caches
+from django.db import connection, transaction
+from django.template import Context, Engine
+from django.test import override_settings
+from django.utils import timezone, translation
+
+
+class Service(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        self.send_response(200)
+        self.send_header("Set-Cookie", f"{'secret' if self.path == '/login' else 'AWSALB'}={uuid.uuid4()}")
+        self.send_header("Content-Length", "2")
+        self.end_headers()
+        self.wfile.write(b"{}")
+
+    def log_message(self, *args):
+        pass
+
+
+server = ThreadingHTTPServer(("127.0.0.1", 0), Service)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+URL = f"http://127.0.0.1:{server.server_port}"
+REDIS, POSTGRESQL = os.environ["REDIS"], os.environ["POSTGRESQL"]
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "django.db"}},
+    CACHES={
+        "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS},
+        "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+    },
+    EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend",
+)
+django.setup()
+sentry_sdk.init(auto_enabling_integrations=False)
+app = Celery(broker=REDIS, backend=REDIS, fixups=())
+site = flask.Flask("clients")
+site.config["SQLALCHEMY_DATABASE_URI"] = POSTGRESQL.replace("postgresql:", "postgresql+psycopg:")
+db = flask_sqlalchemy.SQLAlchemy(site)
+session, client, store = requests.Session(), httpx.Client(), redis.Redis.from_url(REDIS)
+pipeline, link = store.pipeline(), psycopg.connect(POSTGRESQL, autocommit=True)
+s3 = botocore.session.Session().create_client(
+    "s3", "eu-west-1", endpoint_url=URL, aws_access_key_id="a", aws_secret_access_key="b"
+)
+assistant = openai.OpenAI(base_url=URL, api_key="key")
+stripe.api_base = URL
+gauge = prometheus_client.Gauge("running", "Tasks that run")
+template = Engine().from_string("{% for each in rows %}{{ each }}{% endfor %}")
+
+
+@app.task
+def login(n):
+    """clients.session.cookies._cookies[...]"""
+    session.get(f"{URL}/login")
+
+
+@app.task
+def overridden_setting(n):
+    """clients.settings._wrapped"""
+    with override_settings(SITE_ID=n):
+        store.ping()
+
+
+@app.task
+def global_pipeline(n):
+    """clients.pipeline.command_stack"""
+    pipeline.get("key")
+    pipeline.execute()
+
+
+@app.task
+def global_connection(n):
+    """clients.link"""
+    link.execute("select 1")
+
+
+@app.task
+def webhooks(n):
+    requests.get(URL, timeout=30)
+    session.get(URL)
+    client.get(URL)
+
+
+@app.task
+def sdks(n):
+    s3.get_object(Bucket="bucket", Key=str(n))["Body"].read()
+    assistant.models.retrieve("model")
+    stripe.Customer.retrieve("customer", api_key=str(n))
+
+
+@app.task
+def telemetry(n):
+    sentry_sdk.set_tag("customer", n)
+    with gauge.track_inprogress(), structlog.contextvars.bound_contextvars(customer=n):
+        structlog.get_logger().info("counted", count=store.incr("count"))
+
+
+@app.task
+def subtask(n):
+    app.send_task("other", [n])
+    telemetry.delay(n)
+
+
+@app.task
+def in_django(n):
+    with translation.override(["de", "fr", "es"][n % 3]), timezone.override("Europe/Paris"), transaction.atomic():
+        connection.cursor().execute("select 1")
+        for cache in caches.all():
+            cache.set("key", n)
+        mail.send_mail("subject", template.render(Context({"rows": [n]})), "a@example.com", ["b@example.com"])
+
+
+@app.task
+def in_flask(n):
+    with site.app_context():
+        flask.g.customer = n
+        db.session.execute(sqlalchemy.select(sqlalchemy.literal(flask.render_template_string("{{ g.customer }}"))))
+        db.session.commit()
