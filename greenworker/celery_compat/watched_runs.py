@@ -93,9 +93,8 @@ class CeleryWatch:
             _RUN.reset(token)
             self.judged_runs[task.name] += run.is_conclusive
             hazards = found.all()
-            # The comparison cannot tell this run from an eager subtask, and the watch of lines is more precise.
-            if self._latest is run and (run.is_conclusive or run.number == COMPARED_RUNS):
-                _, hazards = compared.verdict(hazards)
+            if self._latest is run:  # the comparison cannot tell its changes from those of an eager subtask
+                _, hazards = compared.verdict(run, hazards)
             for hazard in hazards:
                 self._add(hazard)
 

@@ -13,26 +13,13 @@ from typing import Any
 
 from greenworker.sharing.variables import read_variable
 
-MAX_EVENTS = 600_000  # calls and returns; following that many takes about 0.15 s
+MAX_EVENTS = 200_000  # calls; following that many takes about 0.15 s
 MAX_REPORTS = 2_000  # for each name, since a loop may read or write without end
 WAITS = frozenset({"sleep", "select", "poll", "control", "waitpid", "system", "getaddrinfo"})
 # Methods of connections and files. Those of the first group are also followed if they are written in Python.
 QUERIES = frozenset({"execute", "executemany", "cursor", "commit", "rollback", "send", "wait", "run_until_complete"})
-METHODS = QUERIES | {
-    "sendall",
-    "recv",
-    "recv_into",
-    "query",
-    "perform",
-    "readline",
-    "seek",
-    "write",
-    "close",
-    "__exit__",
-}
-SETTERS = frozenset(
-    {"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setegid", "setrlimit", "alarm", "setitimer"}
-)
+METHODS = QUERIES | {"sendall", "recv", "recv_into", "query", "perform", "readline", "seek", "close", "__exit__"}
+SETTERS = frozenset({"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"})
 RESETS = frozenset({"seed", "setstate", "cache_clear"})
 BUILT_INS = WAITS | METHODS | SETTERS | RESETS
 
@@ -50,8 +37,8 @@ def follow_calls(
 
     def on_event(frame: FrameType, event: str, function: Any) -> None:
         nonlocal events_left
-        events_left -= 1
         if event == "call":
+            events_left -= 1
             code = frame.f_code
             if id(code) not in seen:
                 seen[id(code)] = code
@@ -60,6 +47,7 @@ def follow_calls(
                 reports_left[code.co_name] -= 1
                 on_call(frame, code.co_name, read_variable(frame, "self", None))
         elif event == "c_call":
+            events_left -= 1
             if reports_left.get(function.__name__):
                 reports_left[function.__name__] -= 1
                 on_call(frame, function.__name__, function.__self__)

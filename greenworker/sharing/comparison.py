@@ -30,12 +30,15 @@ from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
 from greenworker.sharing.source import ACCEPTED, module_of
+from greenworker.sharing.writers import writers_in
 
-PROJECT_DEPTH, PROJECT_VALUES = 8, 100_000
-LIBRARY_DEPTH, LIBRARY_VALUES = 5, 100_000
+PROJECT_DEPTH, LIBRARY_DEPTH = 8, 5
+MAX_VALUES = 60_000  # for each of the two; noting and comparing that many takes about 0.15 s
+VALUES_PER_TASK = 100_000  # after those, the walk from a module that has shown no change ends at FEW_VALUES
+FEW_VALUES = 8_000
 MAX_WAITS = 30  # at different lines
-FULL_WAITS = (1, 3, 9)  # at the others, only the NEAREST objects are compared
-NEAREST = 1_000
+FULL_WAITS = (1, 4)  # at the others, only the NEAREST objects are compared
+NEAREST = 300
 MAX_PLACES = 1_000
 ALWAYS = {"builtins", "sys", "os", "logging"}
 CONNECTIONS = re.compile(
@@ -45,7 +48,6 @@ CONNECTIONS = re.compile(
 )
 FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedReader, io.BufferedRandom, io.FileIO)))
 PROCESS_STATE: dict[str, Callable[[], object]] = {
-    "getcwd()": lambda: os.stat(".").st_ino if os.path.exists(".") else None,
     "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
     "getdefaulttimeout()": socket.getdefaulttimeout,
     "getrecursionlimit()": sys.getrecursionlimit,
@@ -60,7 +62,7 @@ class Comparison:
         self._history = history
         self._rules = rules
         self._pause = pause
-        self._snapshot = Snapshot(history.project_modules)
+        self._snapshot = Snapshot(history.project_modules, history.names)
         self._process = {name: read() for name, read in PROCESS_STATE.items()}
         self._waits: set[tuple[int, ...]] = set()
         self._is_connection: dict[int, bool] = {}  # by the id of a class
@@ -72,18 +74,29 @@ class Comparison:
     def take_snapshot(self) -> None:
         history = self._history
         roots = _modules(history.project_modules)
-        imported = {id(each) for module in roots.values() for each in list(objects.attributes_of(module).values())}
-        others = {name for name, module in sys.modules.copy().items() if id(module) in imported}
+        values = [each for module in roots.values() for each in list(objects.attributes_of(module).values())]
+        others = {vars(each).get("__name__", "") for each in values if type(each) is ModuleType}
         others |= ALWAYS | history.modules | {name.partition(".")[0] for name in history.modules}
         if history.get_task is not None:
             roots |= {"self": history.get_task(), "type(self)": type(history.get_task())}
-        self._snapshot.add(roots, PROJECT_DEPTH, PROJECT_VALUES)
-        self._snapshot.add(_modules(others), LIBRARY_DEPTH, LIBRARY_VALUES)
+        quiet = history.known_roots - history.suspect_roots if history.values_noted > VALUES_PER_TASK else set()
+        for group, depth in (roots, PROJECT_DEPTH), (_modules(others), LIBRARY_DEPTH):
+            wanted = {name: root for name, root in group.items() if name not in quiet}
+            history.values_noted += self._snapshot.add(wanted, depth, MAX_VALUES)
+        self._snapshot.add(roots, PROJECT_DEPTH, FEW_VALUES)
+        history.known_roots.update(roots, others)
 
     def on_function(self, frame: FrameType) -> None:
         history = self._history
-        history.add_function(frame, self._rules.project.owns)
-        if history.get_task is None and "celery" in sys.modules and self._rules.project.owns(frame):
+        history.add_function(frame, self._rules.project)
+        if module_of(frame) not in history.project_modules:
+            return
+        if "seed" in frame.f_code.co_names:  # NumPy's is compiled, so its call cannot be followed
+            for each in writers_in(frame.f_code, id(frame.f_code)):
+                if (each.name, each.method) == ("random", "seed") and not each.is_accepted:
+                    line = locate(each.code, module_of(frame), each.line)
+                    self._uses[hash(line)] = Hazard(history.task, PROCESS, "seed()", False, False, *line)
+        if history.get_task is None and "celery" in sys.modules:
             task = sys.modules["celery"].current_task._get_current_object()
             history.get_task = None if task is None else objects.reference_to(task)
 
@@ -93,8 +106,12 @@ class Comparison:
             self._is_connection[kind] = any(map(CONNECTIONS.fullmatch, objects.class_names(target)))
         route = self._snapshot.route_to(target)
         if name in SETTERS or (name in RESETS and route):
-            is_wrapped = frame.f_code.co_name == name or module_of(frame) == "contextlib"
-            if self._rules.project.owns(frame) or (is_wrapped and self._rules.project.owns(frame.f_back or frame)):
+            is_wrapped = frame.f_code.co_name == name
+            if (
+                name in ("chdir", "seed")
+                or self._rules.project.owns(frame)
+                or (is_wrapped and self._rules.project.owns(frame.f_back or frame))
+            ):
                 self._note_use(frame, PROCESS, f"{name}()")
         elif route and (
             _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
@@ -118,8 +135,10 @@ class Comparison:
             old = changes[0].old
             is_lazy = len(changes) == 1 and (old is None or old is objects.MISSING)
             is_new_entry = old is objects.MISSING and place not in earlier  # its key may be the run's own
-            if not (is_lazy or is_new_entry or place in self._locked) and (found := self._history.judge(changes)):
-                yield found, place in earlier
+            if not (is_lazy or place in self._locked) and (found := self._history.judge(changes)):
+                self._history.suspect_roots.add(changes[0].route.steps()[0].key)
+                if not is_new_entry:
+                    yield found, place in earlier
 
     def _on_wait(self, frame: FrameType) -> None:
         if not self._snapshot.holders or len(self._waits) >= MAX_WAITS:

@@ -19,6 +19,8 @@ from greenworker.sharing.sessions import check_session
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 
+WATCH_RUNS = 3  # in which the watch of lines, which is more precise, may still settle its own suspicion
+
 Pause = Callable[[], AbstractContextManager[object]]
 
 
@@ -54,8 +56,7 @@ class Examiner:
                 yield
         finally:
             self._run = None
-            is_settled, hazards = compared.verdict(found.all(), self._cleared)
-            self.result = is_settled and run.is_conclusive, hazards
+            self.result = compared.verdict(run, found.all(), self._cleared)
 
     def _current(self) -> WatchedRun | None:
         run = current_run()
@@ -89,7 +90,7 @@ class ComparedRun:
             self._is_complete &= stop() and len(self._history.project_modules) == known_modules
             self._safely(self._suspicions.extend, comparison.finish())
 
-    def verdict(self, watched: list[Hazard], cleared: Sequence[str] = ()) -> tuple[bool, list[Hazard]]:
+    def verdict(self, run: WatchedRun, watched: list[Hazard], cleared: Sequence[str] = ()) -> tuple[bool, list[Hazard]]:
         """Return whether no suspicion is open, and the findings, given those of the watch of lines.
 
         One cause usually changes many places, so the comparison reports only one, and only if the watch has none.
@@ -101,8 +102,10 @@ class ComparedRun:
             if not is_cleared(hazard.expression, cleared) and (hazard.path, hazard.line) not in lines
         ]
         repeated = sorted((hazard for hazard, is_repeated in suspicions if is_repeated), key=lambda each: not each.line)
+        if not run.is_conclusive and run.number <= WATCH_RUNS:
+            repeated = []
         hazards = [each for each in watched if not is_cleared(each.expression, cleared)] or repeated[:1]
-        return self._is_complete and len(repeated) == len(suspicions), hazards
+        return self._is_complete and run.is_conclusive and len(repeated) == len(suspicions), hazards
 
     def _safely(self, step: Callable[..., object], *args: Any) -> None:
         try:

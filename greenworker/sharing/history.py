@@ -6,18 +6,18 @@ Rule: what one run does may be lazy set-up or a refresh. It becomes a finding wh
 from __future__ import annotations
 
 import datetime
+import inspect
 import re
 import time
-from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import CodeType, FrameType
 from typing import Any
 
 from greenworker.base.units import DAY
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, locate
 from greenworker.sharing.objects import MISSING, TASK_CLASS, is_same
-from greenworker.sharing.snapshot import ATTRIBUTES, HIDDEN, Change, Route
-from greenworker.sharing.source import module_of
+from greenworker.sharing.snapshot import ATTRIBUTES, Change, Route
+from greenworker.sharing.source import ProjectCode, module_of
 from greenworker.sharing.writers import Writer, writers_in
 
 MAX_FUNCTIONS = 20_000  # a project may compile code for each run
@@ -36,51 +36,35 @@ class TaskHistory:
         self.modules: set[str] = set()
         self.project_modules: set[str] = set()
         self.suspects: set[int] = set()  # the hashes of what runs have changed
+        self.known_roots: set[str] = set()  # the modules from which a snapshot has begun
+        self.suspect_roots: set[str] = set()
+        self.values_noted = 0
+        self.names = {"run", "defaults", "kwdefaults"}  # and all that its functions spell out
+        self._project_names: set[str] = set()  # in lower case, as headers are stored
         self._functions: dict[int, tuple[CodeType, str]] = {}  # by id, with the module
-        self._unindexed: list[tuple[CodeType, str]] = []
-        self._users: dict[str, list[tuple[CodeType, str]]] = defaultdict(list)  # of each name, in lower case
 
-    def add_function(self, frame: FrameType, is_project: Callable[[FrameType], bool]) -> None:
+    def add_function(self, frame: FrameType, project: ProjectCode) -> None:
         code = frame.f_code
-        if id(code) not in self._functions and len(self._functions) < MAX_FUNCTIONS and code.co_flags & 1:
-            module = module_of(frame)
-            self._functions[id(code)] = code, module
-            self._unindexed.append((code, module))
-            self.modules.add(module)
-            if is_project(frame):
-                self.project_modules.add(module)
+        is_import = not code.co_flags & inspect.CO_OPTIMIZED
+        if id(code) in self._functions or is_import or len(self._functions) >= MAX_FUNCTIONS:
+            return
+        module = module_of(frame)
+        self._functions[id(code)] = code, module
+        self.modules.add(module)
+        self.names.update(_names_in(code))
+        if project.owns(frame):
+            self.project_modules.add(module)
+            self._project_names.update(map(str.lower, _names_in(code)))
 
     def judge(self, changes: list[Change]) -> Hazard | None:
         """Return the finding for one run's changes of one place, unless they look harmless."""
-        route, old, new = changes[0].route, changes[0].old, changes[-1].new
-        steps = route.steps()
-        names = [step.key.lower() for step in steps[1:] if type(step.key) is str]
-        if route.form == ATTRIBUTES and TASK_CLASS in route.owner and type(old) is not list:
-            return None  # see isolation/task_attributes
-        if "http.CookieJar" in route.owner and BALANCER_COOKIE.match(str(route.key)):
+        route = changes[0].route
+        if _is_known_habit(changes) or any(each.is_accepted for step in route.steps() for each in self._writers(step)):
             return None
-        if len(changes) == 1 and type(new) in MEASUREMENTS or type(new) is int and abs(new - time.time()) < DAY:
+        writers = self._nearest_writers(route)
+        if self._is_harmless(changes, writers):
             return None
-        if any(each.is_accepted for name in names for each in self._writers(name, in_project=True)):
-            return None
-        own = self._nearest_writers(steps, in_project=True)
-        methods = {each.method for each in own}
-        if type(old) is list:
-            is_harmless = "clear" not in methods if new is MISSING else "borrow" in methods
-        elif (old is MISSING) != (new is MISSING):
-            is_harmless = self.expression(route).endswith("[...]")  # an entry of a cache comes or goes
-        elif all(is_same(each.old, each.new) for each in changes):
-            is_harmless = not any(each.is_input for each in own) if own else steps[0].key not in self.project_modules
-        elif type(new) in (int, *MEASUREMENTS):
-            writers = own or self._nearest_writers(steps, in_project=False)
-            is_harmless = all(each.is_bookkeeping for each in writers) and (
-                bool(writers) or steps[0].key not in self.project_modules
-            )
-        else:
-            is_harmless = bool(own) and all(each.is_bookkeeping and not each.is_input for each in own)
-        if is_harmless:
-            return None
-        line = locate(own[0].code, self._functions[id(own[0].code)][1], own[0].line) if own else NO_LINE
+        line = locate(*self._functions[id(writers[0].code)], writers[0].line) if writers else NO_LINE
         return Hazard(self.task, CHANGED, self.expression(route), False, False, *line)
 
     def expression(self, route: Route) -> str:
@@ -88,43 +72,71 @@ class TaskHistory:
         root, *steps = route.steps()
         text: str = root.key
         for step in steps:
-            name = step.key if type(step.key) is str else ""
-            users = self._users_of(name.lower()) if name else []
-            if step.form == ATTRIBUTES and (users or step is steps[0] or name.endswith("defaults")):
-                text += f".{name}"
-            elif step.form != HIDDEN and any(module in self.project_modules for _, module in users):
-                text += f"[{name!r}]"
+            if step.form == ATTRIBUTES and (step.key in self.names or step is steps[0]):
+                text += f".{step.key}"
+            elif type(step.key) is str and step.key.lower() in self._project_names:
+                text += f"[{step.key!r}]"
             elif not text.endswith("[...]"):
                 text += "[...]"
         return text
 
-    def _nearest_writers(self, steps: list[Route], *, in_project: bool) -> list[Writer]:
+    def _is_harmless(self, changes: list[Change], writers: list[Writer]) -> bool:
+        route, old, _ = changes[0]
+        new = changes[-1].new
+        if route.key in ("stdout", "stderr") and f"redirect_{route.key}" in self.names:
+            return not writers  # see isolation/run_output
+        if type(old) is list:
+            methods = {each.method for each in writers}
+            return "clear" not in methods if new is MISSING else "borrow" in methods
+        if (old is MISSING) != (new is MISSING):
+            return self.expression(route).endswith("[...]")  # an entry of a cache comes or goes
+        if all(is_same(each.old, each.new) for each in changes):
+            is_in_library = route.steps()[0].key not in self.project_modules
+            return not any(each.is_input for each in writers) if writers else is_in_library
+        if type(new) in (int, *MEASUREMENTS):
+            writers = [each for each in writers or self._nearest_writers(route, in_project=False) if not each.method]
+            return all(each.is_bookkeeping for each in writers) if writers else "collections.Counter" in route.owner
+        return bool(writers) and all(each.is_bookkeeping and not each.is_input for each in writers)
+
+    def _nearest_writers(self, route: Route, *, in_project: bool = True) -> list[Writer]:
         """Return the writers of the place itself, or else those of the container in which it is."""
-        for step in reversed(steps[1:]):
-            classes = {name.rpartition(".")[2] for name in step.owner}
-            writers = self._writers(str(step.key).lower(), in_project=in_project)
-            writers = [
-                each
-                for each in writers
-                if not each.is_on_self or "type" in classes or classes & set(each.code.co_qualname.split("."))
-            ]
-            if writers or step.form == ATTRIBUTES:
-                return writers
-        return []
+        writers = list(self._writers(route, in_project=in_project))
+        if writers or route.form == ATTRIBUTES or route.parent is None:
+            return writers
+        return self._nearest_writers(route.parent, in_project=in_project)
 
-    def _writers(self, name: str, *, in_project: bool) -> list[Writer]:
-        codes = [code for code, module in self._users_of(name) if (module in self.project_modules) == in_project]
-        return [
-            each._replace(code=code)
-            for code in codes
-            for each in writers_in(code, code.co_filename)
-            if each.name == name
-        ]
+    def _writers(self, step: Route, *, in_project: bool = True) -> Iterator[Writer]:
+        name = str(step.key).lower()
+        if in_project:
+            name = name if name in self._project_names else name.removeprefix("_")  # behind a property
+        if name not in self._project_names if in_project else step.key not in self.names:
+            return
+        classes = {each.rpartition(".")[2] for each in step.owner}
+        for code, module in self._functions.values():
+            if in_project:
+                is_user = module in self.project_modules and name in map(str.lower, _names_in(code))
+            else:
+                is_user = step.key in code.co_names or step.key in code.co_consts
+            for writer in writers_in(code, id(code)) if is_user else ():
+                is_of_other_class = writer.is_on_self and classes.isdisjoint(["type", *code.co_qualname.split(".")])
+                if writer.name == name and not is_of_other_class:
+                    yield writer
 
-    def _users_of(self, name: str) -> list[tuple[CodeType, str]]:
-        for code, module in self._unindexed:
-            for each in code.co_names + code.co_freevars + code.co_consts:
-                if type(each) is str:
-                    self._users[each.lower()].append((code, module))
-        self._unindexed.clear()
-        return self._users.get(name, [])
+
+def _names_in(code: CodeType) -> list[str]:
+    constants = [inner for each in code.co_consts for inner in (each if type(each) is tuple else [each])]
+    return [*code.co_names, *code.co_freevars, *(each for each in constants if type(each) is str)]
+
+
+def _is_known_habit(changes: list[Change]) -> bool:
+    route, old, new = changes[0]
+    if route.form == ATTRIBUTES and TASK_CLASS in route.owner:
+        return type(old) is not list  # see isolation/task_attributes
+    if route.key == "_handlerList":  # logging's weak references to all handlers
+        return True
+    if "logging.Logger" in route.owner and route.key == "handlers" and type(old) is list:
+        return len(changes) == 1 and old[:-1] == new  # the run removes its own: see isolation/run_output
+    if "http.CookieJar" in route.owner and BALANCER_COOKIE.match(str(route.key)):
+        return True
+    is_timestamp = type(new) is int and time.time() - DAY < new < time.time() + DAY
+    return is_timestamp or (type(new) in MEASUREMENTS and len(changes) == 1)

@@ -132,7 +132,7 @@ class ParsedFunction:
             return True
         # Of ``a or b``, only the first counts: ``client or Client()`` is lazy, but ``given or current`` is not.
         start = site.value.values[0] if isinstance(site.value, ast.BoolOp) else site.value
-        is_counter = site.expression in self._mentions(start) and getattr(start, "id", "") not in self.locals
+        is_counter = site.expression in self.mentions(start) and getattr(start, "id", "") not in self.locals
         value = self.aliases.get(getattr(site.value, "id", ""), site.value)
         return not (is_counter or TIMESTAMP.search(ast.unparse(value)))
 
@@ -157,9 +157,9 @@ class ParsedFunction:
         match test:
             case ast.Compare(ops=[ast.Eq() | ast.NotEq()], comparators=[ast.Name() | ast.Attribute()]):
                 return False  # ``if current != wanted`` only avoids a needless assignment
-        return bool(changed & self._mentions(test) or TIMESTAMP.search(ast.unparse(test)))
+        return bool(changed & self.mentions(test) or TIMESTAMP.search(ast.unparse(test)))
 
-    def _mentions(self, node: ast.expr) -> set[str]:
+    def mentions(self, node: ast.expr) -> set[str]:
         """Return the variables, attributes and items that an expression reads, also through a local variable."""
         roots = [node, *(self.aliases[name] for name in _names(node) & self.aliases.keys())]
         parts = (_as_lookup(part) for root in roots for part in ast.walk(root) if isinstance(part, ast.expr))

@@ -28,13 +28,16 @@ from greenworker.sharing.objects import MISSING
 MAX_ITEMS = 2_000  # a larger container is a table or a cache
 MAX_BYTES = 100_000  # that are compared of a buffer
 ATTRIBUTES, ITEMS, SEQUENCE, HIDDEN = "attributes", "items", "sequence", "hidden"  # the last is only passed through
-# These keep their own books of concurrent runs: the worker's machinery, telemetry and the tools of tests.
+# These keep their own books of concurrent runs: the worker's machinery, telemetry, tools of tests, caches, type maps.
 BOOKKEEPERS = re.compile(
     r"_*(greenworker|gevent|eventlet|kombu|amqp|billiard|threading|concurrent|asyncio|weakref(set)?|(frozen_)?importlib"
     r"|typing|pymongo|prometheus_client|sentry_sdk|opentelemetry|ddtrace|datadog|newrelic|elasticapm"
-    r"|pytest\w*|pluggy|coverage|unittest|responses|requests_mock|respx|fakeredis|moto)\b"
+    r"|pytest\w*|pluggy|coverage|unittest|responses|requests_mock|respx|fakeredis|moto"
+    r"|django.core.cache.backends|psycopg2.extensions)\b"
 )
-MADE_FOR_SHARING = re.compile(r"(Pool|PoolManager|Queue|Cache|ConnectionRecord|ScopedRegistry|AdaptersMap)$")
+MADE_FOR_SHARING = re.compile(
+    r"(Pool|PoolManager|Queue|Cache|AdaptersMap)$|enum\.|sqlalchemy\..*(ConnectionRecord|Registry|Dispatch|Attribute)$"
+)
 VALUES = objects.PLAIN_TYPES | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}
 WRAPPERS = (
     tuple,
@@ -70,6 +73,22 @@ class Change(NamedTuple):
     new: Any
 
 
+class Seen(NamedTuple):
+    """The contents of an object at one time. Of the values, only the plain ones are kept."""
+
+    keys: Iterable[Any]
+    ids: list[int]
+    plain: list[Any]
+
+    @classmethod
+    def of(cls, keys: Iterable[Any], values: list[Any]) -> Seen:
+        return cls(keys, list(map(id, values)), [each for each in values if id(type(each)) in VALUES])
+
+    def marks(self) -> dict[Any, Any]:
+        plain = {id(each): each for each in self.plain}
+        return {_key(key): plain.get(each, (each,)) for key, each in zip(self.keys, self.ids, strict=False)}
+
+
 @dataclass(slots=True)
 class Holder:
     """The attributes or the items of one object, as they were last seen."""
@@ -79,19 +98,18 @@ class Holder:
     owner: tuple[str, ...]
     get: Callable[[], Any]
     read: Reader
-    ids: list[int]
-    marks: dict[Any, Any]
+    seen: Seen
 
     def changes(self) -> Iterator[Change]:
         target = self.get()
         if type(target) is object:  # it has been freed
             return
         keys, values = self.read(target)
-        ids = list(map(id, values))
-        if ids == self.ids or len(ids) > MAX_ITEMS:
+        if list(map(id, values)) == self.seen.ids or len(values) > MAX_ITEMS:
             return
-        old, new = self.marks, _marks(keys, values)
-        self.ids, self.marks = ids, new
+        old = self.seen.marks()
+        self.seen = Seen.of(keys, values)
+        new = self.seen.marks()
         if self.form == SEQUENCE:
             if not old.items() <= new.items():
                 yield Change(self.route, list(old.values()), list(new.values()))
@@ -107,36 +125,43 @@ class Holder:
 class Snapshot:
     """Lasts for one run. ``routes`` has the way to each object by its id, and ``holders`` the nearest first."""
 
-    def __init__(self, project_modules: set[str]) -> None:
+    def __init__(self, project_modules: set[str], names: set[str]) -> None:
         self.holders: list[Holder] = []
         self.routes: dict[int, tuple[Route, Callable[[], Any]]] = {}
         self._project_modules = project_modules
+        self._names = names
         self._packages = {name.partition(".")[0] for name in project_modules}
         self._layouts: dict[int, tuple[tuple[str, ...], list[tuple[str, Reader]]]] = {}  # by the id of a class
 
-    def add(self, roots: dict[str, Any], depth: int, max_values: int) -> None:
-        """Walk from the roots, breadth first."""
+    def add(self, roots: dict[str, Any], depth: int, max_values: int) -> int:
+        """Walk from the roots, breadth first, and return how many values were noted.
+
+        Follow the project's global objects, and beyond those only the attributes that the task's code names.
+        """
+        noted = 0
         queue = deque((Route(None, name), root, 0) for name, root in roots.items())
-        thread = threading.get_ident()
-        while queue and max_values > 0:
+        while queue and noted < max_values:
             route, target, distance = queue.popleft()
             if id(target) in self.routes:
                 continue
             get = objects.reference_to(target)
             self.routes[id(target)] = route, get
             classes, readers = self._layout(target)
+            owner = classes if readers and readers[0][0] == ATTRIBUTES else route.owner
             for form, read in readers if distance < depth else ():
                 keys, values = read(target)
                 if len(values) > MAX_ITEMS and form != ATTRIBUTES:
                     continue
-                max_values -= len(values) + 10
-                marks = _marks(keys, values)
-                owner = classes if form == ATTRIBUTES else route.owner
+                noted += len(values) + 10
                 if form != HIDDEN:
-                    self.holders.append(Holder(route, form, owner, get, read, list(map(id, values)), marks))
-                for key, value in zip(marks, values, strict=False):
-                    if id(type(value)) not in VALUES and key != thread and self._is_worth_a_visit(key, value):
-                        queue.append((Route(route, key, form, owner), value, distance + (form != HIDDEN)))
+                    self.holders.append(Holder(route, form, owner, get, read, Seen.of(keys, values)))
+                is_global = distance == 0 and route.key in self._project_modules
+                for key, value in zip(keys, values, strict=False):
+                    is_named = form != ATTRIBUTES or (type(key) is str and key in self._names)
+                    is_wanted = is_named or (is_global and not callable(value))
+                    if is_wanted and id(type(value)) not in VALUES and self._is_worth_a_visit(key, value):
+                        queue.append((Route(route, _key(key), form, owner), value, distance + (form != HIDDEN)))
+        return noted
 
     def route_to(self, target: Any) -> Route | None:
         route, get = self.routes.get(id(target), (None, object))
@@ -147,7 +172,8 @@ class Snapshot:
             return type(value.__module__) is str and value.__module__ in self._project_modules
         if id(value) in self.routes or issubclass(type(value), types.ModuleType):
             return False
-        return type(key) is not str or not key.endswith("__")
+        is_of_thread = type(key) is int and key == threading.get_ident()
+        return not (is_of_thread or (type(key) is str and key.endswith("__")))
 
     def _layout(self, target: Any) -> tuple[tuple[str, ...], list[tuple[str, Reader]]]:
         kind = type(target)
@@ -160,20 +186,15 @@ class Snapshot:
         return self._layouts[id(kind)]
 
 
-def _marks(keys: Iterable[Any], values: list[Any]) -> dict[Any, Any]:
-    return {
-        key if id(type(key)) in objects.PLAIN_TYPES else (id(key),): value
-        if id(type(value)) in VALUES
-        else (id(value),)
-        for key, value in zip(keys, values, strict=False)  # another thread may have added one
-    }
+def _key(key: Any) -> Any:
+    return key if objects.is_plain(key) else (id(key),)
 
 
 def _readers(kind: type) -> Iterator[tuple[str, Reader]]:
     if issubclass(kind, type):
         yield ATTRIBUTES, lambda target: _items(objects.namespace(target).copy())
         return
-    if getter := objects.dictionary_getter(kind):
+    if kind is not classmethod and kind is not staticmethod and (getter := objects.dictionary_getter(kind)):
         yield ATTRIBUTES, lambda target: _items(getter(target))
     spaces = [space.copy() for space in map(objects.namespace, objects.bases(kind)) if "__slots__" in space]
     if slots := [each for space in spaces for each in space.values() if type(each) is types.MemberDescriptorType]:
@@ -200,11 +221,8 @@ def _read_slot(slot: Any, target: Any) -> Any:
 def _closure(function: types.FunctionType) -> Contents:
     contents = vars(types.CellType)["cell_contents"]
     values = [_read_slot(contents, cell) for cell in function.__closure__ or ()]
-    return [*function.__code__.co_freevars, "defaults", "kwdefaults"], [
-        *values,
-        function.__defaults__,
-        function.__kwdefaults__,
-    ]
+    names = [*function.__code__.co_freevars, "defaults", "kwdefaults"]
+    return names, [*values, function.__defaults__, function.__kwdefaults__]
 
 
 def _text(base: Any, target: Any) -> Contents:

@@ -171,8 +171,11 @@ class ThreadTracer:
             other = self._other(frame, event, argument)
             if sys.gettrace() is self._other:  # coverage installs itself again whenever it is called
                 sys.settrace(self._on_call)
-        self._spend()
         code = frame.f_code
+        if self._events_left > 1 and self._is_project.get(code.co_filename) is False:  # most calls, so without another
+            self._events_left -= 1
+            return other
+        self._spend()
         if code.co_filename not in self._is_project:
             self._is_project[code.co_filename] = self._watch.rules.project.owns(frame)
         if not self._is_project[code.co_filename]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from greenworker.sharing import sites
 from greenworker.sharing.source import ACCEPTED, find_functions
 
-MUTATORS = sites.CHANGERS | {"remove", "discard", "popleft", "truncate", "write"}
+MUTATORS = sites.CHANGERS | {"", "borrow", "remove", "discard", "popleft", "truncate", "write", "seed"}  # "" assigns
 
 
 class Writer(NamedTuple):
@@ -31,9 +31,9 @@ class Writer(NamedTuple):
 
 
 @lru_cache(maxsize=500)
-def writers_in(code: CodeType, path: str) -> list[Writer]:
-    """``path`` is the function's file: copies of a function in different files compare equal."""
-    source = next(find_functions(path, code.co_name, code.co_firstlineno), None)
+def writers_in(code: CodeType, identity: int) -> list[Writer]:
+    """``identity`` is the code's id: copies of a function in different files compare equal."""
+    source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
     if source is None:
         return []
     statements = list(sites.statements_in(sites.parse(source)))
@@ -44,20 +44,15 @@ def writers_in(code: CodeType, path: str) -> list[Writer]:
     for node in statements:
         is_accepted = any(node.lineno <= line <= (node.end_lineno or 0) for line in accepted)
         for target, value, method in _writes(node, function):
-            if method and (
-                (method not in MUTATORS | {"borrow"} and not is_accepted) or (method == "clear" and node in conditional)
-            ):
+            is_eviction = method == "clear" and node in conditional
+            if not is_accepted and (method not in MUTATORS or is_eviction):
                 continue
             name, is_on_self = _name_of(target, function)
-            counts = isinstance(node, ast.AugAssign) or name in {
-                _name_of(each, function)[0] for each in ast.walk(value)
-            }
+            is_input = function.is_input(value)
+            is_derived = isinstance(value, ast.BinOp | ast.Call) and ast.unparse(target) in function.mentions(value)
+            counts = is_derived or isinstance(node, ast.AugAssign)
             is_bookkeeping = not method and (counts or bool(sites.TIMESTAMP.search(ast.unparse(value))))
-            found.append(
-                Writer(
-                    name, code, node.lineno, is_on_self, is_accepted, is_bookkeeping, function.is_input(value), method
-                )
-            )
+            found.append(Writer(name, code, node.lineno, is_on_self, is_accepted, is_bookkeeping, is_input, method))
     return found
 
 

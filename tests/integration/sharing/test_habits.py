@@ -19,10 +19,13 @@ from tests.support.worker import environment
 HABITS = load_program("sharing/habits")
 TASKS = [node for node in ast.parse(HABITS).body if ast.unparse(node).startswith("@app.task")]
 EXPECTED = sorted((task.name, ast.get_docstring(task)) for task in TASKS if ast.get_docstring(task))
+# These two refresh a value in every run, which only the comparison of state reports.
+REFRESHES = re.compile(r"Task habits\.(expiring_token|objects_are_freed_on_time) changes ")
 PYTEST = ("-m", "pytest", "--watch-shared-state", "-p", "no:cacheprovider")
 
 
 def check_findings(output: str) -> None:
+    output = REFRESHES.sub("", output)
     assert sorted(re.findall(r"Task habits\.(\w+) (.*?), at \S+/habits\.py:\d+\. ", output)) == EXPECTED, output
     saving_line = HABITS.splitlines().index("    usual = document.index.name") + 1
     assert re.search(rf"swap_that_never_runs saves .*habits\.py:{saving_line}\. ", output)
@@ -74,7 +77,8 @@ def test_pytest_fails_on_findings_and_coverage_misses_nothing(project: Path) -> 
     check_findings(output)
     assert code == 1
     assert "2 passed" in output
-    assert "habits.counter(4)" in output
+    assert re.search(r"Nothing found in 4 runs: [^:]*habits\.counter,", output)
+    assert len(REFRESHES.findall(output)) == 2
     data = coverage.CoverageData(project / ".coverage")
     data.read()
     last_lines = {task.body[-1].lineno for task in TASKS}

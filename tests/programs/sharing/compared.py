@@ -103,7 +103,7 @@ def closure(n):
 
 @shared_task
 def default_argument(n, headers={}):  # noqa: B006
-    """type(self).run.defaults[...]['customer']"""
+    """type(self).run[...].defaults[...]['customer']"""
     headers["customer"] = n
 
 
@@ -232,7 +232,7 @@ def switch_in_a_burst(n):
 
 
 @app.task
-def singleton_in_a_burst(n):
+def singleton(n):
     """compared.Only.instance.owner"""
     Only(n)
 

@@ -1,0 +1,67 @@
+"""An examination finds the habits that share state, and passes the harmless ones. CI repeats this on Python 3.12."""
+
+from __future__ import annotations
+
+import ast
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from greenworker.sharing.hazards import Hazard, is_cleared
+from tests.support.programs import load_program
+from tests.support.worker import environment
+
+
+def run_program(folder: Path, name: str, *arguments: str, **environ: str) -> None:
+    (folder / "main.py").write_text(load_program(f"sharing/{name}"))
+    command = [sys.executable, "main.py", *arguments]
+    env = environment(folder, environ)
+    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def check_tasks(folder: Path, module: str, **environ: str) -> dict[str, Hazard]:
+    """Examine a module's tasks, compare the results with their docstrings, and return the findings."""
+    source = load_program(f"sharing/{module}")
+    (folder / f"{module}.py").write_text(source)
+    run_program(folder, "examine", module, **environ)
+    text = (folder / "results.json").read_text()
+    assert "secret" not in text
+    results = json.loads(text)
+    found = {}
+    for task in ast.parse(source).body:
+        if ast.unparse(task).startswith(("@app.task", "@shared_task")):
+            is_conclusive, hazards = results[f"{module}.{task.name}"]
+            if place := ast.get_docstring(task):
+                assert [Hazard(*each).expression for each in hazards] == [place], task.name
+                found[task.name] = Hazard(*hazards[0])
+            else:
+                assert (is_conclusive, hazards) == (True, []), task.name
+    return found
+
+
+def test_hazards_and_harmless_habits(tmp_path: Path) -> None:
+    found = check_tasks(tmp_path, "compared")
+    line = load_program("sharing/compared").splitlines().index("    service.total = 0") + 1
+    assert found["running_total"].evidence.endswith(f"compared.py:{line}")
+    without_line = found["log_level"]
+    assert "changes compared.logger.level in run after run. All tasks" in without_line.text
+    assert without_line.evidence == "compared.logger.level"
+    assert without_line.cure.endswith("add compared.logger.level to [worker] shared_places")
+
+
+@pytest.mark.full
+def test_common_libraries(tmp_path: Path, redis_url: str, postgresql_url: str) -> None:
+    check_tasks(tmp_path, "clients", REDIS=redis_url, POSTGRESQL=postgresql_url.partition("?")[0])
+
+
+def test_examination_bears_other_runs_threads_and_time_limits(tmp_path: Path) -> None:
+    run_program(tmp_path, "examiner")
+
+
+def test_clearing_a_place_covers_what_lies_below_it() -> None:
+    places = ["api.token", "api.token.value", "api.token['a']", "api.tokens", "api"]
+    assert [is_cleared(each, ["api.token"]) for each in places] == [True, True, True, False, False]
