@@ -179,6 +179,11 @@ class TaskPatternSettings:
         "Where these tasks run: see [task] isolation.",
         default_note="the task's own, else [task] isolation",
     )
+    begins_green: bool | None = optional(
+        Boolean(),
+        "Whether these tasks run green from the start: see [task] begins_green.",
+        default_note="[task] begins_green",
+    )
     time_limit: float | None = optional(
         _TIME_LIMIT, "Hard time limit. It also overrides a limit that is given with the call.", default_note=_OWN
     )

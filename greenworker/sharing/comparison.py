@@ -9,7 +9,7 @@ Rules:
 
 from __future__ import annotations
 
-import _csv
+import csv
 import io
 import linecache
 import locale
@@ -30,11 +30,11 @@ from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
 from greenworker.sharing.source import ACCEPTED, module_of
-from greenworker.sharing.writers import writers_in
+from greenworker.sharing.writers import global_switches
 
 PROJECT_DEPTH, LIBRARY_DEPTH = 8, 5
 MAX_VALUES = 60_000  # for each of the two; noting and comparing that many takes about 0.15 s
-VALUES_PER_TASK = 100_000  # after those, the walk from a module that has shown no change ends at FEW_VALUES
+VALUES_PER_TASK = 60_000  # after those, the walk from a module that has shown no change ends at FEW_VALUES
 FEW_VALUES = 8_000
 MAX_WAITS = 30  # at different lines
 FULL_WAITS = (1, 4)  # at the others, only the NEAREST objects are compared
@@ -51,7 +51,7 @@ PROCESS_STATE: dict[str, Callable[[], object]] = {
     "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
     "getdefaulttimeout()": socket.getdefaulttimeout,
     "getrecursionlimit()": sys.getrecursionlimit,
-    "field_size_limit()": _csv.field_size_limit,
+    "field_size_limit()": csv.field_size_limit,
 }
 
 
@@ -91,13 +91,11 @@ class Comparison:
         history.add_function(frame, self._rules.project)
         if module_of(frame) not in history.project_modules:
             return
-        if "seed" in frame.f_code.co_names:  # NumPy's is compiled, so its call cannot be followed
-            for each in writers_in(frame.f_code, id(frame.f_code)):
-                if (each.name, each.method) == ("random", "seed") and not each.is_accepted:
-                    line = locate(each.code, module_of(frame), each.line)
-                    self._uses[hash(line)] = Hazard(history.task, PROCESS, "seed()", False, False, *line)
+        for name, number in global_switches(frame.f_code):
+            line = locate(frame.f_code, module_of(frame), number)
+            self._uses[hash(line)] = Hazard(history.task, PROCESS, f"{name}()", False, False, *line)
         if history.get_task is None and "celery" in sys.modules:
-            task = sys.modules["celery"].current_task._get_current_object()
+            task = sys.modules["celery"].current_task._get_current_object()  # its proxies have no public way
             history.get_task = None if task is None else objects.reference_to(task)
 
     def on_call(self, frame: FrameType, name: str, target: Any) -> None:
@@ -105,17 +103,12 @@ class Comparison:
         if kind not in self._is_connection:
             self._is_connection[kind] = any(map(CONNECTIONS.fullmatch, objects.class_names(target)))
         route = self._snapshot.route_to(target)
+        is_dialog = _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
         if name in SETTERS or (name in RESETS and route):
-            is_wrapped = frame.f_code.co_name == name
-            if (
-                name in ("chdir", "seed")
-                or self._rules.project.owns(frame)
-                or (is_wrapped and self._rules.project.owns(frame.f_back or frame))
-            ):
+            caller = frame.f_back if frame.f_code.co_name == name else frame  # as ``locale`` wraps ``_locale``
+            if name in ("chdir", "seed") or self._rules.project.owns(caller or frame):
                 self._note_use(frame, PROCESS, f"{name}()")
-        elif route and (
-            _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
-        ):
+        elif route and is_dialog:
             if not any("logging.Handler" in step.owner for step in route.steps()):  # a handler has a lock
                 self._note_use(frame, CONNECTION, self._history.expression(route))
         elif kind in FILES and name in ("close", "__exit__") and (path := _written_path(target)):
@@ -146,10 +139,9 @@ class Comparison:
         lines = tuple(each.f_lineno for each in self._rules.project.frames(frame))
         if lines and lines not in self._waits:
             self._waits.add(lines)
+            count = None if len(self._waits) in FULL_WAITS else NEAREST
             with self._pause():
-                self._compare(
-                    None if len(self._waits) in FULL_WAITS else NEAREST, is_locked=self._rules.is_locked(frame)
-                )
+                self._compare(count, is_locked=self._rules.is_locked(frame))
 
     def _compare(self, count: int | None, *, is_locked: bool) -> None:
         for name, read in PROCESS_STATE.items():
@@ -187,11 +179,5 @@ def _is_stream(connection: Any) -> bool:
 def _written_path(file: Any) -> str | None:
     while id(type(file)) in FILES and type(file) is not io.FileIO:
         file = file.buffer if type(file) is io.TextIOWrapper else file.raw
-    if (
-        type(file) is io.FileIO
-        and file.mode in ("wb", "xb", "rb+")
-        and type(file.name) is str
-        and file.name != os.devnull
-    ):
-        return file.name
-    return None
+    is_written = type(file) is io.FileIO and file.mode in ("wb", "xb", "rb+")
+    return file.name if is_written and type(file.name) is str and file.name != os.devnull else None

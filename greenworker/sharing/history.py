@@ -24,6 +24,9 @@ MAX_FUNCTIONS = 20_000  # a project may compile code for each run
 BALANCER_COOKIE = re.compile(
     r"AWS[AE]LB|__?cf|GCI?LB|BIGip|.*Affinity|SERVERID|INGRESSCOOKIE|route|incap_|ak_bmsc|bm_", re.I
 )
+# These keep scratch data, but never wait. That matters only if the project reads it later, as with Markdown's ``Meta``.
+TEXT_PROCESSOR = re.compile(r"(markdown\w*|mistune|bleach|html5lib|html2text|pybars|ply|pyparsing|cssutils)\.")
+CACHE = re.compile(r"cachetools\.|\w+\.LRUCache")  # their order changes with each read
 MEASUREMENTS = (float, datetime.datetime, datetime.timedelta)
 
 
@@ -83,6 +86,9 @@ class TaskHistory:
     def _is_harmless(self, changes: list[Change], writers: list[Writer]) -> bool:
         route, old, _ = changes[0]
         new = changes[-1].new
+        scratch = next((step for step in route.steps() if any(map(TEXT_PROCESSOR.match, step.owner))), None)
+        if scratch and not writers and not (scratch is route and str(route.key).lower() in self._project_names):
+            return True
         if route.key in ("stdout", "stderr") and f"redirect_{route.key}" in self.names:
             return not writers  # see isolation/run_output
         if type(old) is list:
@@ -95,6 +101,8 @@ class TaskHistory:
             return not any(each.is_input for each in writers) if writers else is_in_library
         if type(new) in (int, *MEASUREMENTS):
             writers = [each for each in writers or self._nearest_writers(route, in_project=False) if not each.method]
+            if "type.type" in route.owner and route.form == ATTRIBUTES:
+                writers = [each for each in writers if not each.is_on_self]  # that is an instance's of the same name
             return all(each.is_bookkeeping for each in writers) if writers else "collections.Counter" in route.owner
         return bool(writers) and all(each.is_bookkeeping and not each.is_input for each in writers)
 
@@ -132,7 +140,7 @@ def _is_known_habit(changes: list[Change]) -> bool:
     route, old, new = changes[0]
     if route.form == ATTRIBUTES and TASK_CLASS in route.owner:
         return type(old) is not list  # see isolation/task_attributes
-    if route.key == "_handlerList":  # logging's weak references to all handlers
+    if route.key == "_handlerList" or any(map(CACHE.match, route.owner)):  # logging lists all handlers in the former
         return True
     if "logging.Logger" in route.owner and route.key == "handlers" and type(old) is list:
         return len(changes) == 1 and old[:-1] == new  # the run removes its own: see isolation/run_output

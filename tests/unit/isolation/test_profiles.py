@@ -1,184 +1,107 @@
-"""When a task name moves to child processes and back, and how its profile is persisted."""
+"""The evidence on a task name: its blocks, its runs in children, its failures and its examination."""
 
-import time
-from pathlib import Path
+import random
 
 import pytest
 
-from greenworker import App
-from greenworker.isolation.profiles import UNPIN_RUNS, Profile, ProfileFile, isolation_modes
-from greenworker.settings import load_settings
+from greenworker.isolation.channel import Usage
+from greenworker.isolation.failures import HANG, REFUSAL, Failures, Symptom
+from greenworker.isolation.profiles import Blocks, ChildRuns, Examination, Profile
+from greenworker.isolation.verdicts import Cause, Verdict
+
+BUG = Symptom("KeyError")
 
 
-def run_in_worker(profile: Profile, number: int, blocked: float, waited: float = 0.0) -> None:
-    profile.ended = number - 1
-    if blocked:
-        profile.add_block(blocked, number)
-    profile.add_run(blocked + waited, waited)
+def first_move(durations, *, waited=0.0, is_in_c=False):
+    blocks = Blocks(0, 1)
+    for run, seconds in enumerate(durations, 1):
+        if seconds and (cause := blocks.add_block(seconds, run, is_in_c=is_in_c, children=8, waited=waited)):
+            return run, cause
+        blocks.add_run(waited)
+    return None
 
 
-def runs_until_it_moves(blocked: float, first: int = 1) -> int:
-    profile = Profile("render", "auto")
-    return next(n for n in range(1, 1000) if run_in_worker(profile, first + n - 1, blocked) or profile.moved)
+@pytest.mark.parametrize(("seconds", "runs"), [(2.0, 1), (0.2, 2), (0.04, 4)])
+def test_longer_blocks_move_a_name_sooner(seconds, runs):
+    assert first_move([seconds] * 9) == (runs, Cause.BLOCKS)
 
 
-def test_long_block_moves_task_immediately_and_short_blocks_after_few_runs() -> None:
-    assert runs_until_it_moves(2.0) == 1
-    assert runs_until_it_moves(0.2) == 2
-    assert runs_until_it_moves(0.04) == 4
+def test_slow_first_run_and_rare_blocks_move_nothing():
+    assert first_move([1.3, 0.04]) is None
+    assert first_move([0.2, *[0] * 99] * 20) is None
 
 
-def test_slow_first_run_moves_nothing_however_often_the_worker_restarts(tmp_path: Path) -> None:
-    file = ProfileFile(tmp_path / "isolation.json")
-    for _ in range(3):
-        profile = file.load({"a": "auto"})["a"]
-        profile.add_block(0.4, 1)
-        run_in_worker(profile, 1, 0.9)
-        run_in_worker(profile, 2, 0.04)
-        assert not profile.moved
-        file.save({"a": profile})
+def test_three_waits_in_c_move_a_name():
+    assert first_move([0.4] * 9, waited=0.1, is_in_c=True) == (3, Cause.WAITS_IN_C)
 
 
-def test_pin_for_waits_expires_across_restarts_and_stays_cleared(tmp_path: Path) -> None:
-    file = ProfileFile(tmp_path / "isolation.json")
-    file.save({"a": Profile("a", "auto", moved=True, pinned="wait", pinned_at=time.time() - 3601)})
-    profile = file.load({"a": "auto"})["a"]
-    assert profile.pin_expires_at < time.time()
-    profile.unpin()
-    file.save({"a": profile})
-    assert not file.load({"a": "auto"})["a"].moved
+def test_name_that_children_could_not_keep_up_with_stays_unless_it_blocks_for_long():
+    assert first_move([0.04] * 50, waited=1.0) is None
+    assert first_move([2.0], waited=100.0) == (1, Cause.BLOCKS)
 
 
-def test_pin_that_an_older_version_saved_is_kept(tmp_path: Path) -> None:
-    row = '"moved": true, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1, "pinned": "wait"'
-    (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}}}}}')
-    profile = ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"]
-    assert profile.pin_expires_at == pytest.approx(time.time() + 3600, abs=60)
+@pytest.mark.parametrize(
+    ("usage", "gains"), [(Usage(0.2, 0.01), True), (Usage(0.001, 0.001), True), (Usage(0.1, 0.06), False)]
+)
+def test_runs_that_wait_or_are_very_short_may_gain_despite_slow_first_runs(usage, gains):
+    runs = ChildRuns()
+    runs.add(usage, is_warm=True)
+    for _ in range(20):
+        runs.add(Usage(3.0, 3.0), is_warm=False)
+    assert runs.may_gain(0.5) == gains
 
 
-def test_rarely_blocking_task_stays_green() -> None:
-    profile = Profile("send", "auto")
-    for number in range(100, 2000):
-        run_in_worker(profile, number, 0.2 if number % 100 == 0 else 0.0)
-        assert not profile.moved
+@pytest.mark.parametrize(("interval", "waiting", "is_busy"), [(5, 0, True), (30, 0, False), (600, 9, True)])
+def test_name_is_busy_with_frequent_tasks_or_a_backlog(interval, waiting, is_busy):
+    profile = Profile("a", Verdict(Cause.NEW))
+    for number in range(30):
+        profile.add_start(number * interval, waiting)
+    assert profile.has_been_busy == is_busy
 
 
-def test_task_moves_back_even_after_very_long_block() -> None:
-    profile = Profile("send", "auto")
-    run_in_worker(profile, 1, 3600.0)
-    assert profile.moved
-    for _ in range(110):
-        profile.add_run(0.1, 0.1)
-    assert not profile.moved
+@pytest.mark.parametrize(
+    ("runs", "seconds", "result"),
+    [
+        ("?++++", 0.1, Cause.EXAMINED),
+        ("?+-+-++", 0.1, Cause.EXAMINED),
+        ("?+++?+", 0.1, Cause.EXAMINED),
+        ("?+", 10, Cause.EXAMINED),
+        ("-" * 20, 10, Cause.INCONCLUSIVE),
+        ("?" * 20, 0.1, Cause.INCONCLUSIVE),
+    ],
+)
+def test_examination_needs_successful_runs_and_no_open_suspicion(runs, seconds, result):
+    examination = Examination()
+    results = [examination.add(seconds, 0, has_succeeded=run != "-", is_conclusive=run != "?") for run in runs]
+    assert results == [None] * (len(runs) - 1) + [result]
 
 
-def test_task_that_blocked_in_c_library_stays_in_children() -> None:
-    profile = Profile("query", "auto")
-    for run in range(3):
-        assert not profile.moved
-        profile.add_block(0.4, run, waits=True)
-        profile.add_run(0.5, 0.1)
-    for _ in range(500):
-        profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
-    assert (profile.needs_child(8), profile.reason()) == (True, "it has waited inside a C library")
+def moves(green_rate, child_rate, seed):
+    chance, failures, causes = random.Random(seed), Failures(), []
+    for number in range(5_000):
+        if len(causes) % 2:
+            proposal = failures.add_child_run(BUG if chance.random() < child_rate else None)
+        else:
+            proposal = failures.add_green_failure(BUG, number) if chance.random() < green_rate else None
+        if proposal:
+            causes.append(proposal[0])
+            failures.on_move(is_green=len(causes) % 2 == 0)
+    return causes
 
 
-def test_established_green_task_is_pinned_only_by_second_blocking_wait() -> None:
-    profile = Profile("send", "auto")
-    for number in 1000, 1200:
-        profile.add_block(5.0, number, waits=True)
-        assert profile.moved
-        for _ in range(150):
-            profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
-        assert profile.moved == (number == 1200)
+@pytest.mark.parametrize("seed", range(3))
+def test_name_ends_up_in_children_only_if_it_fails_less_there(seed):
+    assert moves(0.1, 0, seed) == [Cause.FAILS]
+    assert moves(0.9, 0.005, seed)[-1] is Cause.FAILS
+    for rate in 0.03, 0.2, 1.0:
+        assert moves(rate, rate, seed) == [Cause.FAILS, Cause.NO_BETTER]
 
 
-def test_mostly_cpu_bound_task_moves_back_when_it_stops_blocking() -> None:
-    profile = Profile("render", "auto")
-    profile.add_block(0.04, 1, waits=True)
-    profile.add_block(0.4, 2)
-    assert profile.moved
-    for _ in range(500):
-        profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
-    assert not profile.moved
-
-
-def test_pin_is_saved_and_not_overwritten_by_other_worker(tmp_path: Path) -> None:
-    file, forks = ProfileFile(tmp_path / "isolation.json"), Profile("a", "auto")
-    forks.pin("fork")
-    file.save({"a": forks})
-    file.save({"a": Profile("a", "auto")})
-    profile = file.load({"a": "auto"})["a"]
-    profile.add_child_run(10.0, cpu=0.0, blocked=0.0)
-    assert (profile.needs_child(8), profile.reason()) == (True, "a run has forked or used multiprocessing")
-
-
-@pytest.mark.parametrize("more", ["", ', "pinned": "unknown"', ', "pinned": []'])
-def test_profile_file_of_other_version_loads(tmp_path: Path, more: str) -> None:
-    row = '"moved": true, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1'
-    (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}{more}}}}}')
-    assert "200 ms" in ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].reason()
-
-
-@pytest.mark.parametrize(("blocked", "waited", "needs_child"), [(0.2, 0.1, True), (0.04, 1.0, False)])
-def test_task_waits_for_child_only_if_children_are_at_least_as_fast(
-    blocked: float, waited: float, needs_child: bool
-) -> None:
-    profile = Profile("render", "auto")
-    for number in range(1, 20):
-        run_in_worker(profile, number, blocked, waited)
-    assert (profile.moved, profile.needs_child(8)) == (True, needs_child)
-
-
-def test_a_section_overrides_the_option_which_overrides_the_default(tmp_path: Path) -> None:
-    (tmp_path / "shop.ini").write_text("[task]\nisolation = auto\n[task reports.*]\nisolation = process\n")
-    settings = load_settings(config_files=[tmp_path / "shop.ini"], environ={"STATE_DIRECTORY": str(tmp_path)})
-    app = App("shop", settings=settings, set_as_current=False)
-    for name, options in {"plain": {}, "own": {"isolation": "green"}, "reports.pdf": {"isolation": "green"}}.items():
-        app.task(name=name, **options)(lambda: None)
-    assert isolation_modes(app).items() >= {"plain": "auto", "own": "green", "reports.pdf": "process"}.items()
-    with pytest.raises(ValueError, match="task typo, isolation: expected auto, green, process; got 'fork'"):
-        app.task(name="typo", isolation="fork")(lambda: None)
-
-
-def test_shared_file_merges_profiles_and_settings_override_them(tmp_path: Path) -> None:
-    path = tmp_path / "state" / "isolation.json"
-    for name in "abc":
-        ProfileFile(path).save({name: Profile(name, "auto", moved=True, runs=1, blocked=0.2)})
-    profiles = ProfileFile(path).load({"a": "auto", "b": "auto", "c": "green", "new": "auto"})
-    assert {name: each.moved for name, each in profiles.items()} == {"a": True, "b": True, "new": False}
-
-
-@pytest.mark.parametrize("text", ["", "[]", '{"a": 1}', '{"a": {"moved": "yes"}}', "\xff"])
-def test_corrupt_profile_file_is_ignored(tmp_path: Path, text: str) -> None:
-    (tmp_path / "isolation.json").write_bytes(text.encode("latin-1"))
-    assert not ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].known
-
-
-def test_task_is_unpinned_after_many_runs_without_blocking() -> None:
-    profile = Profile("a", "auto")
-    for _ in range(3):
-        for run in range(3):
-            profile.add_block(0.4, run, waits=True)
-        for _ in range(UNPIN_RUNS - 1):
-            profile.add_green_run(0.2, 0.2)
-        assert profile.moved
-    profile.add_green_run(0.2, 0.2)
-    assert (profile.moved, profile.pinned) == (False, "")
-
-
-def test_saved_move_that_may_be_for_a_write_to_self_lapses(tmp_path: Path) -> None:
-    row = '"moved": true, "runs": 1, "blocked": 0, "waited": 0, "seconds": 0.2, "load": 1, "pinned_at": 1700000000'
-    (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}, "pinned": "shared state", "evidence": ""}}}}')
-    file = ProfileFile(tmp_path / "isolation.json")
-    profile = file.load({"a": "auto"})["a"]
-    assert not profile.moved
-    profile.pin("shared state", "the working directory")
-    file.save({"a": profile})
-    assert "the working directory" in file.load({"a": "auto"})["a"].reason()
-
-
-def test_a_capped_block_is_reported_as_a_lower_bound() -> None:
-    profile = Profile("render", "auto")
-    run_in_worker(profile, 1, 12.0)
-    assert profile.reason().endswith("for 980 ms or more")
+@pytest.mark.parametrize(
+    ("symptom", "successes", "is_undone"), [(BUG, 1, True), (BUG, 10, False), (HANG, 0, False), (REFUSAL, 0, False)]
+)
+def test_only_errors_right_after_a_move_undo_it(symptom, successes, is_undone):
+    failures = Failures()
+    failures.on_move(is_green=False)
+    proposals = [failures.add_child_run(each) for each in [None] * successes + [symptom] * 30]
+    assert ((Cause.FAILS_IN_CHILDREN, symptom.kind) in proposals) == is_undone
