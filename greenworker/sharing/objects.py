@@ -100,7 +100,7 @@ def read_attribute(holder: Any, name: str) -> Any:
     kind = holder if issubclass(type(holder), type) else type(holder)
     inherited = _class_attribute(kind, name)
     if kind is not holder:
-        if type(inherited) is MemberDescriptorType or _class_name(type(inherited)) == RUN_ATTRIBUTE:
+        if type(inherited) is MemberDescriptorType or class_name(type(inherited)) == RUN_ATTRIBUTE:
             with suppress(AttributeError):  # it has no value
                 return inherited.__get__(holder)
         if _class_attribute(type(inherited), "__set__") is not MISSING:
@@ -133,7 +133,7 @@ def read_item(holder: Any, key: Any) -> Any:
         return dict.get(holder, key, MISSING) if is_plain(key) else MISSING
     if type(holder) is list and type(key) is int and key < len(holder):
         return holder[key] if key >= 0 else MISSING
-    if _class_name(type(holder)) not in READABLE:
+    if class_name(type(holder)) not in READABLE:
         return MISSING
     if key is ...:
         return str([item for item in holder.items() if all(map(is_plain, item))])
@@ -143,7 +143,7 @@ def read_item(holder: Any, key: Any) -> Any:
 def thread_local_values(value: Any) -> list[Any]:
     """Return what a ``threading.local`` holds for the caller. Any other value holds nothing."""
     for base in bases(type(value)):
-        if _class_name(base) in THREAD_LOCALS:
+        if class_name(base) in THREAD_LOCALS:
             return list(base.__getattribute__(value, "__dict__").values())
     return []
 
@@ -182,10 +182,10 @@ def _class_attribute(kind: type, name: str) -> Any:
 
 
 def class_names(value: Any) -> list[str]:
-    return [_class_name(base) for base in bases(type(value))]
+    return [class_name(base) for base in bases(type(value))]
 
 
-def _class_name(kind: type) -> str:
+def class_name(kind: type) -> str:
     """Return "package.Class"."""
     path = _describe(kind).removeprefix("<class '").removesuffix("'>").split(".")
     return f"{path[0]}.{path[-1]}"

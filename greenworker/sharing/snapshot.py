@@ -36,7 +36,7 @@ BOOKKEEPERS = re.compile(
     r"|django.core.cache.backends|psycopg2.extensions)\b"
 )
 MADE_FOR_SHARING = re.compile(
-    r"(Pool|PoolManager|Queue|Cache|AdaptersMap)$|enum\.|sqlalchemy\..*(ConnectionRecord|Registry|Dispatch|Attribute)$"
+    r"(Pool|PoolManager|Queue|BaseCache|AdaptersMap)$|enum\.|sqlalchemy\..*(Cache|Registry|Dispatch|Attribute)$"
 )
 VALUES = objects.PLAIN_TYPES | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}
 WRAPPERS = (
@@ -200,6 +200,11 @@ def _readers(kind: type) -> Iterator[tuple[str, Reader]]:
     if slots := [each for space in spaces for each in space.values() if type(each) is types.MemberDescriptorType]:
         names = [slot.__name__ for slot in slots]
         yield ATTRIBUTES, lambda target: (names, [_read_slot(slot, target) for slot in slots])
+    name = objects.class_name(kind)
+    if name in ("numpy.ndarray", "array.array", "bytearray.bytearray"):
+        yield SEQUENCE, _bytes
+    elif name == "xml.Element" or "__pyx_vtable__" in objects.namespace(kind):  # the latter is compiled by Cython
+        yield SEQUENCE, _referents
     yield from ((form, read) for base, form, read in BUILT_IN if issubclass(kind, base))
 
 
@@ -225,6 +230,15 @@ def _closure(function: types.FunctionType) -> Contents:
     return names, [*values, function.__defaults__, function.__kwdefaults__]
 
 
+def _referents(target: Any) -> Contents:
+    return _numbered(gc.get_referents(target))
+
+
+def _bytes(target: Any) -> Contents:
+    start = target.flat[:MAX_ITEMS] if hasattr(target, "flat") else target[:MAX_ITEMS]
+    return _numbered([bytes(start) if type(start) is bytearray else start.tobytes()])
+
+
 def _text(base: Any, target: Any) -> Contents:
     return _numbered([] if base.closed.__get__(target) else base.getvalue(target)[:MAX_BYTES].splitlines()[:MAX_ITEMS])
 
@@ -234,9 +248,8 @@ BUILT_IN: list[tuple[Any, str, Reader]] = [
     (set, ITEMS, lambda target: (members := list(set.__iter__(target)), members)),
     (list, SEQUENCE, lambda target: _numbered(list.copy(target))),
     (deque, SEQUENCE, lambda target: _numbered(() if _read_slot(deque.maxlen, target) else deque.__iter__(target))),
-    (bytearray, SEQUENCE, lambda target: _numbered(bytearray.__getitem__(target, slice(MAX_ITEMS)))),
     (io.StringIO, SEQUENCE, functools.partial(_text, io.StringIO)),
     (io.BytesIO, SEQUENCE, functools.partial(_text, io.BytesIO)),
     (types.FunctionType, ATTRIBUTES, _closure),
-    (WRAPPERS, HIDDEN, lambda target: _numbered(gc.get_referents(target))),
+    (WRAPPERS, HIDDEN, _referents),
 ]

@@ -6,6 +6,7 @@ Values alone cannot tell a counter from the ids of customers 1, 2 and 3, but the
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType
@@ -14,7 +15,11 @@ from typing import NamedTuple
 from greenworker.sharing import sites
 from greenworker.sharing.source import ACCEPTED, find_functions
 
-MUTATORS = sites.CHANGERS | {"", "borrow", "remove", "discard", "popleft", "truncate", "write", "seed"}  # "" assigns
+MUTATORS = sites.CHANGERS | {"", "borrow", "remove", "discard", "popleft", "truncate", "write"}  # "" assigns
+SWITCH_NAMES = frozenset({"seed", "manual_seed", "patch", "override_settings", "freeze_time"})
+SWITCH = re.compile(
+    r"[^#]*?\b(random\.seed|torch\.manual_seed|mock\.patch|patch\.object|override_settings|freeze_time)\("
+)
 
 
 class Writer(NamedTuple):
@@ -54,6 +59,16 @@ def writers_in(code: CodeType, identity: int) -> list[Writer]:
             is_bookkeeping = not method and (counts or bool(sites.TIMESTAMP.search(ast.unparse(value))))
             found.append(Writer(name, code, node.lineno, is_on_self, is_accepted, is_bookkeeping, is_input, method))
     return found
+
+
+def global_switches(code: CodeType) -> Iterator[tuple[str, int]]:
+    """Yield the calls that always concern the whole process, with their lines, even if their branch has not run."""
+    if SWITCH_NAMES.isdisjoint(code.co_names):
+        return
+    source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
+    for number, text in enumerate(source.text.split("\n"), source.line) if source else ():
+        if (call := SWITCH.match(text)) and not ACCEPTED.search(text):
+            yield call[1], number
 
 
 def _writes(node: ast.stmt, function: sites.ParsedFunction) -> Iterator[tuple[ast.expr, ast.expr, str]]:

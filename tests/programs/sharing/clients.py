@@ -10,6 +10,7 @@ import django
 import flask
 import flask_sqlalchemy
 import httpx
+import jinja2
 import openai
 import prometheus_client
 import psycopg
@@ -23,7 +24,7 @@ from celery import Celery
 from django.conf import settings
 from django.core import mail
 from django.core.cache import caches
-from django.db import connection, transaction
+from django.db import connection, models, transaction
 from django.template import Context, Engine
 from django.test import override_settings
 from django.utils import timezone, translation
@@ -69,6 +70,7 @@ s3 = botocore.session.Session().create_client(
 assistant = openai.OpenAI(base_url=URL, api_key="key")
 stripe.api_base = URL
 gauge = prometheus_client.Gauge("running", "Tasks that run")
+pages = jinja2.Environment(loader=jinja2.DictLoader({"one": "{{ brand }}", "two": ""}), autoescape=True)
 template = Engine().from_string("{% for each in rows %}{{ each }}{% endfor %}")
 
 
@@ -80,7 +82,7 @@ def login(n):
 
 @app.task
 def overridden_setting(n):
-    """clients.settings._wrapped"""
+    """override_settings()"""
     with override_settings(SITE_ID=n):
         store.ping()
 
@@ -96,6 +98,17 @@ def global_pipeline(n):
 def global_connection(n):
     """clients.link"""
     link.execute("select 1")
+
+
+@app.task
+def globals_of_a_cached_template(n):
+    """clients.pages.cache._mapping[...].globals.maps[...]['brand']"""
+    pages.get_template("one", globals={"brand": n})
+
+
+@app.task
+def templates(n):
+    pages.get_template(["one", "two"][n % 2]).render(brand=n)
 
 
 @app.task
@@ -129,6 +142,7 @@ def subtask(n):
 def in_django(n):
     with translation.override(["de", "fr", "es"][n % 3]), timezone.override("Europe/Paris"), transaction.atomic():
         connection.cursor().execute("select 1")
+        models.IntegerField()  # as many queries do; it counts its instances
         for cache in caches.all():
             cache.set("key", n)
         mail.send_mail("subject", template.render(Context({"rows": [n]})), "a@example.com", ["b@example.com"])

@@ -1,5 +1,6 @@
 """Habits that only an examination can judge. Each task's docstring has the place that it must report, if any."""
 
+import array
 import asyncio
 import collections
 import contextlib
@@ -24,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from time import sleep
 from unittest import mock
+from xml.etree import ElementTree
 
 from celery import Celery, shared_task
 from django.dispatch import Signal
@@ -85,6 +87,8 @@ line, other_end = socket.socketpair()
 datagrams, collector = socket.socketpair(type=socket.SOCK_DGRAM)
 pool = queue.Queue()
 pool.put(sqlite3.connect(":memory:"))
+features, envelope = array.array("d", [0.0]), ElementTree.fromstring("<a><b/></a>")
+converter = type("Markdown", (), {"__module__": "markdown.core"})()  # stands in for the library's
 executor = ThreadPoolExecutor(1)
 
 
@@ -152,7 +156,7 @@ def queue_around_a_subprocess(n):
 @app.task
 def patch_around_a_query(n):
     """compared.service.site"""
-    with mock.patch.object(service, "site", "other"), contextlib.closing(sqlite3.connect(":memory:")) as own:
+    with mock.patch.multiple(service, site="other"), contextlib.closing(sqlite3.connect(":memory:")) as own:
         own.execute("select 1")
 
 
@@ -192,7 +196,7 @@ def file_of_the_process(n):
 
 @app.task
 def seeded(n):
-    """seed()"""
+    """random.seed()"""
     random.seed(n)
 
 
@@ -235,6 +239,37 @@ def switch_in_a_burst(n):
 def singleton(n):
     """compared.Only.instance.owner"""
     Only(n)
+
+
+@app.task
+def row_of_numbers(n):
+    """compared.features"""
+    features[0] = n
+
+
+@app.task
+def parsed_document(n):
+    """compared.envelope[...]"""
+    envelope.find("b").text = str(n)
+
+
+@app.task
+def patch_in_a_rare_branch(n):
+    """patch.object()"""
+    if n > 100:
+        mock.patch.object(service, "site", "other").start()
+
+
+@app.task
+def scratch_data_that_is_read_later(n):
+    """compared.converter.meta"""
+    vars(converter)["META".lower()] = [n]
+    return converter.meta
+
+
+@app.task
+def scratch_data(n):
+    vars(converter)["senil"[::-1]] = [n]
 
 
 @app.task
