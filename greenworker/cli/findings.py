@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -18,6 +17,7 @@ from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
 from greenworker.isolation.profiles import LONG_BLOCK, blocks_heavily
+from greenworker.isolation.verdicts import UNDECIDED, Cause
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``
@@ -37,6 +37,16 @@ _EXHAUSTED = {
     "too many clients": "lower [worker] database_connections or the pool's size",
     "too many connections": "lower [worker] database_connections, or use a pool that waits for a free connection",
     "too many open files": "raise the open file limit",
+}
+# The cause of a verdict -> the behavior that it shows, and the isolation that suits that
+_BEHAVIORS = {
+    **dict.fromkeys((Cause.COMPUTES, Cause.SATURATES), ("computes", AUTO)),
+    **dict.fromkeys((Cause.BLOCKS, Cause.WAITS_IN_C), ("blocks", AUTO)),
+    **dict.fromkeys((Cause.FORK, Cause.TERMINAL), ("starts processes", PROCESS)),
+    Cause.FAILS: ("fails when green", AUTO),
+    Cause.SHARING_ERROR: ("fails when green", PROCESS),
+    Cause.SHARES: ("shares state", AUTO),  # unless the finding is firm
+    Cause.LEAKS: ("keeps memory", PROCESS),
 }
 
 
@@ -140,7 +150,7 @@ def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
         "integrations": (_check_integrations, "No worker reports an active integration"),
         "acks": (_check_acks, "All tasks are acknowledged after they have run"),
         "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
-        "isolation": (_check_isolation, "No task with isolation = auto has moved to child processes"),
+        "isolation": (_check_isolation, "No task with isolation = auto is barred, or has been sent back to children"),
     }
     if broker.product == "RabbitMQ":
         checks["time limits"] = (
@@ -237,13 +247,20 @@ def _check_hangs(facts: Facts) -> Issues:
 
 
 def _check_moved(facts: Facts) -> Issues:
-    reasons = {name: task["reason"] for name, task in _tasks(facts) if task["isolation"] == AUTO and task.get("reason")}
-    for name, reason in sorted(reasons.items()):
-        fix = f"none is needed; only once you have removed that cause, set isolation = green in [task {name}]"
-        on_nodes = [task for each, task in _tasks(facts) if each == name and task.get("child_runs") is not None]
-        in_children, runs = (sum(task[key] for task in on_nodes) for key in ("child_runs", "runs"))
-        where = f"has had {in_children:,} of {runs:,} run(s)" if in_children < runs else "runs"
-        yield OK, f"{name} {where} in child processes: {reason}", fix
+    by_cause: dict[str | None, dict[str, str]] = defaultdict(dict)
+    for name, task in _tasks(facts):
+        if _has_moved(task):
+            by_cause[task.get("cause")][name] = task.get("reason", "")
+    for reasons in by_cause.values():
+        if len(reasons) > MAX_NAMES:
+            yield OK, f"{listing(reasons)} run in child processes; greenworker inspect isolation says why", ""
+        else:
+            yield from ((OK, f"{name} runs in child processes: {reasons[name]}", "") for name in sorted(reasons))
+
+
+def _has_moved(task: Mapping[str, Any]) -> bool:
+    """A new or rare name is in children without having moved. Up to 0.8.0 there are no such names, and no causes."""
+    return bool(task["isolation"] == AUTO and task["in_children"] and task.get("cause") not in UNDECIDED)
 
 
 def _check_time_limits(facts: Facts) -> Issues:
@@ -296,43 +313,41 @@ def _safe_isolation(task: Mapping[str, Any]) -> str:
     """Correct the isolation that suits a task's behavior by what is known about its shared state."""
     if task["suits"] == PROCESS or any(task["shares"].values()):
         return PROCESS
+    if task["isolation"] == AUTO:  # with green, the worker could no longer move it
+        return AUTO
     if task["shares"]:  # it may refresh a value for the other tasks, and then has to stay with them
         return PROCESS if task["isolation"] == PROCESS else UNKNOWN
-    is_unwatched = task["isolation"] != GREEN and task["watched_runs"] == 0 and not task.get("uses_gevent")
+    is_unwatched = task["isolation"] == PROCESS and task["watched_runs"] == 0
     return UNKNOWN if is_unwatched else str(task["suits"])
 
 
 def _severity(task: Mapping[str, Any], on_nodes: Sequence[Mapping[str, Any]]) -> tuple[float, ...]:
     """Rank a node's report by the harm that it has seen, and then by how many runs have had its isolation."""
     longest = task["longest_block"] or 0
-    has_moved = task["in_children"] and task["isolation"] != PROCESS
     is_harmful = bool(task.get("uses")) or (longest > 0 and _auto_would_move(task))
     runs_alike = sum(each["runs"] for each in on_nodes if each["isolation"] == task["isolation"])
-    return bool(task.get("hangs_at")), has_moved, is_harmful, runs_alike, longest, task["runs"]
+    return bool(task.get("hangs_at")), _has_moved(task), is_harmful, runs_alike, longest, task["runs"]
 
 
 def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
     if task.get("uses_gevent"):
         return {"behavior": "uses gevent", "suits": GREEN}
+    if task.get("cause") in _BEHAVIORS:
+        behavior, suits = _BEHAVIORS[task["cause"]]
+        return {"behavior": behavior, "suits": suits}
     if task.get("hangs_at"):
         return {"behavior": "has hung", "suits": PROCESS}
-    starts_processes = task.get("uses")
-    return {"behavior": "starts processes", "suits": PROCESS} if starts_processes else {}
+    return {"behavior": "starts processes", "suits": PROCESS} if task.get("uses") else {}
 
 
 def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
+    if task["isolation"] == AUTO and task["in_children"]:  # a few first runs, which also import, would mislead
+        return {"behavior": "runs in children", "suits": AUTO}
     if task["isolation"] == PROCESS and task.get("cpu_seconds") is not None and task["runtime"] is not None:
         cpu, waited = task["cpu_seconds"], task.get("wait_seconds")  # their sum has no wait for a core
         return _behavior_in_child(cpu, task["runtime"] if waited is None else cpu + waited)
     if task["isolation"] == PROCESS or task["longest_block"] is None:  # blocks are measured on the event loop
         return {"behavior": "not measured", "suits": task["isolation"]}
-    if task["in_children"]:
-        mostly_waits = (task.get("wait_seconds") or 0.0) > (task["runtime"] or math.inf) / 2
-        return (
-            {"behavior": "waits and blocks", "suits": AUTO}
-            if mostly_waits
-            else {"behavior": "blocks", "suits": PROCESS}
-        )
     return _behavior_in_worker(task)
 
 

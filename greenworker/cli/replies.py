@@ -1,13 +1,13 @@
 """Prints the replies to a remote-control command: in one table if all are short, otherwise node by node.
 
 The layout depends on the shape of the reply, not on the command, so that custom commands look good too. There are
-layouts for Celery-style tasks and queues, uniform records, lists, mappings and text.
+layouts for Celery-style tasks and queues, verdicts, uniform records, lists, mappings and text.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -22,6 +22,7 @@ MAX_GROUP_ROWS = 5  # tasks listed above a stack that they share
 MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
 NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapped
 WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
+CHILD_FIELDS = ("children", "max_children", "busy", "waiting", "hangs")  # shown above the verdicts
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
 
@@ -89,6 +90,10 @@ def render_reply(reply: Any, width: int) -> Renderable:
         return _task_table(tasks, width)
     if reply and isinstance(reply, list) and all(map(_is_queue, reply)):
         return _queue_table(reply)
+    if isinstance(reply, Mapping) and reply.keys() >= {"verdicts", *CHILD_FIELDS}:
+        verdicts = [(name, each["place"], each["reason"]) for name, each in reply["verdicts"].items()]
+        rows = _rows({key: reply[key] for key in CHILD_FIELDS}, width)
+        return Group(rows, "", verdict_table(verdicts)) if verdicts else rows
     records = _records(reply)
     if records:
         return _record_table(records, width)
@@ -97,6 +102,17 @@ def render_reply(reply: Any, width: int) -> Renderable:
     if isinstance(reply, list):
         return Group(*(text_of(item) if isinstance(item, str) else render_reply(item, width) for item in reply))
     return multiline(text_of(reply))
+
+
+def verdict_table(verdicts: Iterable[tuple[str, str, str]]) -> Table:
+    """Render task names, each with its place and reason. Those that agree in both share a row."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for name, place, reason in sorted(verdicts):
+        names.setdefault((place, reason), []).append(name)
+    table = Table("Tasks", "Place", "Reason")
+    for verdict in sorted(names):
+        table.add_row(", ".join(names[verdict]), *verdict)
+    return table
 
 
 def _rows(reply: Mapping[str, Any], width: int) -> Table:

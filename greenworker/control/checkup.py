@@ -86,7 +86,9 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "isolation": modes[task.name],
             "has_own_isolation": has_own_isolation(node.app, task.name),
             "in_children": task.name in children["tasks"],
-            "reason": children["tasks"].get(task.name),
+            **{key: children["verdicts"].get(task.name, {}).get(key) for key in ("place", "cause", "retry_at")},
+            "place_reason": children["verdicts"].get(task.name, {}).get("reason"),
+            "reason": children["tasks"].get(task.name),  # to an older doctor, any reason means children
             "uses": process_use(task) if task.name in children["tasks"] else "",
             "hangs_at": children["hangs"].get(task.name),
             "uses_gevent": task.name in children["use_gevent"],

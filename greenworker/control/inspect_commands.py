@@ -190,7 +190,7 @@ def task_costs(node: Node, recent: bool = False) -> Any:
 
     They cover the runs since the node's start. Celery nodes do not support this command.
     """
-    return node.costs.report(recent=recent)
+    return {**node.costs.report(recent=recent), "in_children": list(isolation(node)["tasks"])}
 
 
 @commands.inspect
@@ -461,7 +461,7 @@ def hub(node: Node) -> Any:
 
 @commands.inspect
 def isolation(node: Node) -> Any:
-    """Show the child processes, and the tasks that run in them and why.
+    """Show the child processes, and where each task name runs and why.
 
     Celery nodes do not support this command.
     """

@@ -23,6 +23,7 @@ from greenworker.cli.findings import Facts
 from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
+from greenworker.cli.replies import verdict_table
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.diagnosis.costs import computes, explain
 from greenworker.diagnosis.errors import check_room
@@ -31,7 +32,7 @@ from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.diagnosis.rules import check_deployment
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
 from greenworker.protocol.costs import describe_tasks, sum_by_name
-from greenworker.settings.named import PROCESS
+from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.urls import broker_of
 
@@ -206,10 +207,11 @@ def _check_backend(app: App, timeout: float) -> list[Finding]:
 
 def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str]) -> None:
     console = Console()
+    shown = dict(list(tasks.items())[:MAX_TASKS])
     if tasks:
         table = Table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
         table.columns[1].justify = table.columns[2].justify = "right"
-        for name, task in list(tasks.items())[:MAX_TASKS]:
+        for name, task in shown.items():
             costs = task["costs"]  # unlike ``runtime``, they include the runs that have failed
             seconds = costs["seconds"] / costs["runs"] if costs else task["runtime"]
             average = "" if seconds is None else f"{seconds:.3f}s"
@@ -219,6 +221,8 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has all")
         console.print()
+    if placed := {name: task for name, task in shown.items() if task["isolation"] == AUTO and task.get("place")}:
+        console.print(verdict_table((name, task["place"], task["place_reason"]) for name, task in placed.items()), "")
     if not_run:
         more = f" and {len(not_run) - MAX_NOT_RUN} more; --json has all" if len(not_run) > MAX_NOT_RUN else ""
         console.print(f"Not run yet, and so not watched: {', '.join(not_run[:MAX_NOT_RUN])}{more}", "")
@@ -234,9 +238,9 @@ def _describe_watch(task: Mapping[str, Any]) -> str:
     runs = task["watched_runs"]
     if task["shares"]:
         return " (shares state)"
-    if runs is None or task["suits"] == PROCESS:
+    if runs is None or task["suits"] == PROCESS or task["isolation"] == AUTO:
         return ""
-    return f" ({runs:,} clean run{'s' * (runs > 1)})" if runs else " (not watched)"
+    return f" (nothing found in {runs:,} run{'s' * (runs > 1)})" if runs else " (not watched)"
 
 
 def _section(name: str, task: Mapping[str, Any]) -> str:
@@ -250,7 +254,7 @@ def _section(name: str, task: Mapping[str, Any]) -> str:
 
 def _needs_section(task: Mapping[str, Any]) -> bool:
     """A task that shares state needs one even in children, for the day when the default becomes ``auto``."""
-    if task["suits"] == UNKNOWN or task.get("has_own_isolation"):
+    if task["suits"] == UNKNOWN or task["suits"] == task["isolation"] == AUTO or task.get("has_own_isolation"):
         return False
     return bool(task["shares"] or (task["watched_runs"] and task["isolation"] == PROCESS != task["suits"]))
 

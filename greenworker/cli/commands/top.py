@@ -21,6 +21,7 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
 from greenworker.cli.values import empty_span_hint, format_time, past_time
+from greenworker.diagnosis.model import listing
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
 from greenworker.protocol.history import LONG_PERIOD
@@ -35,7 +36,7 @@ REFRESH_INTERVAL = 1.0  # seconds, besides the timeout for which it waits for th
 BAR_WIDTH = 20
 MIN_WIDTH_FOR_SHARES = 175  # columns of the terminal, of which the figures take about 150
 MIN_WIDTH_FOR_QUERIES = 110
-OTHER_LINES = 6  # on the screen, besides the rows
+OTHER_LINES = 7  # on the screen, besides the rows
 # Each part has its own character too, so that the bar can be read without colours.
 STYLES = {
     "cpu": ("#", "red"),
@@ -191,6 +192,7 @@ def _ask(control: Control, namespace: argparse.Namespace) -> dict[str, Any]:
     for task in tasks:  # each node's figures cover a different time
         own = [reply for reply in replies.values() if task["name"] in reply["tasks"]]
         task["rate"] = sum(reply["tasks"][task["name"]]["runs"] / reply["seconds"] for reply in own)
+        task["in_children"] = any(task["name"] in reply.get("in_children", ()) for reply in own)  # 0.8.0 does not say
     return {"nodes": sorted(replies), "tasks": tasks}
 
 
@@ -204,7 +206,9 @@ def _screen(report: Mapping[str, Any], is_total: bool, width: int, rows: int | N
     legend = Text("  ").join(Text(f"{mark} {LABELS[part]}", style) for part, (mark, style) in STYLES.items())
     if width >= MIN_WIDTH_FOR_QUERIES:
         legend += Text("  ? unknown")
-    return Group(title, _table(tasks[:rows], width), "", legend)
+    in_children = listing(task["name"] for task in tasks[:rows] if task["in_children"])
+    notes = [Text(f"In child processes: {in_children}", no_wrap=True)] if in_children else []
+    return Group(title, _table(tasks[:rows], width), "", legend, *notes)
 
 
 def _table(tasks: Sequence[Mapping[str, Any]], width: int) -> Table:

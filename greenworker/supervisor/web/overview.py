@@ -333,13 +333,15 @@ class Overview:
         )
 
     def isolation(self) -> dict[str, Any]:
-        """Return the child processes of all workers in total, and the tasks that run in them, with the reasons."""
+        """Return the child processes of all workers in total, the tasks that run in them, and each distinct verdict."""
         found = [each for child in self.workers if (each := child.metrics.get("isolation"))]
         reasons = {name: reason for each in found for name, reason in each["tasks"].items()}
+        verdicts = {(name, row["cause"]): row for each in found for name, row in each.get("verdicts", {}).items()}
         return {
             "children": sum(len(each["children"]) for each in found),
             **{key: sum(each[key] for each in found) for key in ("max_children", "busy", "waiting")},
             "tasks": [{"name": name, "reason": reason} for name, reason in reasons.items()],
+            "verdicts": [{"name": name, **row} for (name, _), row in verdicts.items()],
         }
 
     def concurrency(self) -> list[dict[str, Any]]:

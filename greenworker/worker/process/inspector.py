@@ -27,6 +27,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import format_stack, thread_stack
+from greenworker.isolation.verdicts import Cause
 from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
@@ -71,8 +72,7 @@ class WorkerInspector:
         worker = self._worker
         running = worker.ledger.at(Stage.RUNNING)
         by_task = Counter(request.message.task for request in running)
-        paused, isolation = worker.consumer.queues.paused, worker.isolation.info()
-        del isolation["cpu_seconds"], isolation["wait_seconds"], isolation["child_runs"]  # only for the doctor
+        paused = worker.consumer.queues.paused
         statistics = worker.consumer.parts.services.scheduler.statistics
         limits = heapq.nlargest(MAX_SERIES, statistics.limits().items(), key=lambda item: item[1]["waiting"])
         return {
@@ -85,7 +85,7 @@ class WorkerInspector:
             "lag": max(worker.loop_watch.lag.delays(), default=0.0),
             "running": dict(by_task.most_common(MAX_SERIES)),
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
-            "isolation": {**isolation, "tasks": dict(itertools.islice(isolation["tasks"].items(), MAX_SERIES))},
+            "isolation": summarize_isolation(worker.isolation.info()),
             "concurrency": dict(limits),
             "services": statistics.services(),
             "added": self._added(),
@@ -242,6 +242,14 @@ class WorkerInspector:
             letters = itertools.islice(find_dead_letters(self._worker.app, [queue], cleanup), MAX_SCANNED)
             selected = list(_select(letters, ids))
             return sum(action(selected[start : start + CHUNK]) for start in range(0, len(selected), CHUNK))
+
+
+def summarize_isolation(info: Mapping[str, Any]) -> dict[str, Any]:
+    """Bound ``Isolation.info``, because it is sent every second. New and rare names are the first to be left out."""
+    verdicts = dict(sorted(info["verdicts"].items(), key=lambda item: item[1]["cause"] == Cause.NEW)[:MAX_SERIES])
+    tasks = dict(sorted(info["tasks"].items(), key=lambda item: item[0] not in verdicts)[:MAX_SERIES])
+    children = {key: info[key] for key in ("children", "max_children", "busy", "waiting")}
+    return {**children, "tasks": tasks, "verdicts": verdicts}
 
 
 def _select(letters: Iterator[FoundDeadLetter], ids: Sequence[str]) -> Iterator[FoundDeadLetter]:

@@ -117,12 +117,24 @@ def test_time_without_a_core_is_called_that_and_causes_no_finding(shop, load):
     assert re.match(r"shop.blocks kept other tasks .* \(render\), in .* \(work\)", finding["text"])
 
 
+def test_the_commands_show_where_each_name_runs_and_why(shop):
+    worker = start(shop, "-c", "2")
+    run_all(shop, worker, "steps", [()])
+    with Service(seconds=0.1).running(free_port()) as host:
+        run_all(shop, worker, "deliver", [(host,)] * 60)
+    for command in ["doctor"], ["inspect", "isolation"]:
+        shown = shop.run_with_workers(*command, "--timeout", "5s").stdout
+        assert re.search(r"shop.deliver +green +nothing found in \d+ runs", shown)
+        assert re.search(r"shop.steps +children +it has not been busy", shown)
+        assert not re.search(r"blocks|clean|\[task |runs in child processes", shown)
+    assert "In child processes: shop.steps\n" in shop.run_with_workers("top", "--timeout", "5s").stdout
+
+
 def test_a_task_that_mostly_waits_is_not_sent_to_children_for_good(shop):
     worker = start(shop, "--children", "2")
     run_all(shop, worker, "mostly_waits", [()] * 24)
     report = doctor(shop)
-    (finding,) = (each for each in report["findings"] if each["check"] == "isolation")
-    assert re.match(r"shop.mostly_waits has had \d+ of 24 run\(s\) in child processes", finding["text"])
+    assert report["tasks"]["shop.mostly_waits"]["place"] == "green"
     assert report["tasks"]["shop.mostly_waits"]["suits"] == "auto"
 
 

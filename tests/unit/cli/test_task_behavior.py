@@ -2,7 +2,8 @@
 
 import pytest
 
-from greenworker.cli.findings import task_profiles
+from greenworker.cli.findings import _check_isolation, task_profiles
+from greenworker.isolation.verdicts import UNDECIDED, Cause, Place, Verdict
 
 
 @pytest.mark.parametrize(
@@ -26,7 +27,9 @@ def test_behavior(isolation: str, runs: int, longest: float, total: float, behav
         ({}, 1, ("mostly waits", "auto")),
         ({}, 1000, ("CPU-bound", "process")),
         ({"isolation": "green", "longest_block": 3.0}, 1000, ("blocks", "green")),
-        ({"in_children": True}, 1000, ("blocks", "auto")),
+        ({"in_children": True}, 1000, ("runs in children", "auto")),
+        ({"in_children": True, "cause": "blocks"}, 1000, ("blocks", "auto")),
+        ({"in_children": True, "cause": "new"}, 1000, ("CPU-bound", "process")),
     ],
 )
 def test_most_runs_decide_unless_a_node_has_seen_harm(in_worker, child_runs, expected) -> None:
@@ -34,3 +37,28 @@ def test_most_runs_decide_unless_a_node_has_seen_harm(in_worker, child_runs, exp
     child = {**task, "isolation": "process", "in_children": True, "runs": child_runs, "cpu_seconds": 0.09}
     profile = task_profiles({"one": {"tasks": {"a": task | in_worker}}, "two": {"tasks": {"a": child}}})["a"]
     assert (profile["behavior"], profile["isolation"]) == expected
+
+
+def facts_with(cause, names=1):
+    verdict = Verdict(cause)
+    task = {"isolation": "auto", "runs": 9, "longest_block": 0.0, "runtime": 0.1, "watched_runs": 5}
+    task |= {"in_children": verdict.place is not Place.GREEN, **verdict.describe()}
+    return {"node": {"tasks": {f"task{number}": task for number in range(names)}}}
+
+
+def test_the_cause_gives_the_behavior_and_green_is_never_advised_for_auto():
+    profiles = {cause: task_profiles(facts_with(cause))["task0"] for cause in Cause}
+    assert {cause for cause in Cause if profiles[cause]["behavior"] == "blocks"} == {Cause.BLOCKS, Cause.WAITS_IN_C}
+    assert profiles[Cause.LEAKS]["behavior"] == "keeps memory"
+    assert {each["suits"] for each in profiles.values()} == {"auto", "process"}
+
+
+@pytest.mark.parametrize("cause", [*sorted(UNDECIDED), Cause.REFRESHED_GLOBAL])
+def test_a_hundred_names_in_children_make_at_most_one_line(cause):
+    levels = [level for level, _, _ in _check_isolation(facts_with(cause, 100))]
+    assert levels == ([] if cause in UNDECIDED else ["ok"])
+
+
+def test_the_move_of_an_older_worker_is_reported_in_its_words():
+    task = {"isolation": "auto", "in_children": True, "reason": "it forks", "runs": 9, "longest_block": 0.0}
+    assert list(_check_isolation({"old": {"tasks": {"a": task}}})) == [("ok", "a runs in child processes: it forks", "")]
