@@ -149,7 +149,7 @@ class InspectMethods:
         return self.ask("hub")
 
     def isolation(self) -> Any:
-        """Show the child processes, and the tasks that run in them and why.
+        """Show the child processes, and where each task name runs and why.
 
         Celery nodes do not support this command.
         """
