@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 
 from greenworker.green.block_timer import MIN_BLOCK
+from greenworker.integrations.drivers.transactions import TransactionOwner
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.profiles import EXAMINED_RUNS, LONG_EXAMINATION, Profile
 from greenworker.isolation.saturation import MIN_CORES
@@ -43,8 +44,7 @@ class Candidates:
         if verdict.cause is Cause.SETTING:  # only for the doctor's advice, which rare tasks need too
             is_wanted = not profile.has_been_busy or profile.in_children.may_gain(self._max_load)
         elif profile.is_green:
-            needs_worker = verdict.cause in (Cause.USES_GEVENT, Cause.FAILS_IN_CHILDREN)
-            is_wanted = self._must_examine and profile.has_been_busy and not needs_worker
+            is_wanted = self._must_examine and profile.has_been_busy and _may_leave_worker(profile)
         else:
             is_wanted = self._must_examine and self._is_candidate(profile)
         return is_wanted and time.monotonic() >= profile.examination.resume_at
@@ -132,3 +132,9 @@ class Candidates:
         if self._table.project.is_prefork:
             return may_gain and profile.has_been_busy
         return may_gain or verdict.cause is not Cause.BLOCKS or profile.in_children.cpu < MIN_BLOCK
+
+
+def _may_leave_worker(profile: Profile) -> bool:
+    """A child must not use a connection that the worker has opened at import. Only a green run can show that."""
+    needs_worker = profile.verdict.cause in (Cause.USES_GEVENT, Cause.FAILS_IN_CHILDREN)
+    return profile.green_ended > 0 and not (needs_worker or profile.name in TransactionOwner.inherited_users)

@@ -23,7 +23,7 @@ from contextvars import copy_context
 from functools import cached_property, partial
 from itertools import takewhile
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Observation
@@ -65,15 +65,13 @@ from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.named import AUTO
+from greenworker.sharing.examination import Examiner
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process
 from greenworker.worker.recovery import DeadChannel
 from greenworker.worker.timer import HeapTimer
-
-if TYPE_CHECKING:
-    from greenworker.sharing.examination import Examiner
 
 logger = logging.getLogger(__name__)
 
@@ -249,8 +247,6 @@ class ChildWorker:
 
     @cached_property
     def _examiner(self) -> Examiner:
-        from greenworker.sharing.examination import Examiner  # most children never need it
-
         examiner = Examiner(self._project, self._app.settings.worker.shared_places, self._pause)
         SessionUsers.on_reuse = examiner.check_session
         return examiner

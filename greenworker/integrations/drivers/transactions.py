@@ -30,6 +30,7 @@ class TransactionOwner:
     """The task that a connection belongs to. Surround each call of the driver with ``enter`` and ``leave``."""
 
     _awaited: ClassVar[dict[CurrentRun, TransactionOwner]] = {}  # by the runs that wait in their slots
+    inherited_users: ClassVar[set[str]] = set()  # the task names that have used a connection which children inherit
 
     def __init__(self, can_wait: Callable[[], bool], error: type[Exception], *, children_help: bool = True) -> None:
         """Without ``children_help``, tasks would wait for each other even with a connection each."""
@@ -43,6 +44,7 @@ class TransactionOwner:
         self._queue = threading.Lock()  # held by the first in line
         self._released: threading.Event | None = None
         self._max_children = Contention.max_children if children_help else None
+        self._is_inherited = children_help and self.is_global and Contention.max_children is None
         self._contention: Contention | None = None  # from the first wait on, so that other connections pay nothing
 
     def enter(self) -> None:
@@ -50,6 +52,8 @@ class TransactionOwner:
         run = self._newcomer()
         if run is None:
             return
+        if self._is_inherited and run.subject is not None:
+            self.inherited_users.add(run.subject.name)
         is_in_slot = run.frame() is None
         if self._owner is None and self._contention is None:  # no task has ever had to wait
             self._owner = run

@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from tests.support.execution.isolation import BEGIN_GREEN, GEVENT_AUTO
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -20,15 +21,16 @@ watches_green_runs = pytest.mark.skipif(sys.version_info < (3, 12), reason="gree
 
 
 def search_scene(open_scene: OpenScene) -> Scene:
-    scene = open_scene("redis", results="redis", app="search")
+    scene = open_scene("redis", results="redis", app="search", **BEGIN_GREEN)
     (scene.folder / "search.py").write_text(SEARCH)
     return scene
 
 
 @pytest.fixture(scope="module")
 def scene(open_module_scene: OpenScene) -> Scene:
+    """Only firm findings move the names of a project that is written for gevent."""
     scene = search_scene(open_module_scene)
-    scene.start("worker")
+    scene.start("worker", arguments=GEVENT_AUTO)
     return scene
 
 
@@ -56,7 +58,7 @@ def overlap(scene: Scene, task: str, *calls: tuple[str, ...]) -> None:
     gate.unlink()
 
 
-def test_doctor_recommends_green_only_for_what_was_watched_and_is_clean(open_scene: OpenScene) -> None:
+def test_doctor_recommends_green_only_for_what_was_examined_without_a_finding(open_scene: OpenScene) -> None:
     scene = search_scene(open_scene)
     with scene.worker(arguments=["-c", "2", "--isolation", "process"]):
         scene.run("search.build", 1, priority=5)
@@ -64,7 +66,7 @@ def test_doctor_recommends_green_only_for_what_was_watched_and_is_clean(open_sce
         for _ in range(15):
             scene.run("search.fetch")
         report = doctor(scene)
-    assert re.search(r"search.fetch .* process +green \(15 clean runs\)", report)
+    assert re.search(r"search.fetch .* process +green \(nothing found in 5 runs\)", report)
     assert re.search(r"search.build .* process +process \(shares state\)", report)
     assert re.search(r"search.bill .* process +unknown", report)
     assert re.search(r"warning +shared state +search.build saves and restores index.name", report)
@@ -152,6 +154,14 @@ def test_overwriting_moves_a_name_only_once_runs_overlap(scene: Scene) -> None:
 
 
 @watches_green_runs
+def test_weak_finding_bars_a_name_of_a_prefork_project(open_scene: OpenScene) -> None:
+    scene = search_scene(open_scene)
+    with scene.worker() as worker:
+        places = [scene.run("search.bill", name) for name in "abcd"]
+    assert places[0] == worker.pid != places[-1]
+
+
+@watches_green_runs
 def test_task_that_refreshes_a_global_stays_with_its_readers(scene: Scene) -> None:
     (worker,) = scene.workers
     overlap(scene, "search.refresh", (), ())
@@ -174,11 +184,11 @@ def test_turning_the_watch_off_undoes_its_moves(open_scene: OpenScene) -> None:
 
 
 @pytest.mark.full
-def test_second_customer_is_noticed_after_a_long_batch(open_scene: OpenScene) -> None:
+def test_overwriting_is_noticed_although_the_first_runs_have_one_customer(open_scene: OpenScene) -> None:
     scene = search_scene(open_scene)
     with scene.worker(arguments=["-c", "1"]) as worker:
         scene.send_each("search.bill", [("first",)] * 40 + [("second",)] * 40)
-        worker.wait_for_line("search.bill overwrites customer in each run")
+        worker.wait_for_line(r"search.bill (overwrites |changes search\.)customer")
 
 
 @watches_green_runs
@@ -206,7 +216,7 @@ def test_children_see_a_library_change_the_environment_in_each_run(open_scene: O
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("arguments", [[], ["-c", "2", "--isolation", "process"]], ids=["default", "children"])
+@pytest.mark.parametrize("arguments", [[], ["-c", "2", "--isolation", "process"]], ids=["green", "children"])
 def test_only_a_global_session_needs_children(open_scene: OpenScene, arguments: list[str]) -> None:
     scene = search_scene(open_scene)
     (scene.folder / "sessions.py").write_text(load_program("sharing/sessions"))
