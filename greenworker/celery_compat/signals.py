@@ -124,7 +124,9 @@ class WorkerSignals:
         random.seed()  # as billiard does: an import may have set a fixed seed
         set_up_django_when_spawned()
         self._celery.loader.init_worker_process()
-        celery_signals.worker_process_init.send(sender=self._hostname)
+        responses = celery_signals.worker_process_init.send(sender=self._hostname)  # which logs the receivers' errors
+        if os.getpid() == self._worker.pid and any(isinstance(each, LookupError) for _, each in responses):
+            self._controller.isolation.on_unknown_index()
 
     def ready(self) -> None:
         """Send worker_ready. Called on the first connection, just before consuming starts.

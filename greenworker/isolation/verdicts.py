@@ -53,6 +53,7 @@ class Cause(enum.StrEnum):
     STARTS_PROCESSES = enum.auto()
     RUNS_OTHER_TASKS = enum.auto()
     REFRESHED_GLOBAL = enum.auto()
+    UNKNOWN_INDEX = enum.auto()
     SHARES = enum.auto()
     SHARING_ERROR = enum.auto()
     FORK = enum.auto()
@@ -90,6 +91,7 @@ RULES = {
     Cause.STARTS_PROCESSES: Rule(Place.BARRED, "its code uses {}"),
     Cause.RUNS_OTHER_TASKS: Rule(Place.BARRED, "it runs the code of any other task"),
     Cause.REFRESHED_GLOBAL: Rule(Place.BARRED, "{}, so they stay together"),
+    Cause.UNKNOWN_INDEX: Rule(Place.BARRED, "worker_process_init has failed for the index of the worker's own process"),
     Cause.SHARES: Rule(Place.BARRED, "concurrent runs overwrite shared state, or take turns with it ({})"),
     Cause.SHARING_ERROR: Rule(Place.BARRED, 'it fails in a shared process (a run has failed with "{}")'),
     Cause.FORK: Rule(Place.BARRED, "a run has forked or used multiprocessing"),
@@ -100,7 +102,9 @@ UNDECIDED = frozenset({Cause.NEW, Cause.COMPUTES, Cause.INCONCLUSIVE, Cause.LARG
 SENT_BACK = frozenset({Cause.BLOCKS, Cause.WAITS_IN_C, Cause.SATURATES, Cause.FAILS})
 UNDONE = frozenset({Cause.NO_BETTER, Cause.FAILS_IN_CHILDREN})
 # These follow from the settings and the code, so no run changes them.
-FIXED = frozenset({Cause.SETTING, Cause.STARTS_PROCESSES, Cause.RUNS_OTHER_TASKS, Cause.REFRESHED_GLOBAL})
+FIXED = frozenset(
+    {Cause.SETTING, Cause.STARTS_PROCESSES, Cause.RUNS_OTHER_TASKS, Cause.REFRESHED_GLOBAL, Cause.UNKNOWN_INDEX}
+)
 LEARNED = frozenset(Cause) - UNDECIDED - FIXED - {Cause.BEGINS_GREEN}  # worth saving, and telling other workers
 
 

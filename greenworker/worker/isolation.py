@@ -164,6 +164,12 @@ class Isolation:
         assert self._table is not None
         self._table.prepare_worker = prepare
 
+    def on_unknown_index(self) -> None:
+        """Keep tasks out of this process, because the project has no GPU or port for ``own_index``, by all signs."""
+        if self._table is not None and self.own_index:
+            for profile in self._profiles.values():
+                self._table.propose(profile, Cause.UNKNOWN_INDEX)
+
     def learned_verdicts(self) -> dict[str, Any]:
         """Return what this worker tells a new one."""
         return {} if self._table is None else to_rows(self._table.verdicts())

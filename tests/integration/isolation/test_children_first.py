@@ -1,6 +1,5 @@
 """In a project that was written for prefork, task names start in children, and earn their green threads."""
 
-
 import pytest
 
 from greenworker.base.resources import cpu_count
@@ -108,6 +107,15 @@ def test_processes_are_those_of_prefork_until_a_name_goes_green_and_then_exit(ow
         assert indexes.pop(worker.pid) == cpu_count()
         assert set(indexes.values()) <= set(range(cpu_count()))
         wait_until(lambda: not isolation_of(own_scene)["children"], 30, "the children to exit")
+
+
+@full
+def test_no_name_goes_green_if_the_project_has_nothing_for_the_workers_index(own_scene):
+    source = SOURCE.replace(
+        "    local.pid =", "    local.port = [8000, 8001][billiard.current_process().index]\n    local.pid ="
+    )
+    with billing(own_scene, "-c", "2", source=source):
+        assert set(run_until(own_scene, "notify", "unknown_index")) == set(pids(own_scene, "process_init"))
 
 
 @full

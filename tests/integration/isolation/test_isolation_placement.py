@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import socket
 import socketserver
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -177,9 +176,7 @@ def test_one_hang_is_reported_until_the_run_ends_by_itself(open_scene: OpenScene
         assert "set isolation = process in [task tests.checks_input]" in str(report["findings"])
         (tmp_path / "gate").touch()
         assert scene.outcome(task_id) is None
-        assert doctor()["tasks"]["tests.checks_input"]["suits"] == (
-            "green" if sys.version_info >= (3, 12) else "unknown"
-        )
+        assert doctor()["tasks"]["tests.checks_input"]["suits"] == "auto"
 
 
 def test_refusals_move_nothing(scene: Scene) -> None:
