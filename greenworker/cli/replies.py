@@ -90,10 +90,6 @@ def render_reply(reply: Any, width: int) -> Renderable:
         return _task_table(tasks, width)
     if reply and isinstance(reply, list) and all(map(_is_queue, reply)):
         return _queue_table(reply)
-    if isinstance(reply, Mapping) and reply.keys() >= {"verdicts", *CHILD_FIELDS}:
-        verdicts = [(name, each["place"], each["reason"]) for name, each in reply["verdicts"].items()]
-        rows = _rows({key: reply[key] for key in CHILD_FIELDS}, width)
-        return Group(rows, "", verdict_table(verdicts)) if verdicts else rows
     records = _records(reply)
     if records:
         return _record_table(records, width)
@@ -115,8 +111,12 @@ def verdict_table(verdicts: Iterable[tuple[str, str, str]]) -> Table:
     return table
 
 
-def _rows(reply: Mapping[str, Any], width: int) -> Table:
-    """Render a mapping as name-value rows. Nested names are joined with dots."""
+def _rows(reply: Mapping[str, Any], width: int) -> Renderable:
+    """Render a mapping as name-value rows, and any verdicts below them. Nested names are joined with dots."""
+    if reply.keys() >= {"verdicts", *CHILD_FIELDS}:
+        verdicts = [(name, each["place"], each["reason"]) for name, each in reply["verdicts"].items()]
+        children = _rows({key: reply[key] for key in CHILD_FIELDS}, width)
+        return Group(children, "", verdict_table(verdicts)) if verdicts else children
     table = Table("", "", gap=2)
     rows = list(_flat(reply))
     left = width - max((len(name) for name, _ in rows), default=0) - 2

@@ -26,6 +26,7 @@ def shop(request, open_module_scene):
     shop = Shop(open_module_scene(request.param), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/incidents"))
     sections = {"task shop.child": {"isolation": "process"}, "task shop.leak": {"isolation": "green"}}
+    sections["task shop.green"] = {"begins_green": "yes"}
     worker = shop.start(worker={"concurrency": 4, "children": 2}, **sections)
     yield shop
     worker.kill()

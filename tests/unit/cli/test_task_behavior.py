@@ -61,4 +61,6 @@ def test_a_hundred_names_in_children_make_at_most_one_line(cause):
 
 def test_the_move_of_an_older_worker_is_reported_in_its_words():
     task = {"isolation": "auto", "in_children": True, "reason": "it forks", "runs": 9, "longest_block": 0.0}
-    assert list(_check_isolation({"old": {"tasks": {"a": task}}})) == [("ok", "a runs in child processes: it forks", "")]
+    assert list(_check_isolation({"old": {"tasks": {"a": task}}})) == [
+        ("ok", "a runs in child processes: it forks", "")
+    ]
