@@ -13,7 +13,6 @@ from typing import Any
 
 from greenworker.sharing.variables import read_variable
 
-MAX_EVENTS = 200_000  # calls; following that many takes about 0.15 s
 MAX_REPORTS = 2_000  # for each name, since a loop may read or write without end
 WAITS = frozenset({"sleep", "select", "poll", "control", "waitpid", "system", "getaddrinfo"})
 # Methods of connections and files. Those of the first group are also followed if they are written in Python.
@@ -25,14 +24,14 @@ BUILT_INS = WAITS | METHODS | SETTERS | RESETS
 
 
 def follow_calls(
-    on_function: Callable[[FrameType], object], on_call: Callable[[FrameType, str, Any], object]
+    on_function: Callable[[FrameType], object], on_call: Callable[[FrameType, str, Any], object], max_calls: int
 ) -> Callable[[], bool]:
     """Report each function of this thread once, and the calls of the names above with their ``self``.
 
     Return a function that ends this, and says whether it was undisturbed. The state is in a closure for speed.
     """
     seen: dict[int, CodeType] = {}
-    events_left = MAX_EVENTS
+    events_left = max_calls
     reports_left = dict.fromkeys(BUILT_INS, MAX_REPORTS)
 
     def on_event(frame: FrameType, event: str, function: Any) -> None:

@@ -132,6 +132,7 @@ class Comparison:
                 self._history.suspect_roots.add(changes[0].route.steps()[0].key)
                 if not is_new_entry:
                     yield found, place in earlier
+        self._history.is_quiet = bool(self._snapshot.holders) and not (self._uses or self._history.suspect_roots)
 
     def _on_wait(self, frame: FrameType) -> None:
         if not self._snapshot.holders or len(self._waits) >= MAX_WAITS:

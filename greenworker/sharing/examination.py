@@ -19,6 +19,7 @@ from greenworker.sharing.sessions import check_session
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 
+MAX_CALLS, FEW_CALLS = 200_000, 15_000  # to follow in a run, at about 2 microseconds each
 WATCH_RUNS = 3  # in which the watch of lines, which is more precise, may still settle its own suspicion
 
 Pause = Callable[[], AbstractContextManager[object]]
@@ -83,12 +84,15 @@ class ComparedRun:
         self._is_complete = is_warm and bool(self._history.modules)
         if self._is_complete:
             self._safely(comparison.take_snapshot)
-        stop = follow_calls(partial(self._safely, comparison.on_function), partial(self._safely, comparison.on_call))
+        on_function = partial(self._safely, comparison.on_function)
+        on_call = partial(self._safely, comparison.on_call)
+        stop = follow_calls(on_function, on_call, FEW_CALLS if self._history.is_quiet else MAX_CALLS)
         try:
             yield
         finally:
             self._is_complete &= stop() and len(self._history.project_modules) == known_modules
             self._safely(self._suspicions.extend, comparison.finish())
+            self._history.is_quiet &= self._is_complete
 
     def verdict(self, run: WatchedRun, watched: list[Hazard], cleared: Sequence[str] = ()) -> tuple[bool, list[Hazard]]:
         """Return whether no suspicion is open, and the findings, given those of the watch of lines.

@@ -42,6 +42,7 @@ class TaskHistory:
         self.known_roots: set[str] = set()  # the modules from which a snapshot has begun
         self.suspect_roots: set[str] = set()
         self.values_noted = 0
+        self.is_quiet = False  # its last run was compared, and nothing is under suspicion
         self.names = {"run", "defaults", "kwdefaults"}  # and all that its functions spell out
         self._project_names: set[str] = set()  # in lower case, as headers are stored
         self._functions: dict[int, tuple[CodeType, str]] = {}  # by id, with the module
@@ -86,11 +87,9 @@ class TaskHistory:
     def _is_harmless(self, changes: list[Change], writers: list[Writer]) -> bool:
         route, old, _ = changes[0]
         new = changes[-1].new
-        scratch = next((step for step in route.steps() if any(map(TEXT_PROCESSOR.match, step.owner))), None)
-        if scratch and not writers and not (scratch is route and str(route.key).lower() in self._project_names):
-            return True
-        if route.key in ("stdout", "stderr") and f"redirect_{route.key}" in self.names:
-            return not writers  # see isolation/run_output
+        is_redirected = route.key in ("stdout", "stderr") and f"redirect_{route.key}" in self.names  # for this run only
+        if is_redirected or self._is_scratch_data(route):
+            return not writers
         if type(old) is list:
             methods = {each.method for each in writers}
             return "clear" not in methods if new is MISSING else "borrow" in methods
@@ -105,6 +104,12 @@ class TaskHistory:
                 writers = [each for each in writers if not each.is_on_self]  # that is an instance's of the same name
             return all(each.is_bookkeeping for each in writers) if writers else "collections.Counter" in route.owner
         return bool(writers) and all(each.is_bookkeeping and not each.is_input for each in writers)
+
+    def _is_scratch_data(self, route: Route) -> bool:
+        for step in route.steps():
+            if any(map(TEXT_PROCESSOR.match, step.owner if step.parent else [f"{step.key}."])):
+                return step is not route or str(route.key).lower() not in self._project_names
+        return False
 
     def _nearest_writers(self, route: Route, *, in_project: bool = True) -> list[Writer]:
         """Return the writers of the place itself, or else those of the container in which it is."""
