@@ -21,6 +21,9 @@ BUSY_TASKS = 10  # in BUSY_PERIOD, or in the time that so many runs take, make a
 BUSY_PERIOD = MINUTE
 MEASURED_RUNS = 9
 VERY_SHORT = 0.004  # of CPU time; handing such a run to a child costs a good part of that
+# A run's wait for a core counts against it only from this CPU time on. Such runs have usually filled the cores
+# themselves, so that their database seems slow. A lighter one would be held back by any busy machine.
+LIGHT = 0.02
 FIRST_RUN_LOAD = 0.6  # below which even a child's first run suggests that the name waits
 
 EXAMINED_RUNS = 5
@@ -67,7 +70,9 @@ class ChildRuns:
         """Return whether the runs mostly wait or are very short, or none has ended yet."""
         if not self.recent:
             return not self.cpu or self.load < FIRST_RUN_LOAD
-        return self.cpu < VERY_SHORT or self.load < max_load
+        if self.cpu < LIGHT:
+            return self.cpu < VERY_SHORT or self.cpu < max_load * (self.cpu + self.waited)
+        return self.load < max_load
 
 
 class Examination:

@@ -41,7 +41,14 @@ def test_name_that_children_could_not_keep_up_with_stays_unless_it_blocks_for_lo
 
 
 @pytest.mark.parametrize(
-    ("usage", "gains"), [(Usage(0.2, 0.01), True), (Usage(0.001, 0.001), True), (Usage(0.1, 0.06), False)]
+    ("usage", "gains"),
+    [
+        (Usage(0.2, 0.01), True),
+        (Usage(0.001, 0.001), True),
+        (Usage(0.1, 0.06), False),
+        (Usage(0.1, 0.07, 0.06), True),
+        (Usage(1.0, 0.7, 0.6), False),
+    ],
 )
 def test_runs_that_wait_or_are_very_short_may_gain_despite_slow_first_runs(usage, gains):
     runs = ChildRuns()
