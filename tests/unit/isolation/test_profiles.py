@@ -48,6 +48,7 @@ def test_name_that_children_could_not_keep_up_with_stays_unless_it_blocks_for_lo
         (Usage(0.1, 0.06), False),
         (Usage(0.1, 0.07, 0.06), True),
         (Usage(1.0, 0.7, 0.6), False),
+        (Usage(30.0, 20.0, 19.7), True),
     ],
 )
 def test_runs_that_wait_or_are_very_short_may_gain_despite_slow_first_runs(usage, gains):
