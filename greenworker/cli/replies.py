@@ -1,13 +1,13 @@
 """Prints the replies to a remote-control command: in one table if all are short, otherwise node by node.
 
 The layout depends on the shape of the reply, not on the command, so that custom commands look good too. There are
-layouts for Celery-style tasks and queues, uniform records, lists, mappings and text.
+layouts for Celery-style tasks and queues, verdicts, uniform records, lists, mappings and text.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -22,6 +22,7 @@ MAX_GROUP_ROWS = 5  # tasks listed above a stack that they share
 MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
 NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapped
 WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
+CHILD_FIELDS = ("children", "max_children", "busy", "waiting", "hangs")  # shown above the verdicts
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
 
@@ -99,8 +100,23 @@ def render_reply(reply: Any, width: int) -> Renderable:
     return multiline(text_of(reply))
 
 
-def _rows(reply: Mapping[str, Any], width: int) -> Table:
-    """Render a mapping as name-value rows. Nested names are joined with dots."""
+def verdict_table(verdicts: Iterable[tuple[str, str, str]]) -> Table:
+    """Render task names, each with its place and reason. Those that agree in both share a row."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for name, place, reason in sorted(verdicts):
+        names.setdefault((place, reason), []).append(name)
+    table = Table("Tasks", "Place", "Reason")
+    for verdict in sorted(names):
+        table.add_row(", ".join(names[verdict]), *verdict)
+    return table
+
+
+def _rows(reply: Mapping[str, Any], width: int) -> Renderable:
+    """Render a mapping as name-value rows, and any verdicts below them. Nested names are joined with dots."""
+    if reply.keys() >= {"verdicts", *CHILD_FIELDS}:
+        verdicts = [(name, each["place"], each["reason"]) for name, each in reply["verdicts"].items()]
+        children = _rows({key: reply[key] for key in CHILD_FIELDS}, width)
+        return Group(children, "", verdict_table(verdicts)) if verdicts else children
     table = Table("", "", gap=2)
     rows = list(_flat(reply))
     left = width - max((len(name) for name, _ in rows), default=0) - 2
