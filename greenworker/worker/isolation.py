@@ -29,7 +29,7 @@ from greenworker.isolation.verdict_file import VerdictFile, from_rows, to_rows
 from greenworker.isolation.verdicts import Cause
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
-from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
+from greenworker.settings.baseline import MAX_PREFORK_CONCURRENCY, Baseline, has_fixed_concurrency, has_one_slot
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -386,6 +386,8 @@ def _prefork_children(settings: Settings, baseline: Baseline) -> int:
     if worker.children is not None or _has_child_per_slot(settings, baseline):
         return 0
     children = baseline.concurrency if baseline.is_prefork_sized else _baseline_children(settings, baseline)
+    if baseline.is_prefork and baseline.is_given and settings.task.isolation == AUTO:  # a larger -c gets no fewer
+        children = max(children, min(baseline.concurrency, _share(MAX_PREFORK_CONCURRENCY, settings)))
     if uses_django() and not settings.origin("worker", "database_connections").is_default:
         children = min(children, _share(_connection_share(settings), settings))
     return children if children > _max_children(settings) else 0
