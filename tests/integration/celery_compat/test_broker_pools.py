@@ -43,14 +43,14 @@ def test_nested_use_does_not_deadlock(open_scene, broker, pool, isolation, limit
 @pytest.mark.full
 def test_holder_that_waits_for_a_thread_does_not_deadlock(open_scene):
     scene = open_scene("redis")
-    with worker_of(scene, 1):
+    with worker_of(scene, 1, "--task-begins-green"):
         wait_for_ends(scene, scene.send("pools.thread", count=3))
 
 
 @pytest.mark.full
 def test_limit_bounds_the_connections_also_after_a_waiting_task_was_interrupted(open_scene):
     scene = open_scene("redis")
-    with worker_of(scene, 2) as worker:
+    with worker_of(scene, 2, "--isolation", "green") as worker:
         holders = scene.send("pools.hold", 1.0, count=2)
         scene.wait_notes(2, *holders)
         scene.send("pools.hold", 1.0, soft_time_limit=0.1)

@@ -8,16 +8,19 @@ import pytest
 from celery import Celery
 from celery.exceptions import TimeLimitExceeded
 
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.programs import load_program
-from tests.support.worker import Worker
+from tests.support.worker import Ini, Worker
 
 PROJECT = load_program("celery_project_async/project")
 
 
-def test_async_tasks_of_a_celery_project(redis_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("ini", [BEGIN_GREEN, pytest.param({}, marks=pytest.mark.full)], ids=["green", "default"])
+def test_async_tasks_of_a_celery_project(redis_url: str, tmp_path: Path, ini: Ini) -> None:
     """Celery's worker would fail here, trying to store a coroutine as the result."""
+    files = {"project.py": PROJECT}
     worker = Worker(
-        tmp_path, app="project", environ={"BROKER": redis_url}, files={"project.py": PROJECT}, arguments=["-c", "50"]
+        tmp_path, app="project", ini=ini, environ={"BROKER": redis_url}, files=files, arguments=["-c", "50"]
     )
     with worker, Celery("client", broker=redis_url, backend=redis_url) as client:
         sent = [client.send_task(name, (n, 1)[:count]) for n in range(30) for name, count in (("add", 2), ("calls", 1))]

@@ -13,9 +13,11 @@ from celery.exceptions import SoftTimeLimitExceeded
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene, node
+from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 SHOP = load_program("celery_project_habits/shop")
+PLACES = {"green": ["--task-begins-green"], "default": []}
 
 
 def project_worker(scene: Scene, *arguments: str, environ: dict[str, str] | None = None, **settings: object) -> Worker:
@@ -27,16 +29,21 @@ def project_worker(scene: Scene, *arguments: str, environ: dict[str, str] | None
     return Worker(scene.folder, app="shop", ini=ini, arguments=arguments, environ=environ, start_timeout=50.0)
 
 
+@pytest.fixture(scope="module", params=quick_only(PLACES, "green"))
+def place(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def scene(open_module_scene: OpenScene) -> Scene:
+def scene(open_module_scene: OpenScene, place: str) -> Scene:
     opened = open_module_scene("redis")
     opened.results_url = opened.url  # for its Celery client
     return opened
 
 
 @pytest.fixture(scope="module")
-def worker(scene: Scene) -> Iterator[Worker]:
-    with project_worker(scene) as started:
+def worker(scene: Scene, place: str) -> Iterator[Worker]:
+    with project_worker(scene, *PLACES[place]) as started:
         yield started
 
 
@@ -53,6 +60,7 @@ def test_terminate_with_sigusr1_raises_soft_time_limit(
     assert "Soft time limit" not in worker.output
 
 
+@pytest.mark.parametrize("place", ["green"], indirect=True)
 def test_blocking_warning_names_line_in_project(scene: Scene, worker: Worker) -> None:
     gate = scene.folder / "gate"
     result = scene.celery.send_task("shop.computes", [str(gate)])
@@ -72,9 +80,10 @@ def test_task_output_is_redirected_to_log(scene: Scene, worker: Worker) -> None:
 
 
 @pytest.mark.full
-def test_task_output_is_unbuffered_without_redirection(open_scene: OpenScene) -> None:
+@pytest.mark.parametrize("arguments", PLACES.values(), ids=PLACES)
+def test_task_output_is_unbuffered_without_redirection(open_scene: OpenScene, arguments: list[str]) -> None:
     scene = open_scene("redis")
-    with project_worker(scene, worker_redirect_stdouts=False) as worker:
+    with project_worker(scene, *arguments, worker_redirect_stdouts=False) as worker:
         scene.send("shop.prints", "hello")
         worker.wait_for_line("^hello$", 20.0)
 

@@ -10,16 +10,19 @@ from typing import Any
 import pytest
 from celery import Celery
 
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
-from tests.support.worker import Worker
+from tests.support.worker import Ini, Worker
 
+PROJECT = "tests.support.projects.instrumented"
 COUNT = 5  # concurrent tasks
 
 
 # Not imported: Sentry imports gevent, which other tests in this process expect to be absent.
 @pytest.mark.full
 @pytest.mark.skipif(not find_spec("sentry_sdk") or not find_spec("opentelemetry"), reason="they are not installed")
-def test_errors_and_spans_are_reported(redis_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("ini", [BEGIN_GREEN, {}], ids=["green", "default"])
+def test_errors_and_spans_are_reported(redis_url: str, tmp_path: Path, ini: Ini) -> None:
     """Each error is reported once, with only its task's tags. Each run is a span in its caller's trace."""
     journal = tmp_path / "journal"
     environ = {"PROJECT_BROKER": redis_url, "PROJECT_BACKEND": redis_url, "PROJECT_JOURNAL": str(journal)}
@@ -28,7 +31,7 @@ def test_errors_and_spans_are_reported(redis_url: str, tmp_path: Path) -> None:
         lines = journal.read_text().splitlines() if journal.exists() else []
         return [line for line in map(json.loads, lines) if key in line]
 
-    with Worker(tmp_path, app="tests.support.projects.instrumented", environ=environ, arguments=["-c", "10"]) as worker:
+    with Worker(tmp_path, app=PROJECT, ini=ini, environ=environ, arguments=["-c", "10"]) as worker:
         with Celery("client", broker=redis_url) as client:
             for number in range(COUNT):
                 client.send_task("fails", [number])

@@ -11,22 +11,27 @@ import pytest
 from celery import Celery
 
 from tests.conftest import skip_or_fail
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers import postgres, redis_server
 from tests.support.servers.postgres import Postgres
 from tests.support.servers.redis_server import RedisServer, client
-from tests.support.worker import Worker, environment
+from tests.support.worker import Ini, Worker, environment
 
 CONNECTIONS = 10  # the default of [results] connections
 QUEUE = "shop"
 PROJECT = load_program("celery_project_results/project")
 
+places = pytest.mark.parametrize(
+    "ini", [BEGIN_GREEN, pytest.param({}, marks=pytest.mark.full)], ids=["green", "default"]
+)
 
-def worker(folder: Path, broker: str, backend: str) -> Worker:
+
+def worker(folder: Path, broker: str, backend: str, ini: Ini = BEGIN_GREEN) -> Worker:
     """Return an unstarted worker for PROJECT."""
     environ = {"BROKER": broker, "BACKEND": backend}
-    return Worker(folder, app="shop", files={"shop.py": PROJECT}, environ=environ)
+    return Worker(folder, app="shop", ini=ini, files={"shop.py": PROJECT}, environ=environ)
 
 
 def send(broker: str, task: str, count: int) -> list[str]:
@@ -50,12 +55,13 @@ def test_tasks_waiting_for_results_share_few_redis_connections(
         assert looker.info("stats")["total_connections_received"] < CONNECTIONS + 15
 
 
+@places
 def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
-    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
 ) -> None:
     skip_or_fail(request, redis_server.missing())
     redis, notes = RedisServer(tmp_path / "redis"), tmp_path / "notes"
-    with worker(tmp_path, rabbitmq_url, redis.url()) as shop:
+    with worker(tmp_path, rabbitmq_url, redis.url(), ini) as shop:
         shop.wait_for_line("Results cannot be stored in redis://.*Connection refused")
         ids = send(rabbitmq_url, "shop.note", 200)
         wait_until(lambda: notes.exists() and len(notes.read_text().split()) == 200, what="all tasks to run")
@@ -70,11 +76,12 @@ def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
 
 
 @pytest.mark.full
+@places
 def test_hundreds_of_tasks_share_a_few_connections_to_a_database(
-    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
 ) -> None:
     skip_or_fail(request, postgres.missing())
-    with Postgres(CONNECTIONS + 1) as server, worker(tmp_path, rabbitmq_url, f"db+{server.url()}") as shop:
+    with Postgres(CONNECTIONS + 1) as server, worker(tmp_path, rabbitmq_url, f"db+{server.url()}", ini) as shop:
         ids = send(rabbitmq_url, "shop.note", 200)
         wait_until(lambda: server.execute("SELECT to_regclass('celery_taskmeta')") != [(None,)], what="the tables")
         stored = "SELECT count(*) FROM celery_taskmeta WHERE status = 'SUCCESS'"
@@ -84,8 +91,9 @@ def test_hundreds_of_tasks_share_a_few_connections_to_a_database(
 
 
 @pytest.mark.full
+@places
 def test_django_celery_results_stores_a_chord_larger_than_the_connection_limit(
-    tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
+    tmp_path: Path, redis_url: str, request: pytest.FixtureRequest, ini: Ini
 ) -> None:
     skip_or_fail(request, postgres.missing())
     (tmp_path / "shop.py").write_text(load_program("celery_project_results/django_project"))
@@ -97,7 +105,7 @@ def test_django_celery_results_stores_a_chord_larger_than_the_connection_limit(
             return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=55.0)
 
         run("migrate")
-        with Worker(tmp_path, app="shop", environ=environ) as shop:
+        with Worker(tmp_path, app="shop", ini=ini, environ=environ) as shop:
             assert run("call").splitlines() == [str(2 * sum(range(200))), "KeyError('no such order')"]
             assert shop.stop() == 0
         stored = "SELECT task_name, status, count(task_args) FROM django_celery_results_taskresult"

@@ -16,6 +16,7 @@ from celery import Celery
 from greenworker.errors import EXIT_CONFIG
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
+from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 PROJECT = "tests.support.projects.signalled"
@@ -39,8 +40,9 @@ ORDER = [
 class Record:
     """What the project recorded during one run of a worker that received tasks, bad messages and commands."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_green: bool) -> None:
         self._path = path
+        self.is_green = is_green
         self.replies: list[Any] = []
         self.log = ""
 
@@ -78,12 +80,12 @@ def work(record: Record, url: str, name: str) -> None:
     )
 
 
-@pytest.fixture(scope="module", params=["greenworker", pytest.param("celery", marks=pytest.mark.full)])
+@pytest.fixture(scope="module", params=quick_only(["green", "default", "celery"], "green"))
 def record(
     request: pytest.FixtureRequest, redis_module_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Record]:
     folder = tmp_path_factory.mktemp("signals")
-    record = Record(folder / "journal")
+    record = Record(folder / "journal", is_green=request.param == "green")
     url = redis_module_url
     environ = {
         "PROJECT_BROKER": url,
@@ -96,7 +98,8 @@ def record(
         worker = CeleryWorker(folder, PROJECT, environ, ["-n", "worker@%h", "-c", "1"], pool="prefork")
     else:
         ini = {"cluster": {"heartbeat_interval": "0.2s"}, "log": {"format": "text"}, "worker": {"queues": QUEUE}}
-        worker = Worker(folder, app=PROJECT, ini=ini, environ=environ)
+        arguments = ["--task-begins-green"] if record.is_green else ["-c", "1"]
+        worker = Worker(folder, app=PROJECT, ini=ini, environ=environ, arguments=arguments)
     with worker as running:
         work(record, url, f"worker@{os.uname().nodename}")
     record.log = running.output
@@ -183,7 +186,7 @@ def test_each_line_is_logged_once(record: Record) -> None:
 
 
 def test_task_sigterm_handler_cannot_prevent_shutdown(record: Record) -> None:
-    """A task replaced the SIGTERM handler twice. The worker still exits on TERM, and warns once."""
+    """A task replaced the SIGTERM handler twice. The worker still exits on TERM, and warns once if it ran green."""
     assert record.of("worker_shutdown")
-    if "greenworker" in record.log:
-        assert len(re.findall(r"Task \S+catches_signals tried to handle SIGTERM", record.log)) == 1
+    warnings = re.findall(r"Task \S+catches_signals tried to handle SIGTERM", record.log)
+    assert len(warnings) == (1 if record.is_green else 0)

@@ -39,6 +39,15 @@ HABITS: list[tuple[Any, ...]] = [
     ("opposite_orders",),
     ("querying_threads",),
 ]
+CONFIGURATIONS = [
+    "prefork",
+    "",
+    "-c 1",
+    "--task-begins-green",
+    "--task-begins-green -c 20",
+    "--isolation process -c 2",
+    "-P eventlet -c 20",
+]
 OpenProject = Callable[..., AbstractContextManager[Project]]
 
 
@@ -99,7 +108,7 @@ def test_no_green_task_fails(green: Project, habit: tuple[Any, ...]) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", ["prefork", "", "-c 1", "-c 20", "--isolation process -c 2", "-P eventlet -c 20"])
+@pytest.mark.parametrize("flags", CONFIGURATIONS)
 def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
     with open_project(redis_url, flags) as project:
         for habit in HABITS:
@@ -109,7 +118,7 @@ def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url
 
 @pytest.mark.full
 def test_auto_moves_tasks_that_take_turns(open_project: OpenProject, redis_url: str) -> None:
-    with open_project(redis_url, "-c 2") as project:
+    with open_project(redis_url, "--task-begins-green -c 2") as project:
 
         def has_moved() -> bool:
             check_habit(project, "global_loop")
@@ -132,7 +141,7 @@ def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, red
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", ["prefork", "", "--isolation process -c 2"])
+@pytest.mark.parametrize("flags", ["prefork", "", "--task-begins-green", "--isolation process -c 2"])
 def test_the_async_orm_works_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
     with open_project(redis_url, flags, load_program("prefork_habits/async_orm")) as project:
         check_habit(project, "query", "run")

@@ -16,11 +16,14 @@ from tests.support.worker import Worker
 pytestmark = pytest.mark.environment("flags")
 
 MODULES = ["project", "connections", "exits", "lazy_log", "sessions", "threads"]
-WORKERS = ["-c 3", "--min-concurrency 3", "--isolation process -c 3", "-P eventlet -c 3", "prefork"]
+GREEN = "--task-begins-green -c 3"
+WORKERS = [GREEN, "--task-begins-green --min-concurrency 3", "--isolation process -c 3", "-P eventlet -c 3", "prefork"]
+# Their tests count the clients of the worker's slots. An examined run would add that of a child.
+UNEXAMINED = {f"task {name}": {"isolation": "green"} for name in ("keeps_client", "reconnects", "checked_out")}
 batches = itertools.count()
 
 
-@pytest.fixture(scope="module", params=quick_only(WORKERS, "-c 3"))
+@pytest.fixture(scope="module", params=quick_only(WORKERS, GREEN))
 def flags(request):
     return request.param
 
@@ -45,7 +48,10 @@ def open_project(database, postgresql_session, tmp_path_factory):
             worker = CeleryWorker(folder, "project", environ, ["-c", "3"], pool="prefork")
         else:
             arguments = ["-l", "INFO", *flags.split()]
-            worker = Worker(folder, app="project", ini={"worker": settings}, environ=environ, arguments=arguments)
+            ini = {"worker": settings}
+            if "--task-begins-green" in arguments:
+                ini |= UNEXAMINED
+            worker = Worker(folder, app="project", ini=ini, environ=environ, arguments=arguments)
         with open_client(url) as client, worker:
             yield Project(client, folder, worker)
             assert "concurrent runs overwrite" not in worker.output
@@ -192,7 +198,7 @@ def test_a_handler_for_one_job_gets_no_records_of_a_task_that_has_none(project):
 )
 def test_only_the_baseline_keeps_connections_by_default(open_project, redis_url, database, driver, keep_context):
     settings = {"keep_context": keep_context} if keep_context else {}
-    with open_project(redis_url, "--min-concurrency 2", **settings) as project:
+    with open_project(redis_url, "--task-begins-green --min-concurrency 2", **settings) as project:
         label, *_ = overlap(project, "keeps_connection_{}", driver, count=6)
         rounds = [set(overlap(project, "closes_connection_{}", driver, count=6).values()) for _ in range(4)]
         assert len(set().union(*rounds)) < 2 + 4 * 4, "further slots keep other clients"

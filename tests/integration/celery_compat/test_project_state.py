@@ -178,7 +178,8 @@ def test_task_ignore_result_overrides_message_in_celery_5_5(redis_url: str, tmp_
 
 
 def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: Path) -> None:
-    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=["-l", "INFO"])
+    arguments = ["-l", "INFO", "--task-begins-green"]
+    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=arguments)
     with open_client(redis_url) as client, worker:
         project = Project(client, tmp_path, worker)
 
@@ -195,5 +196,5 @@ def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: 
         for task in ("exports", "exports_too"):
             overlap(task, f"{task}-a", f"{task}-b")
             assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]
-            worker.wait_for_line(rf"{task} moves to child processes: concurrent .*INVOICE.* set isolation = green")
+            worker.wait_for_line(rf"{task} moves to child processes: concurrent .*INVOICE")
         assert "isolation = green" in worker.wait_for_line("while another running task")

@@ -18,6 +18,7 @@ from celery.result import ResultSet
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.django_project import SHARED, django_environ, server
 from tests.support.servers.postgres import Postgres
 from tests.support.worker import REPOSITORY, Worker, imported_ini
@@ -30,7 +31,7 @@ FLASK = REPOSITORY / "tests/support/projects/with_flask"
 def make_worker(
     folder: Path, app: str | None, slots: int, environ: Mapping[str, str], arguments: Sequence[str] = ()
 ) -> Worker:
-    ini = {"worker": {"concurrency": slots}, "log": {"level": "WARNING"}}
+    ini = {"worker": {"concurrency": slots}, "log": {"level": "WARNING"}, **BEGIN_GREEN}
     return Worker(folder, app=app, ini=ini, environ=environ, arguments=arguments)
 
 

@@ -17,7 +17,8 @@ pytestmark = pytest.mark.environment("scene")
 full = pytest.mark.full
 TABLES = ["django_content_type 1", "django_content_type 2"]
 SETUPS = [
-    pytest.param((), id="default"),
+    pytest.param(("--task-begins-green",), id="green"),
+    pytest.param(("-c", "4"), id="default", marks=full),
     pytest.param(("--isolation", "process", "-c", "4"), id="process", marks=full),
     pytest.param(("-P", "gevent"), id="gevent", marks=full),
     pytest.param(("-P", "eventlet"), id="eventlet", marks=full),
@@ -56,7 +57,7 @@ def test_random_is_seeded_again_after_the_import(scene: Scene) -> None:
     ],
 )
 def test_a_task_starts_processes(scene: Scene, name: str, expected: list) -> None:
-    """By default the first run is green, and the second is in a child if the first has forked."""
+    """If a name begins green, its second run is in a child if the first has forked."""
     assert [scene.call(name).get(timeout=50) for _ in range(2)] == [expected] * 2
 
 

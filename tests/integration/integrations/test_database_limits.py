@@ -41,6 +41,15 @@ def test_a_prefork_sized_concurrency_gives_each_task_a_connection(
         finish(scene, ids)
 
 
+@pytest.mark.full
+def test_each_child_has_a_connection_despite_a_small_pool(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    ids = start_waiting(scene, 12)
+    with make_worker(scene, server, "-c", "12", ini={}, DATABASE_SETTINGS=json.dumps(OWN_POOL)):
+        wait_until(lambda: queried(scene) == 12, timeout=60)
+        finish(scene, ids)
+
+
 def gevent_pool(size: int) -> dict:
     return {"ENGINE": GEVENT_POOL, "OPTIONS": {"MAX_CONNS": size}}
 

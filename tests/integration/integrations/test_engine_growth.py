@@ -6,6 +6,7 @@ import pytest
 
 from greenworker.base.resources import cpu_count
 from tests.conftest import skip_or_fail
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -132,6 +133,6 @@ def test_behind_pgbouncer_the_pool_keeps_its_size(scene, server, request):
 def test_a_default_pool_serves_as_many_tasks_as_prefork_would(scene, server):
     ids = scene.send_each("query_and_wait", [(number, 3) for number in range(30)])
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
-    scene.start("worker", environ=environ, arguments=["-c", "20"])
+    scene.start("worker", environ=environ, arguments=["-c", "20"], **BEGIN_GREEN)
     wait_until(lambda: queried(scene) == 20, timeout=60)
     finish(scene, ids)

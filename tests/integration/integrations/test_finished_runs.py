@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from tests.conftest import skip_or_fail
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
@@ -44,7 +45,7 @@ def scene(open_scene):
 
 @pytest.mark.parametrize(("kind", "flags"), [("celery", ""), ("app", ""), ("celery", "-P eventlet")])
 def test_a_run_is_freed_after_every_outcome(scene, server, kind, flags):
-    scene.start("worker", arguments=flags.split(), environ={"KIND": kind, "DATABASE": server.url()})
+    scene.start("worker", arguments=flags.split(), environ={"KIND": kind, "DATABASE": server.url()}, **BEGIN_GREEN)
     numbers = count()
     for outcome, options in OUTCOMES.items():
         for driver in "psycopg", "psycopg2", "session":
@@ -58,7 +59,7 @@ def test_a_run_is_freed_after_every_outcome(scene, server, kind, flags):
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_psycopg_serves_the_next_task_after_a_hard_limit(scene, server, operation):
-    (worker,) = scene.start("worker", environ={"KIND": "celery", "DATABASE": server.url()})
+    (worker,) = scene.start("worker", environ={"KIND": "celery", "DATABASE": server.url()}, **BEGIN_GREEN)
     error = scene.call("operate", operation, time_limit=1).get(timeout=30, propagate=False)
     assert type(error).__name__ == "TimeLimitExceeded"
     assert scene.call("count").get(timeout=30) == 0, operation

@@ -7,6 +7,7 @@ import pytest
 from benchmarks.services import Service
 from greenworker.cli.main import run
 from greenworker.errors import EXIT_CONFIG
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.scheduling.services import Shop
 
 DRIVERS = """
@@ -22,7 +23,7 @@ def test_doctor_lists_active_disabled_and_declined_integrations(open_scene):
     (shop.scene.folder / "grpc.py").write_text("")
     (shop.scene.folder / "drivers.py").write_text(DRIVERS)
     settings = {"include": "drivers, psycopg2", "disabled_integrations": "sqlite, http, django, psycopg2"}
-    with Service(capacity=0).running() as host, shop.worker(worker=settings) as worker:
+    with Service(capacity=0).running() as host, shop.worker(worker=settings, **BEGIN_GREEN) as worker:
         for place in "green", "child":
             assert shop.run(f"{place}.fetch", f"http://{host}/", "requests") == [503]
             assert shop.run(f"{place}.fetch", f"http://{host}/", "httpx") == [503]

@@ -14,6 +14,7 @@ from celery import Celery
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
@@ -40,7 +41,7 @@ def start(server: Postgres, redis_url: str, tmp_path: Path) -> Iterator[Start]:
     def start(driver: str, *arguments: str, open_at: str = "worker_process_init") -> tuple[Worker, Celery]:
         database = "notes.db" if driver == "sqlite3" else server.url()
         environ = {"BROKER": redis_url, "DRIVER": driver, "DATABASE": database, "OPEN_AT": open_at}
-        worker = Worker(tmp_path, app="project", files=FILES, environ=environ, arguments=arguments)
+        worker = Worker(tmp_path, app="project", ini=BEGIN_GREEN, files=FILES, environ=environ, arguments=arguments)
         return stack.enter_context(worker), stack.enter_context(celery_client(redis_url, redis_url))
 
     with closing(sqlite3.connect(tmp_path / "notes.db")) as file:
@@ -152,7 +153,7 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
     with closing(sqlite3.connect(scene.folder / "notes.db")) as file:
         file.execute("CREATE TABLE notes (number)")
     environ = {"DRIVER": driver, "KIND": kind, "DATABASE": "notes.db" if driver == "sqlite3" else server.url()}
-    with scene.worker(arguments=arguments, environ=environ) as worker:
+    with scene.worker(arguments=arguments, environ=environ, **BEGIN_GREEN) as worker:
         for number, (then, time_limit) in enumerate([("sleep", None), ("exit", None), ("query", 2)]):
             result = scene.call("begin", number, then, time_limit=time_limit)
             if then == "sleep":
@@ -165,12 +166,14 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize("arguments", ["", "--isolation green -c 8", "--isolation process -c 2"], ids=repr)
+@pytest.mark.parametrize(
+    "arguments", ["", "--task-begins-green", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
+)
 def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="stopped")
     (scene.folder / "stopped.py").write_text(load_program("shared_connection/stopped"))
     server.execute("DELETE FROM notes")
-    kind = "celery" if "process" in arguments else "signal"  # as in prefork, a terminated child still runs task_postrun
+    kind = "signal" if "green" in arguments else "celery"  # as in prefork, a terminated child still runs task_postrun
     options = {"arguments": arguments.split(), "environ": {"DRIVER": "session", "KIND": kind, "DATABASE": server.url()}}
 
     def send(numbers):
@@ -196,8 +199,8 @@ def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, 
 @pytest.mark.parametrize(
     ("calls", "arguments"),
     [
-        ("in the transaction", "-c 4"),
-        ("afterwards", ""),
+        ("in the transaction", "--task-begins-green -c 4"),
+        ("afterwards", "--task-begins-green"),
         ("afterwards", "--isolation green"),
         ("afterwards", "--isolation process -c 2"),
     ],
@@ -225,7 +228,9 @@ def test_a_slow_run_on_a_global_session_does_not_hold_up_later_ones(server, open
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize("arguments", ["", "--isolation green", "--isolation process -c 2"], ids=repr)
+@pytest.mark.parametrize(
+    "arguments", ["", "--task-begins-green", "--isolation green", "--isolation process -c 2"], ids=repr
+)
 def test_a_run_keeps_its_objects_in_a_global_session_after_a_commit(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="kept_object")
     (scene.folder / "kept_object.py").write_text(load_program("shared_connection/kept_object"))
@@ -253,7 +258,7 @@ def test_cancelling_on_a_frozen_server_blocks_no_other_task(server, open_scene, 
         def is_querying():
             return bool(set(observer.execute(sleeping)) - earlier)
 
-        with scene.worker(environ=environ) as worker:
+        with scene.worker(environ=environ, **BEGIN_GREEN) as worker:
             for is_frozen in False, True:
                 wait_until(lambda: not is_querying(), 30.0)
                 result = scene.call("begin", 1, "query")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conftest import skip_or_fail
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
@@ -30,9 +31,9 @@ def scene(open_scene, server):
 
 @pytest.fixture
 def start(scene, server):
-    def start(shared, flags="-c 4", driver="psycopg2", **environ):
+    def start(shared, flags="-c 4", driver="psycopg2", ini=BEGIN_GREEN, **environ):
         environ |= {"DATABASE": server.url(f"postgresql+{driver}"), "SHARED": shared}
-        scene.start("worker", arguments=flags.split(), environ=environ)
+        scene.start("worker", arguments=flags.split(), environ=environ, **ini)
 
     return start
 
@@ -54,6 +55,15 @@ def rows(server):
 )
 def test_every_committed_row_is_stored(scene, server, start, *, shared, flags, driver):
     start(shared, flags, driver, AT_IMPORT="yes" if "-P" in flags else "")
+    check_every_way_to_write(scene, server)
+
+
+def test_every_committed_row_is_stored_by_default(scene, server, start):
+    start("session", ini={})
+    check_every_way_to_write(scene, server)
+
+
+def check_every_way_to_write(scene, server):
     ways = [way for way in ("to_thread", "asyncio", "commit", "thread", "block", "retry") for _ in range(3)]
     results = [scene.call("write", number, way) for number, way in enumerate(ways, 1)]
     results += [scene.call("write_async", number) for number in range(19, 22)]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.django_project import django_environ
 from tests.support.programs import load_program
 from tests.support.scene import Scene
 from tests.support.servers.postgres import Postgres
-from tests.support.worker import Worker
+from tests.support.worker import Ini, Worker
 
 TENANTS = """
 from mysite.settings import *
@@ -19,12 +20,19 @@ TENANT_LIMIT_SET_CALLS = True
 
 
 def make_worker(
-    scene: Scene, server: Postgres, *arguments: str, driver: str = "", path: object = ".", **more: str
+    scene: Scene,
+    server: Postgres,
+    *arguments: str,
+    driver: str = "",
+    path: object = ".",
+    ini: Ini = BEGIN_GREEN,
+    **more: str,
 ) -> Worker:
+    """Return an unstarted worker. Its tasks begin green by default, because only green tasks share connections."""
     (scene.folder / "database_tasks.py").write_text(load_program("django_children/database_tasks"))
     environ = {**django_environ(server, scene.url, driver), "RESULT_URL": scene.results_url, **more}
     environ["PYTHONPATH"] += f":{scene.folder}:{path}"
-    return scene.worker(app="mysite", arguments=["--include", "database_tasks", *arguments], environ=environ)
+    return scene.worker(app="mysite", arguments=["--include", "database_tasks", *arguments], environ=environ, **ini)
 
 
 def outcomes(scene: Scene, task: str, *args: Any, count: int) -> list[Any]:
