@@ -1,7 +1,7 @@
 """The way to green threads: which task names are candidates, and which of their runs a child examines.
 
 Rule: a name's runs are examined in one child, because findings come from comparing them, and because an examined run
-is slow. No task waits for that child: the others run meanwhile, unexamined.
+is slow. The other tasks run meanwhile, unexamined.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 
 from greenworker.green.block_timer import MIN_BLOCK
+from greenworker.integrations.drivers.transactions import TransactionOwner
 from greenworker.isolation.children import ChildProcess
 from greenworker.isolation.profiles import EXAMINED_RUNS, LONG_EXAMINATION, Profile
 from greenworker.isolation.saturation import MIN_CORES
@@ -43,8 +44,7 @@ class Candidates:
         if verdict.cause is Cause.SETTING:  # only for the doctor's advice, which rare tasks need too
             is_wanted = not profile.has_been_busy or profile.in_children.may_gain(self._max_load)
         elif profile.is_green:
-            needs_worker = verdict.cause in (Cause.USES_GEVENT, Cause.FAILS_IN_CHILDREN)
-            is_wanted = self._must_examine and profile.has_been_busy and not needs_worker
+            is_wanted = self._must_examine and profile.has_been_busy and _may_leave_worker(profile)
         else:
             is_wanted = self._must_examine and self._is_candidate(profile)
         return is_wanted and time.monotonic() >= profile.examination.resume_at
@@ -57,13 +57,24 @@ class Candidates:
         patience = EXAMINER_TIMEOUT + 2 * profile.failures.longest_success
         return None if child.has_job and time.monotonic() > child.job_started_at + patience else child
 
+    def expects_examiner(self, profile: Profile) -> bool:
+        """Return whether the examiner of a name with long runs should be free in a moment.
+
+        It finishes after the children that started with it. So it would miss the rest of a short backlog, and with that
+        the second run that it needs.
+        """
+        child = profile.examination.child
+        usual = profile.failures.longest_success
+        if child is None or not (child.has_job and child.examines) or 2 * usual < LONG_EXAMINATION:
+            return False
+        is_wanted = not profile.examination.passed and profile.verdict.cause is Cause.NEW
+        return is_wanted and abs(child.job_started_at + usual - time.monotonic()) < EXAMINER_TIMEOUT
+
     def is_examined_in(self, profile: Profile, child: ChildProcess) -> bool:
         """Return whether ``child`` is to examine the run that it has just been given."""
         if not self.needs_examination(profile):
             return False
-        # A child's first run cannot be compared, and a candidate soon has children that are past it.
-        is_suitable = profile.name in child.names or profile.verdict.place is not Place.CHILDREN
-        if is_suitable and self.examiner(profile) is None:
+        if self.examiner(profile) is None:
             profile.examination.begin(child)
         return child is profile.examination.child
 
@@ -121,3 +132,9 @@ class Candidates:
         if self._table.project.is_prefork:
             return may_gain and profile.has_been_busy
         return may_gain or verdict.cause is not Cause.BLOCKS or profile.in_children.cpu < MIN_BLOCK
+
+
+def _may_leave_worker(profile: Profile) -> bool:
+    """A child must not use a connection that the worker has opened at import. Only a green run can show that."""
+    needs_worker = profile.verdict.cause in (Cause.USES_GEVENT, Cause.FAILS_IN_CHILDREN)
+    return profile.green_ended > 0 and not (needs_worker or profile.name in TransactionOwner.inherited_users)

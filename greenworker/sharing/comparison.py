@@ -9,7 +9,7 @@ Rules:
 
 from __future__ import annotations
 
-import _csv
+import csv
 import io
 import linecache
 import locale
@@ -30,12 +30,15 @@ from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
 from greenworker.sharing.source import ACCEPTED, module_of
+from greenworker.sharing.writers import global_switches
 
-PROJECT_DEPTH, PROJECT_VALUES = 8, 100_000
-LIBRARY_DEPTH, LIBRARY_VALUES = 5, 100_000
+PROJECT_DEPTH, LIBRARY_DEPTH = 8, 5
+MAX_VALUES = 60_000  # for each of the two; noting and comparing that many takes about 0.15 s
+VALUES_PER_TASK = 60_000  # after those, the walk from a module that has shown no change ends at FEW_VALUES
+FEW_VALUES = 8_000
 MAX_WAITS = 30  # at different lines
-FULL_WAITS = (1, 3, 9)  # at the others, only the NEAREST objects are compared
-NEAREST = 1_000
+FULL_WAITS = (1, 4)  # at the others, only the NEAREST objects are compared
+NEAREST = 300
 MAX_PLACES = 1_000
 ALWAYS = {"builtins", "sys", "os", "logging"}
 CONNECTIONS = re.compile(
@@ -45,11 +48,10 @@ CONNECTIONS = re.compile(
 )
 FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedReader, io.BufferedRandom, io.FileIO)))
 PROCESS_STATE: dict[str, Callable[[], object]] = {
-    "getcwd()": lambda: os.stat(".").st_ino if os.path.exists(".") else None,
     "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
     "getdefaulttimeout()": socket.getdefaulttimeout,
     "getrecursionlimit()": sys.getrecursionlimit,
-    "field_size_limit()": _csv.field_size_limit,
+    "field_size_limit()": csv.field_size_limit,
 }
 
 
@@ -60,7 +62,7 @@ class Comparison:
         self._history = history
         self._rules = rules
         self._pause = pause
-        self._snapshot = Snapshot(history.project_modules)
+        self._snapshot = Snapshot(history.project_modules, history.names)
         self._process = {name: read() for name, read in PROCESS_STATE.items()}
         self._waits: set[tuple[int, ...]] = set()
         self._is_connection: dict[int, bool] = {}  # by the id of a class
@@ -72,19 +74,28 @@ class Comparison:
     def take_snapshot(self) -> None:
         history = self._history
         roots = _modules(history.project_modules)
-        imported = {id(each) for module in roots.values() for each in list(objects.attributes_of(module).values())}
-        others = {name for name, module in sys.modules.copy().items() if id(module) in imported}
+        values = [each for module in roots.values() for each in list(objects.attributes_of(module).values())]
+        others = {vars(each).get("__name__", "") for each in values if type(each) is ModuleType}
         others |= ALWAYS | history.modules | {name.partition(".")[0] for name in history.modules}
         if history.get_task is not None:
             roots |= {"self": history.get_task(), "type(self)": type(history.get_task())}
-        self._snapshot.add(roots, PROJECT_DEPTH, PROJECT_VALUES)
-        self._snapshot.add(_modules(others), LIBRARY_DEPTH, LIBRARY_VALUES)
+        quiet = history.known_roots - history.suspect_roots if history.values_noted > VALUES_PER_TASK else set()
+        for group, depth in (roots, PROJECT_DEPTH), (_modules(others), LIBRARY_DEPTH):
+            wanted = {name: root for name, root in group.items() if name not in quiet}
+            history.values_noted += self._snapshot.add(wanted, depth, MAX_VALUES)
+        self._snapshot.add(roots, PROJECT_DEPTH, FEW_VALUES)
+        history.known_roots.update(roots, others)
 
     def on_function(self, frame: FrameType) -> None:
         history = self._history
-        history.add_function(frame, self._rules.project.owns)
-        if history.get_task is None and "celery" in sys.modules and self._rules.project.owns(frame):
-            task = sys.modules["celery"].current_task._get_current_object()
+        history.add_function(frame, self._rules.project)
+        if module_of(frame) not in history.project_modules:
+            return
+        for name, number in global_switches(frame.f_code):
+            line = locate(frame.f_code, module_of(frame), number)
+            self._uses[hash(line)] = Hazard(history.task, PROCESS, f"{name}()", False, False, *line)
+        if history.get_task is None and "celery" in sys.modules:
+            task = sys.modules["celery"].current_task._get_current_object()  # its proxies have no public way
             history.get_task = None if task is None else objects.reference_to(task)
 
     def on_call(self, frame: FrameType, name: str, target: Any) -> None:
@@ -92,13 +103,12 @@ class Comparison:
         if kind not in self._is_connection:
             self._is_connection[kind] = any(map(CONNECTIONS.fullmatch, objects.class_names(target)))
         route = self._snapshot.route_to(target)
+        is_dialog = _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
         if name in SETTERS or (name in RESETS and route):
-            is_wrapped = frame.f_code.co_name == name or module_of(frame) == "contextlib"
-            if self._rules.project.owns(frame) or (is_wrapped and self._rules.project.owns(frame.f_back or frame)):
+            caller = frame.f_back if frame.f_code.co_name == name else frame  # as ``locale`` wraps ``_locale``
+            if name in ("chdir", "seed") or self._rules.project.owns(caller or frame):
                 self._note_use(frame, PROCESS, f"{name}()")
-        elif route and (
-            _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
-        ):
+        elif route and is_dialog:
             if not any("logging.Handler" in step.owner for step in route.steps()):  # a handler has a lock
                 self._note_use(frame, CONNECTION, self._history.expression(route))
         elif kind in FILES and name in ("close", "__exit__") and (path := _written_path(target)):
@@ -115,10 +125,12 @@ class Comparison:
             if place in earlier or hazard.kind != FILE:  # most files have a new name in each run
                 yield hazard, place in earlier or hazard.kind == CONNECTION
         for place, changes in self._changes.items():
-            old, new = changes[0].old, changes[-1].new
-            is_lazy = old is objects.MISSING or (len(changes) == 1 and (old is None or new is objects.MISSING))
-            if place not in self._locked and (place in earlier or not is_lazy):
-                if found := self._history.judge(changes):
+            old = changes[0].old
+            is_lazy = len(changes) == 1 and (old is None or old is objects.MISSING)
+            is_new_entry = old is objects.MISSING and place not in earlier  # its key may be the run's own
+            if not (is_lazy or place in self._locked) and (found := self._history.judge(changes)):
+                self._history.suspect_roots.add(changes[0].route.steps()[0].key)
+                if not is_new_entry:
                     yield found, place in earlier
 
     def _on_wait(self, frame: FrameType) -> None:
@@ -127,10 +139,9 @@ class Comparison:
         lines = tuple(each.f_lineno for each in self._rules.project.frames(frame))
         if lines and lines not in self._waits:
             self._waits.add(lines)
+            count = None if len(self._waits) in FULL_WAITS else NEAREST
             with self._pause():
-                self._compare(
-                    None if len(self._waits) in FULL_WAITS else NEAREST, is_locked=self._rules.is_locked(frame)
-                )
+                self._compare(count, is_locked=self._rules.is_locked(frame))
 
     def _compare(self, count: int | None, *, is_locked: bool) -> None:
         for name, read in PROCESS_STATE.items():
@@ -168,11 +179,5 @@ def _is_stream(connection: Any) -> bool:
 def _written_path(file: Any) -> str | None:
     while id(type(file)) in FILES and type(file) is not io.FileIO:
         file = file.buffer if type(file) is io.TextIOWrapper else file.raw
-    if (
-        type(file) is io.FileIO
-        and file.mode in ("wb", "xb", "rb+")
-        and type(file.name) is str
-        and file.name != os.devnull
-    ):
-        return file.name
-    return None
+    is_written = type(file) is io.FileIO and file.mode in ("wb", "xb", "rb+")
+    return file.name if is_written and type(file.name) is str and file.name != os.devnull else None

@@ -23,7 +23,7 @@ from contextvars import copy_context
 from functools import cached_property, partial
 from itertools import takewhile
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Observation
@@ -64,15 +64,14 @@ from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
+from greenworker.settings.named import AUTO
+from greenworker.sharing.examination import Examiner
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process
 from greenworker.worker.recovery import DeadChannel
 from greenworker.worker.timer import HeapTimer
-
-if TYPE_CHECKING:
-    from greenworker.sharing.examination import Examiner
 
 logger = logging.getLogger(__name__)
 
@@ -162,7 +161,8 @@ class ChildWorker:
         if settings.worker.time_breakdown:
             registry.time_queries()
         worker.isolation.watch_gevent_use(partial(self._on_seen, Cause.USES_GEVENT.value))
-        watch_forks(self._on_seen)
+        if AUTO in worker.isolation.modes.values():
+            watch_forks(self._on_seen)
         self._project = worker.isolation.project
         self._names: set[str] = set()  # of the tasks that it has run
         start_context = StartContext()
@@ -247,8 +247,6 @@ class ChildWorker:
 
     @cached_property
     def _examiner(self) -> Examiner:
-        from greenworker.sharing.examination import Examiner  # most children never need it
-
         examiner = Examiner(self._project, self._app.settings.worker.shared_places, self._pause)
         SessionUsers.on_reuse = examiner.check_session
         return examiner
