@@ -19,11 +19,13 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 from tests.support.servers.proxy import Proxy
-from tests.support.worker import Worker
+from tests.support.worker import Ini, Worker
 
 MOVED = "takes turns with other tasks, because they share a database connection"
 LOGGED = "keeps other tasks waiting for a database connection"
 FILES = {"project.py": load_program("shared_connection/project")}
+# An examination would find the connection, and bar the name before its waits have been measured.
+UNEXAMINED = {**BEGIN_GREEN, "worker": {"watch_shared_state": "no"}}
 
 Start = Callable[..., tuple[Worker, Celery]]
 
@@ -38,10 +40,12 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 
 @pytest.fixture
 def start(server: Postgres, redis_url: str, tmp_path: Path) -> Iterator[Start]:
-    def start(driver: str, *arguments: str, open_at: str = "worker_process_init") -> tuple[Worker, Celery]:
+    def start(
+        driver: str, *arguments: str, open_at: str = "worker_process_init", ini: Ini = UNEXAMINED
+    ) -> tuple[Worker, Celery]:
         database = "notes.db" if driver == "sqlite3" else server.url()
         environ = {"BROKER": redis_url, "DRIVER": driver, "DATABASE": database, "OPEN_AT": open_at}
-        worker = Worker(tmp_path, app="project", ini=BEGIN_GREEN, files=FILES, environ=environ, arguments=arguments)
+        worker = Worker(tmp_path, app="project", ini=ini, files=FILES, environ=environ, arguments=arguments)
         return stack.enter_context(worker), stack.enter_context(celery_client(redis_url, redis_url))
 
     with closing(sqlite3.connect(tmp_path / "notes.db")) as file:
@@ -54,6 +58,13 @@ def pids(client: Celery, calls: list[tuple[Any, ...]]) -> list[int]:
     """Run the calls, each a task's name and its arguments, and return the process of each."""
     results = [client.send_task(name, args) for name, *args in calls]
     return [result.get(timeout=60) for result in results]
+
+
+@pytest.mark.full
+def test_by_default_a_name_that_uses_the_connection_never_goes_green(start: Start) -> None:
+    worker, client = start("psycopg2", "-c", "2", ini={})
+    assert worker.pid not in pids(client, [("work", 0.2)] * 30)
+    worker.wait_for_line(r"work stays in child processes: .*project.shared\['connection'\]")
 
 
 @pytest.mark.environment("driver")
