@@ -120,7 +120,8 @@ def test_flask_tasks_have_sessions_of_their_own(
         "RESULT_URL": redis_url,
     }
     client = celery_client(redis_url, redis_url)
-    with make_worker(tmp_path, app, 100, environ):
+    # As in prefork, the tasks of a child share the session of a pushed context, so no run may be examined there.
+    with make_worker(tmp_path, app, 100, environ, ["--isolation", "green"]):
         assert client.send_task("store.tasks.create_tables").get(timeout=20.0) == "store"
         results = send(client, "store.tasks.add_item", 100)
         assert results.join(timeout=40.0) == [[number] for number in range(100)]

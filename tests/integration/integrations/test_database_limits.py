@@ -24,7 +24,6 @@ __all__ = ["server"]
 
 STALL = "None of the (\\d+) database connections was released"
 ALWAYS = {"share_database_connections": "always"}
-NO_CHILDREN = ("--isolation", "green")  # the child that examines a name would take one of the connections
 OWN_POOL = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 2}}}
 GEVENT_POOL = "django_db_geventpool.backends.postgresql_psycopg3"
 
@@ -90,14 +89,7 @@ def test_as_many_tasks_have_a_connection_as_in_celery(
     with worker_with(scene, server, flags, database) as worker:
         wait_until(lambda: queried(scene) == count, 60, "all tasks", lambda: queried(scene))
         # The worker asks the server on one of its own. A busy server lists closed connections for a while.
-        wait_until(
-            lambda: connections_of(server, "shop") <= count + 2,
-            10,
-            f"at most {count + 2} connections",
-            lambda: server.execute(
-                "SELECT state, left(query, 40), count(*) FROM pg_stat_activity WHERE usename = 'shop' GROUP BY 1, 2"
-            ),
-        )
+        wait_until(lambda: connections_of(server, "shop") <= count + 2, 10, f"at most {count + 2} connections")
         finish(scene, ids)
     assert "Cannot ask" not in worker.output
 
@@ -148,7 +140,7 @@ def test_a_quarter_of_the_connections_stay_free(open_scene: OpenScene, server: P
 def test_otherwise_the_limit_stays(open_scene: OpenScene, server: Postgres, slots: str, settings: dict) -> None:
     scene = open_scene("redis", results="redis", worker=settings)
     ids = start_waiting(scene, 40)
-    with make_worker(scene, server, "-c", slots, *NO_CHILDREN) as worker:
+    with make_worker(scene, server, "-c", slots) as worker:
         assert f"None of the {SHARED} " in worker.wait_for_line(STALL, timeout=60)
         finish(scene, ids)
 
@@ -231,7 +223,7 @@ def test_behind_pgbouncer_the_limit_stays(
     ids = start_waiting(scene, 40)
     with (
         pgbouncer.pgbouncer(server, "session", size=50) as port,
-        make_worker(scene, server, "-c", "40", *NO_CHILDREN, DATABASE_SETTINGS=json.dumps({"PORT": port})) as worker,
+        make_worker(scene, server, "-c", "40", DATABASE_SETTINGS=json.dumps({"PORT": port})) as worker,
     ):
         assert f"None of the {SHARED} " in worker.wait_for_line(STALL, timeout=60)
         finish(scene, ids)

@@ -116,7 +116,8 @@ def test_a_harmless_wait_is_not_reported(start: Start, calls: list[tuple[Any, ..
 def test_the_wait_is_only_logged_if_children_would_not_help(
     start: Start, driver: str, open_at: str, outside: float, arguments: list[str]
 ) -> None:
-    worker, client = start(driver, *arguments, open_at=open_at)
+    ini = BEGIN_GREEN if open_at == "import" else UNEXAMINED  # the worker must itself leave out that examination
+    worker, client = start(driver, *arguments, open_at=open_at, ini=ini)
     assert set(pids(client, [("work", 0.05, outside)] * 100)) == {worker.pid}
     worker.wait_for_line(LOGGED)
     assert worker.output.count(LOGGED) == 1
