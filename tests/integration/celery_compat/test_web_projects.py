@@ -18,6 +18,7 @@ from celery.result import ResultSet
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.django_project import SHARED, django_environ, server
 from tests.support.servers.postgres import Postgres
 from tests.support.worker import REPOSITORY, Worker, imported_ini
@@ -30,7 +31,7 @@ FLASK = REPOSITORY / "tests/support/projects/with_flask"
 def make_worker(
     folder: Path, app: str | None, slots: int, environ: Mapping[str, str], arguments: Sequence[str] = ()
 ) -> Worker:
-    ini = {"worker": {"concurrency": slots}, "log": {"level": "WARNING"}}
+    ini = {"worker": {"concurrency": slots}, "log": {"level": "WARNING"}, **BEGIN_GREEN}
     return Worker(folder, app=app, ini=ini, environ=environ, arguments=arguments)
 
 
@@ -119,7 +120,8 @@ def test_flask_tasks_have_sessions_of_their_own(
         "RESULT_URL": redis_url,
     }
     client = celery_client(redis_url, redis_url)
-    with make_worker(tmp_path, app, 100, environ):
+    # As in prefork, the tasks of a child share the session of a pushed context, so no run may be examined there.
+    with make_worker(tmp_path, app, 100, environ, ["--isolation", "green"]):
         assert client.send_task("store.tasks.create_tables").get(timeout=20.0) == "store"
         results = send(client, "store.tasks.add_item", 100)
         assert results.join(timeout=40.0) == [[number] for number in range(100)]
