@@ -14,15 +14,18 @@ from celery import Celery
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
+from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 from tests.support.servers.proxy import Proxy
-from tests.support.worker import Worker
+from tests.support.worker import Ini, Worker
 
 MOVED = "takes turns with other tasks, because they share a database connection"
 LOGGED = "keeps other tasks waiting for a database connection"
 FILES = {"project.py": load_program("shared_connection/project")}
+# An examination would find the connection, and bar the name before its waits have been measured.
+UNEXAMINED = {**BEGIN_GREEN, "worker": {"watch_shared_state": "no"}}
 
 Start = Callable[..., tuple[Worker, Celery]]
 
@@ -37,10 +40,12 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 
 @pytest.fixture
 def start(server: Postgres, redis_url: str, tmp_path: Path) -> Iterator[Start]:
-    def start(driver: str, *arguments: str, open_at: str = "worker_process_init") -> tuple[Worker, Celery]:
+    def start(
+        driver: str, *arguments: str, open_at: str = "worker_process_init", ini: Ini = UNEXAMINED
+    ) -> tuple[Worker, Celery]:
         database = "notes.db" if driver == "sqlite3" else server.url()
         environ = {"BROKER": redis_url, "DRIVER": driver, "DATABASE": database, "OPEN_AT": open_at}
-        worker = Worker(tmp_path, app="project", files=FILES, environ=environ, arguments=arguments)
+        worker = Worker(tmp_path, app="project", ini=ini, files=FILES, environ=environ, arguments=arguments)
         return stack.enter_context(worker), stack.enter_context(celery_client(redis_url, redis_url))
 
     with closing(sqlite3.connect(tmp_path / "notes.db")) as file:
@@ -53,6 +58,13 @@ def pids(client: Celery, calls: list[tuple[Any, ...]]) -> list[int]:
     """Run the calls, each a task's name and its arguments, and return the process of each."""
     results = [client.send_task(name, args) for name, *args in calls]
     return [result.get(timeout=60) for result in results]
+
+
+@pytest.mark.full
+def test_by_default_a_name_that_uses_the_connection_never_goes_green(start: Start) -> None:
+    worker, client = start("psycopg2", "-c", "2", ini={})
+    assert worker.pid not in pids(client, [("work", 0.2)] * 30)
+    worker.wait_for_line(r"work stays in child processes: .*project.shared\['connection'\]")
 
 
 @pytest.mark.environment("driver")
@@ -104,7 +116,8 @@ def test_a_harmless_wait_is_not_reported(start: Start, calls: list[tuple[Any, ..
 def test_the_wait_is_only_logged_if_children_would_not_help(
     start: Start, driver: str, open_at: str, outside: float, arguments: list[str]
 ) -> None:
-    worker, client = start(driver, *arguments, open_at=open_at)
+    ini = BEGIN_GREEN if open_at == "import" else UNEXAMINED  # the worker must itself leave out that examination
+    worker, client = start(driver, *arguments, open_at=open_at, ini=ini)
     assert set(pids(client, [("work", 0.05, outside)] * 100)) == {worker.pid}
     worker.wait_for_line(LOGGED)
     assert worker.output.count(LOGGED) == 1
@@ -152,7 +165,7 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
     with closing(sqlite3.connect(scene.folder / "notes.db")) as file:
         file.execute("CREATE TABLE notes (number)")
     environ = {"DRIVER": driver, "KIND": kind, "DATABASE": "notes.db" if driver == "sqlite3" else server.url()}
-    with scene.worker(arguments=arguments, environ=environ) as worker:
+    with scene.worker(arguments=arguments, environ=environ, **BEGIN_GREEN) as worker:
         for number, (then, time_limit) in enumerate([("sleep", None), ("exit", None), ("query", 2)]):
             result = scene.call("begin", number, then, time_limit=time_limit)
             if then == "sleep":
@@ -165,12 +178,14 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize("arguments", ["", "--isolation green -c 8", "--isolation process -c 2"], ids=repr)
+@pytest.mark.parametrize(
+    "arguments", ["", "--task-begins-green", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
+)
 def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="stopped")
     (scene.folder / "stopped.py").write_text(load_program("shared_connection/stopped"))
     server.execute("DELETE FROM notes")
-    kind = "celery" if "process" in arguments else "signal"  # as in prefork, a terminated child still runs task_postrun
+    kind = "signal" if "green" in arguments else "celery"  # as in prefork, a terminated child still runs task_postrun
     options = {"arguments": arguments.split(), "environ": {"DRIVER": "session", "KIND": kind, "DATABASE": server.url()}}
 
     def send(numbers):
@@ -196,8 +211,8 @@ def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, 
 @pytest.mark.parametrize(
     ("calls", "arguments"),
     [
-        ("in the transaction", "-c 4"),
-        ("afterwards", ""),
+        ("in the transaction", "--task-begins-green -c 4"),
+        ("afterwards", "--task-begins-green"),
         ("afterwards", "--isolation green"),
         ("afterwards", "--isolation process -c 2"),
     ],
@@ -225,7 +240,9 @@ def test_a_slow_run_on_a_global_session_does_not_hold_up_later_ones(server, open
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize("arguments", ["", "--isolation green", "--isolation process -c 2"], ids=repr)
+@pytest.mark.parametrize(
+    "arguments", ["", "--task-begins-green", "--isolation green", "--isolation process -c 2"], ids=repr
+)
 def test_a_run_keeps_its_objects_in_a_global_session_after_a_commit(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="kept_object")
     (scene.folder / "kept_object.py").write_text(load_program("shared_connection/kept_object"))
@@ -253,7 +270,7 @@ def test_cancelling_on_a_frozen_server_blocks_no_other_task(server, open_scene, 
         def is_querying():
             return bool(set(observer.execute(sleeping)) - earlier)
 
-        with scene.worker(environ=environ) as worker:
+        with scene.worker(environ=environ, **BEGIN_GREEN) as worker:
             for is_frozen in False, True:
                 wait_until(lambda: not is_querying(), 30.0)
                 result = scene.call("begin", 1, "query")
