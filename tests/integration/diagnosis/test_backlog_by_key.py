@@ -32,6 +32,10 @@ LIMITS: dict[str, Any] = {
 
 
 class Store(Scene):
+    def close(self) -> None:
+        (self.folder / "hold-acme").unlink(missing_ok=True)  # a killed supervisor's worker waits for its tasks
+        super().close()
+
     def command(self, *words: str) -> str:
         done = run(self.folder, *words, "-A", f"{MODULE}:celery", "-C", str(self.folder / "client.ini"))
         print(done.stdout, done.stderr)
