@@ -36,7 +36,7 @@ PROJECT_DEPTH, LIBRARY_DEPTH = 8, 5
 MAX_VALUES = 60_000  # for each of the two; noting and comparing that many takes about 0.15 s
 VALUES_PER_TASK = 60_000  # after those, the walk from a module that has shown no change ends at FEW_VALUES
 FEW_VALUES = 8_000
-MAX_WAITS = 30  # at different lines
+MAX_WAITS, FEW_WAITS = 20, 4  # at different lines; the latter once a comparison has shown nothing
 FULL_WAITS = (1, 4)  # at the others, only the NEAREST objects are compared
 NEAREST = 300
 MAX_PLACES = 1_000
@@ -73,7 +73,7 @@ class Comparison:
 
     def take_snapshot(self) -> None:
         history = self._history
-        roots = _modules(history.project_modules)
+        roots: dict[str, Any] = _modules(history.project_modules)
         values = [each for module in roots.values() for each in list(objects.attributes_of(module).values())]
         others = {vars(each).get("__name__", "") for each in values if type(each) is ModuleType}
         others |= ALWAYS | history.modules | {name.partition(".")[0] for name in history.modules}
@@ -135,7 +135,7 @@ class Comparison:
         self._history.is_quiet = bool(self._snapshot.holders) and not (self._uses or self._history.suspect_roots)
 
     def _on_wait(self, frame: FrameType) -> None:
-        if not self._snapshot.holders or len(self._waits) >= MAX_WAITS:
+        if not self._snapshot.holders or len(self._waits) >= (FEW_WAITS if self._history.is_quiet else MAX_WAITS):
             return
         lines = tuple(each.f_lineno for each in self._rules.project.frames(frame))
         if lines and lines not in self._waits:

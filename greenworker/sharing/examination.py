@@ -51,6 +51,8 @@ class Examiner:
         found = Hazards()
         history = self._histories.setdefault(task, TaskHistory(task))
         run = self._run = WatchedRun(task, self._watch.count_run(task), thread_waits, found.add, is_examined=True)
+        if history.is_quiet and run.number > WATCH_RUNS:
+            run.max_events = FEW_CALLS
         compared = ComparedRun(self._watch, history, self._pause)
         try:
             with compared.comparing(is_warm=is_warm), self._watch.watching(run):

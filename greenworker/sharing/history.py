@@ -66,7 +66,7 @@ class TaskHistory:
         if _is_known_habit(changes) or any(each.is_accepted for step in route.steps() for each in self._writers(step)):
             return None
         writers = self._nearest_writers(route)
-        if self._is_harmless(changes, writers):
+        if (not writers and self._is_scratch_data(route)) or self._is_harmless(changes, writers):
             return None
         line = locate(*self._functions[id(writers[0].code)], writers[0].line) if writers else NO_LINE
         return Hazard(self.task, CHANGED, self.expression(route), False, False, *line)
@@ -88,7 +88,9 @@ class TaskHistory:
         route, old, _ = changes[0]
         new = changes[-1].new
         is_redirected = route.key in ("stdout", "stderr") and f"redirect_{route.key}" in self.names  # for this run only
-        if is_redirected or self._is_scratch_data(route):
+        # Newer Pythons replace a logger's list when a run removes its own handler.
+        is_copied = route.key == "handlers" and "logging.Logger" in route.owner and type(old) is tuple
+        if is_redirected or (is_copied and self._project_names.isdisjoint(["handlers", "basicconfig"])):
             return not writers
         if type(old) is list:
             methods = {each.method for each in writers}

@@ -43,6 +43,7 @@ class WatchedRun:
     started_at: float = field(default_factory=time.monotonic)
     is_conclusive: bool = True  # otherwise a further run has to settle a suspicion
     is_examined: bool = False  # then an equal value counts too, if it depends on arguments
+    max_events: int = 200_000  # calls and lines to trace on Python 3.11; that many take a few tenths of a second
     writes: dict[Place, Write] = field(default_factory=dict)  # the first to each place
     sites: set[Site] = field(default_factory=set)  # at which it has met shared state
 

@@ -31,7 +31,6 @@ MONITORING: Any = getattr(sys, "monitoring", None)
 TOOL_IDS = (4, 3)  # the others are meant for debuggers, coverage, profilers and optimizers
 FIRST_RUNS = 20
 VISITS, SHARED_VISITS = 4, 200  # the latter for a line that changes shared state once in a run
-MAX_EVENTS = 200_000  # calls and lines; tracing that many slows a run down by a few tenths of a second
 MAX_FUNCTIONS = 100_000  # a project may compile code for each run
 OUR_BUGS = (AttributeError, LookupError, NameError, RuntimeError, SyntaxError, SystemError, TypeError, ValueError)
 
@@ -153,7 +152,7 @@ class ThreadTracer:
     def __init__(self, watch: Watch, run: WatchedRun) -> None:
         self._watch = watch
         self._run = run
-        self._events_left = math.inf if watch.is_thorough else MAX_EVENTS
+        self._events_left = math.inf if watch.is_thorough else run.max_events
         self._is_project: dict[str, bool] = {}  # by file
         self._has_sites: dict[int, tuple[CodeType, bool]] = {}  # by id: copies in different files compare equal
         self._other: Any = sys.gettrace()
