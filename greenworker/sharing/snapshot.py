@@ -33,7 +33,7 @@ BOOKKEEPERS = re.compile(
     r"_*(greenworker|gevent|eventlet|kombu|amqp|billiard|threading|concurrent|asyncio|weakref(set)?|(frozen_)?importlib"
     r"|typing|pymongo|prometheus_client|sentry_sdk|opentelemetry|ddtrace|datadog|newrelic|elasticapm"
     r"|pytest\w*|pluggy|coverage|unittest|responses|requests_mock|respx|fakeredis|moto"
-    r"|django.core.cache.backends|psycopg2.extensions)\b"
+    r"|django.core.cache.backends|psycopg2.extensions|sqlalchemy.pool)\b"
 )
 MADE_FOR_SHARING = re.compile(
     r"(Pool|PoolManager|Queue|BaseCache|AdaptersMap)$|enum\.|sqlalchemy\..*(Cache|Registry|Dispatch|Attribute)$"
