@@ -7,7 +7,8 @@ Patching would see neither, and an audit hook could never be removed.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import CodeType, FrameType
 from typing import Any
 
@@ -21,6 +22,30 @@ METHODS = QUERIES | {"sendall", "recv", "recv_into", "query", "perform", "readli
 SETTERS = frozenset({"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"})
 RESETS = frozenset({"seed", "setstate", "cache_clear"})
 BUILT_INS = WAITS | METHODS | SETTERS | RESETS
+
+
+@contextmanager
+def following_functions(on_function: Callable[[FrameType], object], max_calls: int) -> Iterator[None]:
+    """Only report each function of this thread once. A trace function gets a quarter of the events of a profile."""
+    seen: dict[int, CodeType] = {}
+    calls_left = max_calls
+
+    def on_call(frame: FrameType, event: str, argument: Any) -> None:
+        nonlocal calls_left
+        calls_left -= 1
+        if id(frame.f_code) not in seen:
+            seen[id(frame.f_code)] = frame.f_code
+            on_function(frame)
+        elif calls_left < 0:
+            sys.settrace(None)
+
+    if sys.gettrace() is None:  # otherwise coverage or a debugger needs it
+        sys.settrace(on_call)
+    try:
+        yield
+    finally:
+        if sys.gettrace() is on_call:
+            sys.settrace(None)
 
 
 def follow_calls(

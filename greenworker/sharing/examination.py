@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from greenworker.base.current import current_run
-from greenworker.sharing.calls import follow_calls
+from greenworker.sharing.calls import follow_calls, following_functions
 from greenworker.sharing.comparison import Comparison
 from greenworker.sharing.environment import EnvironmentWatch
 from greenworker.sharing.hazards import Hazard, Hazards, is_cleared
@@ -20,6 +20,7 @@ from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 
 MAX_CALLS, FEW_CALLS = 200_000, 15_000  # to follow in a run, at about 2 microseconds each
+FIRST_RUN_CALLS = 500_000  # a first run also imports
 WATCH_RUNS = 3  # in which the watch of lines, which is more precise, may still settle its own suspicion
 
 Pause = Callable[[], AbstractContextManager[object]]
@@ -61,6 +62,11 @@ class Examiner:
             self._run = None
             self.result = compared.verdict(run, found.all(), self._cleared)
 
+    def preparing(self, task: str) -> AbstractContextManager[None]:
+        """Only note which code a run enters, so that the next can be compared. That is cheaper than ``examining``."""
+        self.result = False, []
+        return ComparedRun(self._watch, self._histories.setdefault(task, TaskHistory(task))).preparing()
+
     def _current(self) -> WatchedRun | None:
         run = current_run()
         return None if run is not None and run.ended else self._run
@@ -75,6 +81,10 @@ class ComparedRun:
         self._pause = pause
         self._is_complete = False
         self._suspicions: list[tuple[Hazard, bool]] = []
+
+    def preparing(self) -> AbstractContextManager[None]:
+        comparison = Comparison(self._history, self._watch.rules, self._pause)
+        return following_functions(partial(self._safely, comparison.on_function), FIRST_RUN_CALLS)
 
     @contextmanager
     def comparing(self, *, is_warm: bool) -> Iterator[None]:

@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import copy_context
 from functools import cached_property, partial
 from itertools import takewhile
@@ -161,7 +161,8 @@ class ChildWorker:
         if settings.worker.time_breakdown:
             registry.time_queries()
         worker.isolation.watch_gevent_use(partial(self._on_seen, Cause.USES_GEVENT.value))
-        if AUTO in worker.isolation.modes.values():
+        self._modes = worker.isolation.modes
+        if AUTO in self._modes.values():
             watch_forks(self._on_seen)
         self._project = worker.isolation.project
         self._names: set[str] = set()  # of the tasks that it has run
@@ -199,7 +200,7 @@ class ChildWorker:
         """Run a job, and report its result."""
         request = self._make_request(job)
         if job.is_examined:
-            with self._examiner.examining(request.name, is_warm=request.name in self._names):
+            with self._examination(request.name):
                 self._cpu_wait = cpu_wait()
                 result = self._execute(job, request)
             examination = time.monotonic() - request.received_at - result.usage.total
@@ -244,6 +245,12 @@ class ChildWorker:
 
     def _cpu_time(self) -> float:
         return time.process_time() - self._cpu_at_start
+
+    def _examination(self, name: str) -> AbstractContextManager[None]:
+        """With ``auto``, only busy names are examined, so more runs will follow the slow first one."""
+        if name not in self._names and self._modes[name] == AUTO:
+            return self._examiner.preparing(name)
+        return self._examiner.examining(name, is_warm=name in self._names)
 
     @cached_property
     def _examiner(self) -> Examiner:
