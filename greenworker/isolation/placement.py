@@ -20,7 +20,7 @@ from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.allowance import ChildAllowance
 from greenworker.isolation.candidates import Candidates
 from greenworker.isolation.children import ChildProcess
-from greenworker.isolation.failures import HANG, REFUSAL, Symptom
+from greenworker.isolation.failures import HANG, Symptom
 from greenworker.isolation.leaks import LeakGuard
 from greenworker.isolation.profiles import EXAMINED_RUNS, Blocks, Hang, Profile
 from greenworker.isolation.saturation import Saturation
@@ -145,7 +145,7 @@ class Placement(Middleware):
         if child is None:
             self._after_green_run(request, profile, now)
         elif isinstance(child, ChildProcess):
-            has_failed = isinstance(outcome, Failed | Retried) or symptom is REFUSAL or request.stopping is not None
+            has_failed = isinstance(outcome, Failed | Retried) or bool(symptom or request.stopping)
             self._after_child_run(child, profile, has_succeeded=not has_failed)
         if self.table.unannounced:
             self.table.announce()
@@ -177,8 +177,9 @@ class Placement(Middleware):
         if child.usage is None:
             return
         runs = profile.in_children
-        # With max_tasks_per_child = 1, there are only first runs.
-        runs.add(child.usage, is_warm=profile.name in child.names or child.retired)
+        # Tracing slows a run down. But with max_tasks_per_child = 1, there are only first runs, and many are examined.
+        if not (child.examines and runs.recent) or child.retired:
+            runs.add(child.usage, is_warm=profile.name in child.names or child.retired)
         child.names.add(profile.name)
         self.candidates.after_run(profile, child, child.usage.total, has_succeeded=has_succeeded)
         is_judged = profile.verdict.cause is Cause.SATURATES and len(runs.recent) >= EXAMINED_RUNS

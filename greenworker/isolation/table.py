@@ -101,7 +101,7 @@ class VerdictTable:
         if verdict.version == self.project.version:
             return verdict
         is_old = time.time() > verdict.since + RETRIAL_INTERVAL
-        if verdict.cause is Cause.USES_GEVENT and is_old:
+        if verdict.cause is Cause.EXAMINED or (verdict.cause is Cause.USES_GEVENT and is_old):
             return verdict._replace(cause=Cause.WAS_GREEN)
         if verdict.cause is Cause.SHARES and hazard is not None:  # an examination has found it, and would again
             return Verdict(Cause.NEW) if self.project.is_prefork else None

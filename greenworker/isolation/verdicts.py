@@ -72,7 +72,9 @@ class Rule(NamedTuple):
 RULES = {
     Cause.NEW: Rule(Place.CHILDREN, "it has not been busy for long enough to be examined"),
     Cause.COMPUTES: Rule(Place.CHILDREN, "its runs compute too much to gain from green threads"),
-    Cause.INCONCLUSIVE: Rule(Place.CHILDREN, "too few of its examined runs have succeeded and could be compared"),
+    Cause.INCONCLUSIVE: Rule(
+        Place.CHILDREN, "too few of its examined runs have ended without an error or an open suspicion"
+    ),
     Cause.LARGE: Rule(Place.CHILDREN, "a child holds {}, which the worker would need too"),
     Cause.BLOCKS: Rule(Place.CHILDREN, "its average run keeps other tasks from running for {} or more", MINUTE / 2),
     # A child cannot see whether these waits have ended, and finding out blocks the worker again.
@@ -81,7 +83,7 @@ RULES = {
     # Short at first, because a few bad inputs in a row look the same.
     Cause.FAILS: Rule(Place.CHILDREN, "it fails more often in the worker than in children ({})", MINUTE / 4),
     Cause.BEGINS_GREEN: Rule(Place.GREEN, "it begins green ({})"),
-    Cause.WAS_GREEN: Rule(Place.GREEN, "it has run green before"),
+    Cause.WAS_GREEN: Rule(Place.GREEN, "it has run green before, and its present code is examined once it is busy"),
     Cause.EXAMINED: Rule(Place.GREEN, "nothing found in {}"),
     Cause.MAY_GAIN: Rule(Place.GREEN, "its recent runs suggest that it gains from green threads"),
     Cause.USES_GEVENT: Rule(Place.GREEN, "it uses gevent or eventlet itself, and child processes are not patched"),

@@ -25,7 +25,7 @@ from typing import Any
 
 from greenworker.sharing import objects
 from greenworker.sharing.calls import RESETS, SETTERS, WAITS
-from greenworker.sharing.hazards import CHANGED, CONNECTION, FILE, NO_LINE, PROCESS, Hazard, locate
+from greenworker.sharing.hazards import CHANGED, CONNECTION, FILE, LOCK, NO_LINE, PROCESS, Hazard, locate
 from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
@@ -141,6 +141,9 @@ class Comparison:
         if lines and lines not in self._waits:
             self._waits.add(lines)
             count = None if len(self._waits) in FULL_WAITS else NEAREST
+            for route, get_lock in self._snapshot.free_locks if self._history.minds_locks else ():
+                if objects.is_held(get_lock()) and "logging.Handler" not in route.owner:
+                    self._note_use(frame, LOCK, self._history.expression(route))
             with self._pause():
                 self._compare(count, is_locked=self._rules.is_locked(frame))
 
@@ -162,7 +165,7 @@ class Comparison:
             return
         callers = list(self._rules.project.frames(frame))
         lines = (linecache.getline(each.f_code.co_filename, each.f_lineno) for each in callers)
-        if callers and not any(map(ACCEPTED.search, lines)) and not self._rules.is_locked(frame):
+        if callers and not any(map(ACCEPTED.search, lines)) and (kind == LOCK or not self._rules.is_locked(frame)):
             line = locate(callers[0].f_code, module_of(callers[0]), callers[0].f_lineno)
             self._uses[place] = Hazard(self._history.task, kind, expression, False, False, *line)
 

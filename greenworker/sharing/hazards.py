@@ -14,6 +14,7 @@ RESTORED, TEMPORARY, OVERLAPPING = "restored", "temporary", "overlapping"
 OVERWRITTEN, FILLED = "overwritten", "filled"
 SESSION = "session"
 CHANGED, CONNECTION, FILE, PROCESS = "changed", "connection", "file", "process"
+LOCK = "lock"
 NO_LINE = ("", 0, "", "", 0, 0)  # the fields of a Hazard from ``path`` on
 PASS_IT = "pass the value as an argument, or keep it in a ContextVar"
 # What a task does with the expression, and the cure
@@ -26,6 +27,10 @@ KINDS = {
     FILLED: ("fills and empties {}", "give each run its own, in a local variable"),
     CHANGED: ("changes {} in run after run", f"give each run its own object, {PASS_IT}"),
     CONNECTION: ("uses {}, which stays open between runs", "open one in each run, or use a pool"),
+    LOCK: (
+        "waits while it holds {}, so its green runs would take turns",
+        "give each run its own client, or use a pool",
+    ),
     FILE: ("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
     PROCESS: ("changes a state of the process with {}", "use an object or an argument that only this run has"),
 }

@@ -33,8 +33,10 @@ MEASUREMENTS = (float, datetime.datetime, datetime.timedelta)
 class TaskHistory:
     """Holds code and names, but none of the project's objects."""
 
-    def __init__(self, task: str) -> None:
+    def __init__(self, task: str, *, minds_locks: bool = False) -> None:
+        """A wait under a lock is correct but slow. So a worker ``minds_locks``, and a test suite does not."""
         self.task = task
+        self.minds_locks = minds_locks
         self.get_task: Callable[[], Any] | None = None
         self.modules: set[str] = set()
         self.project_modules: set[str] = set()

@@ -25,6 +25,7 @@ READABLE = frozenset({"os._Environ", "requests.CaseInsensitiveDict", "httpx.Head
 PRIVATE = ("local", "Local", "LocalProxy", "ConnectionProxy", "BaseDatabaseWrapper", "scoped_session", "Mock")
 TASK_CLASS, RUN_ATTRIBUTE = "celery.Task", "greenworker.RunAttribute"  # see isolation/task_attributes
 THREAD_LOCALS = ("_thread._local", "gevent.local", "eventlet.local")
+MUTEXES = frozenset({"_thread.lock", "_thread.RLock", "threading._RLock", "gevent.LockType"})
 LOCK_PACKAGES = ("_thread.", "threading.", "asyncio.", "multiprocessing.", "gevent.", "eventlet.", "greenworker.")
 
 bases = vars(type)["__mro__"].__get__  # these three bypass a metaclass
@@ -166,6 +167,11 @@ def is_private(value: Any) -> bool:
 
 def is_task(value: Any) -> bool:
     return TASK_CLASS in class_names(value)
+
+
+def is_held(mutex: Any) -> bool:
+    """Before Python 3.14, only its repr says that of an RLock."""
+    return mutex.locked() if hasattr(mutex, "locked") else repr(mutex).startswith("<locked")
 
 
 def is_lock(value: Any) -> bool:

@@ -128,6 +128,7 @@ class Snapshot:
     def __init__(self, project_modules: set[str], names: set[str]) -> None:
         self.holders: list[Holder] = []
         self.routes: dict[int, tuple[Route, Callable[[], Any]]] = {}
+        self.free_locks: list[tuple[Route, Callable[[], Any]]] = []
         self._project_modules = project_modules
         self._names = names
         self._packages = {name.partition(".")[0] for name in project_modules}
@@ -147,6 +148,8 @@ class Snapshot:
             get = objects.reference_to(target)
             self.routes[id(target)] = route, get
             classes, readers = self._layout(target)
+            if classes[0] in objects.MUTEXES and not objects.is_held(target):
+                self.free_locks.append((route, get))
             owner = classes if readers and readers[0][0] == ATTRIBUTES else route.owner
             for form, read in readers if distance < depth else ():
                 keys, values = read(target)

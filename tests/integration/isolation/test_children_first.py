@@ -67,6 +67,13 @@ def test_name_that_shares_state_is_barred_without_one_wrong_run(scene):
     assert "client.key at" in verdict(scene, "bill")["reason"]
 
 
+@full
+@pytest.mark.parametrize("name", ["wait_under_lock", "wait_under_rlock"])
+def test_name_whose_green_runs_would_take_turns_is_barred(scene, name):
+    run_until(scene, name, "shares")
+    assert "billing.locks." in verdict(scene, name)["reason"]
+
+
 def test_name_that_computes_stays(scene):
     assert scene.workers[0].pid not in run_until(scene, "report", "computes")
 

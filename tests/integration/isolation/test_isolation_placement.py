@@ -110,11 +110,11 @@ def test_task_with_one_global_socket_never_fails_in_a_prefork_project(
 
 
 @full
-def test_error_that_every_run_catches_keeps_no_name_in_children(open_scene: OpenScene) -> None:
+def test_runs_that_catch_an_error_do_not_pass_the_examination(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with fragile_shop(scene, "-c", "10") as worker:
-        wait_until(lambda: worker.pid in run_all(scene, "always_warns", count=20), 60, "a green run")
-        assert set(run_all(scene, "always_warns", count=60)) == {worker.pid}
+    with fragile_shop(scene, "-c", "2") as worker:
+        assert worker.pid not in run_all(scene, "always_warns", count=70)
+        worker.wait_for_line("always_warns stays in child processes: too few of its examined runs")
 
 
 @full

@@ -14,6 +14,7 @@ app = Celery("billing", broker=os.environ["BROKER"], backend=os.environ["BACKEND
 client = types.SimpleNamespace(key=None)
 local = threading.local()
 rates = {}
+locks = types.SimpleNamespace(plain=threading.Lock(), reentrant=threading.RLock())
 
 
 def task(function):
@@ -39,6 +40,18 @@ def bill(customer):
     client.key = f"key {customer}"
     time.sleep(0.1)
     return client.key
+
+
+@task
+def wait_under_lock(customer):
+    with locks.plain:
+        time.sleep(0.1)
+
+
+@task
+def wait_under_rlock(customer):
+    with locks.reentrant:
+        time.sleep(0.1)
 
 
 @task

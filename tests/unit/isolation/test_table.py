@@ -27,7 +27,7 @@ def start(tmp_path):
 
 
 def learn(table, cause, name="a", **more):
-    table.propose(table.profiles[name], cause, **more)
+    table.propose(table.profiles[name], cause, version="1", **more)
     table.sync()
 
 
@@ -51,9 +51,9 @@ def test_setting_overrules_a_saved_verdict(start):
 
 def test_deploy_keeps_a_green_name_and_reopens_a_finding_without_a_line(start):
     learn(start(), Cause.SHARES, hazard=HAZARD)
-    learn(start(), Cause.EXAMINED, "b", version="1")
+    learn(start(), Cause.EXAMINED, "b")
     assert causes(start(Cause.BEGINS_GREEN)) == [Cause.SHARES, Cause.EXAMINED]
-    assert causes(start(Cause.BEGINS_GREEN, version="2")) == [Cause.NEW, Cause.EXAMINED]
+    assert causes(start(Cause.BEGINS_GREEN, version="2")) == [Cause.NEW, Cause.WAS_GREEN]
 
 
 @pytest.mark.parametrize("project", [{"is_cleared": bool}, {"is_prefork": False}], ids=["cleared", "not prefork"])
