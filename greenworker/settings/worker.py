@@ -146,7 +146,11 @@ class WorkerSettings:
     )
     shared_places: tuple[str, ...] = setting(
         (),
-        Lines("PLACE", "one place on each line, as a finding prints it, such as shop.api.session.headers"),
+        Lines(
+            "PLACE",
+            "one place on each line, such as shop.api.session.headers, without wildcards, files or line numbers",
+            mistake=r"^[^[(\n]*[,*]|,\s*$| at \S+:\d+",
+        ),
         "Places that tasks are meant to share, such as a token that they refresh, one on each line and as a finding "
         "prints them. A change there, or in anything below, is no finding.",
         default_note="none",

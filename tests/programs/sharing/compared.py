@@ -306,6 +306,7 @@ def connection_of_the_thread(n):
 
 @app.task
 def connection_under_a_lock(n):
+    """compared.guard"""
     with guard:
         cursor.execute("select 1")
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from greenworker import App
+from greenworker.errors import SettingsError
 from greenworker.isolation.modes import isolation_modes
 from greenworker.settings import load_settings
 
@@ -18,3 +19,13 @@ def test_a_section_overrides_the_option_which_overrides_the_default(tmp_path: Pa
     assert isolation_modes(app).items() >= {"plain": "auto", "own": "green", "reports.pdf": "process"}.items()
     with pytest.raises(ValueError, match="task typo, isolation: expected auto, green, process; got 'fork'"):
         app.task(name="typo", isolation="fork")(lambda: None)
+
+
+@pytest.mark.parametrize("place", ["a.b, c.d", "shop.*", "api.headers['Token'] at /srv/api.py:58"])
+def test_shared_place_that_no_finding_could_match_is_refused(tmp_path: Path, place: str) -> None:
+    path = tmp_path / "shop.ini"
+    path.write_text(valid := "[worker]\nshared_places =\n  api.table['a, *']\n  chdir()\n")
+    assert load_settings(config_files=[path], environ={}).worker.shared_places == ("api.table['a, *']", "chdir()")
+    path.write_text(f"{valid}  {place}\n")
+    with pytest.raises(SettingsError, match="one place on each line"):
+        load_settings(config_files=[path], environ={})
