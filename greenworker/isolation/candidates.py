@@ -19,7 +19,7 @@ from greenworker.isolation.table import VerdictTable
 from greenworker.isolation.verdicts import Cause, Place
 from greenworker.sharing.hazards import Hazard
 
-# A run "mostly waits" if it wants a CPU for less than a share of its time. The share is the one at which the children
+# A run "mostly waits" if it computes for less than a share of its time. The share is the one at which the children
 # together could use little more than one core, within these bounds.
 MIN_LOAD, MAX_LOAD = 0.25, 0.5
 EXAMINER_TIMEOUT = 5.0  # seconds; if a run takes that much longer than expected, another child takes over

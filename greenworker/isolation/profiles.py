@@ -21,10 +21,6 @@ BUSY_TASKS = 10  # in BUSY_PERIOD, or in the time that so many runs take, make a
 BUSY_PERIOD = MINUTE
 MEASURED_RUNS = 9
 VERY_SHORT = 0.004  # of CPU time; handing such a run to a child costs a good part of that
-# A run's wait for a core counts as computing: runs that fill the cores make their own database seem slow. But a busy
-# machine must not keep all names in children, so it counts only from this CPU time on, and up to this multiple of it.
-LIGHT = 0.02
-MAX_SLOWDOWN = 4
 FIRST_RUN_LOAD = 0.6  # below which even a child's first run suggests that the name waits
 
 EXAMINED_RUNS = 5
@@ -71,8 +67,8 @@ class ChildRuns:
         """Return whether the runs mostly wait or are very short, or none has ended yet."""
         if not self.cpu or (self.recent and self.cpu < VERY_SHORT):
             return True
-        wanted = self.cpu if self.cpu < LIGHT else MAX_SLOWDOWN * self.cpu
-        return min(self.load, wanted / (wanted + self.waited)) < (max_load if self.recent else FIRST_RUN_LOAD)
+        share = self.cpu / (self.cpu + self.waited)  # unlike ``load``, it does not rise on a busy machine
+        return share < (max_load if self.recent else FIRST_RUN_LOAD)
 
 
 class Examination:

@@ -47,7 +47,7 @@ def test_name_that_children_could_not_keep_up_with_stays_unless_it_blocks_for_lo
         (Usage(0.001, 0.001), True),
         (Usage(0.1, 0.06), False),
         (Usage(0.1, 0.07, 0.06), True),
-        (Usage(1.0, 0.7, 0.6), False),
+        (Usage(1.0, 0.95, 0.85), False),
         (Usage(30.0, 20.0, 19.7), True),
     ],
 )
