@@ -39,7 +39,8 @@ class Candidates:
     def needs_examination(self, profile: Profile) -> bool:
         """Return whether the name's next run should be examined. Does not log, lock or wait."""
         verdict = profile.verdict
-        if verdict.version == self._version or self._report is None or profile.examination.passed >= EXAMINED_RUNS:
+        has_passed = verdict.version == self._version or profile.examination.passed >= EXAMINED_RUNS
+        if self._report is None or (has_passed and not profile.examination.is_repeated):
             return False
         if verdict.cause is Cause.SETTING:  # only for the doctor's advice, which rare tasks need too
             is_wanted = not profile.has_been_busy or profile.in_children.may_gain(self._max_load)
@@ -54,8 +55,8 @@ class Candidates:
         child = profile.examination.child
         if child is None or child.retired:
             return None
-        patience = EXAMINER_TIMEOUT + 2 * profile.failures.longest_success
-        return None if child.has_job and time.monotonic() > child.job_started_at + patience else child
+        timeout = EXAMINER_TIMEOUT + 2 * profile.failures.longest_success
+        return None if child.has_job and time.monotonic() > child.job_started_at + timeout else child
 
     def expects_examiner(self, profile: Profile) -> bool:
         """Return whether the examiner of a name with long runs should be free in a moment.
@@ -88,11 +89,12 @@ class Candidates:
             if child is profile.examination.child:
                 now = time.monotonic()
                 result = profile.examination.add(seconds, now, has_succeeded=has_succeeded, is_conclusive=is_conclusive)
+        is_new_code = profile.verdict.version != self._version
         if result is Cause.INCONCLUSIVE:
             self._table.propose(profile, result)
         elif profile.verdict.place is Place.CHILDREN:
             self._consider(profile, child, has_passed=result is Cause.EXAMINED)
-        elif result is Cause.EXAMINED and profile.examination.passed >= EXAMINED_RUNS:
+        elif result is Cause.EXAMINED and profile.examination.passed >= EXAMINED_RUNS and is_new_code:
             self._propose_examined(profile)
 
     def _consider(self, profile: Profile, child: ChildProcess, *, has_passed: bool) -> None:
@@ -107,6 +109,8 @@ class Candidates:
         is_exempt = not self._must_examine or profile.verdict.version == self._version
         is_ready = is_measured if is_exempt else has_passed or profile.examination.passed >= EXAMINED_RUNS
         if not is_ready:
+            if profile.verdict.cause is Cause.COMPUTES:
+                self._table.propose(profile, Cause.NEW)
             return
         if device := gpu_device(child.pid):  # waiting for a GPU looks like waiting for the network
             self._table.propose(profile, Cause.LARGE, device)

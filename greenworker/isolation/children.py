@@ -330,7 +330,9 @@ class ChildPool:
             self._rest(child)
 
     def _rest(self, child: ChildProcess) -> None:
-        self._idle[child] = self._services.timer.call_later(IDLE_TIMEOUT, partial(self._expire, child))
+        # The others exit first, so that an unfinished examination can go on in one of those that are kept.
+        timeout = 1.25 * IDLE_TIMEOUT if child.examines else IDLE_TIMEOUT
+        self._idle[child] = self._services.timer.call_later(timeout, partial(self._expire, child))
 
     def _expire(self, child: ChildProcess) -> None:
         with self._lock:

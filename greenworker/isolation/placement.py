@@ -27,7 +27,7 @@ from greenworker.isolation.saturation import Saturation
 from greenworker.isolation.sizes import ChildSizes
 from greenworker.isolation.symptoms import symptom_of
 from greenworker.isolation.table import VerdictTable
-from greenworker.isolation.verdicts import Cause
+from greenworker.isolation.verdicts import Cause, Place
 
 logger = logging.getLogger(__name__)
 
@@ -232,11 +232,13 @@ class Placement(Middleware):
             self.start_checking()
 
     def _scan(self, running: Sequence[Request], now: float) -> None:
-        """Count the runs that hang, and correct ``green_running`` for tasks that never ran."""
+        """Count the runs that hang, correct ``green_running`` for tasks that never ran, and repeat examinations."""
         self._hanging.intersection_update(running)
         green = Counter(each.name for each in running if each.child is None and each not in self._hanging)
         for name, profile in self._profiles.items():
             profile.green_running = green[name]
+            if profile.has_been_busy and profile.verdict.place is not Place.CHILDREN:
+                profile.examination.repeat_if_due(now)
         self._count_hangs(running, now)
 
     def _count_hangs(self, running: Sequence[Request], now: float) -> None:

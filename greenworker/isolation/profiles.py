@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from greenworker.base.units import HOUR, MINUTE
+from greenworker.base.units import DAY, HOUR, MINUTE
 from greenworker.isolation.channel import Usage
 from greenworker.isolation.failures import Failures
 from greenworker.isolation.verdicts import DELAY_FACTOR, Cause, Place, Verdict
@@ -28,6 +28,9 @@ LONG_EXAMINATION = 10.0  # after which a name goes green with fewer. The others 
 MAX_ATTEMPTS = 20  # examined runs without a result, after which the examination pauses
 FIRST_PAUSE = MINUTE / 2
 MAX_PAUSE = HOUR
+# Five runs in a row may all be for one customer, or return early during an outage. So a busy name is examined again.
+FIRST_REPEAT = 5 * MINUTE
+MAX_REPEAT = DAY
 
 WINDOW = 50  # runs that the mean blocking time covers, roughly
 HEAVY = 0.01  # of blocking in the average run
@@ -82,6 +85,19 @@ class Examination:
         self._seconds = 0.0
         self._attempts = 0
         self._pause = FIRST_PAUSE
+        self.is_repeated = False
+        self._repeat_at: float | None = None
+        self._interval = FIRST_REPEAT
+
+    def repeat_if_due(self, now: float) -> None:
+        """Call now and then, once the name has passed."""
+        if self._repeat_at is None:
+            self._repeat_at = now + self._interval
+        elif now >= self._repeat_at:
+            self._repeat_at = None
+            self._interval = min(MAX_REPEAT, DELAY_FACTOR * self._interval)
+            self._successes = self._attempts = 0
+            self.is_repeated = True
 
     def begin(self, child: ChildProcess) -> None:
         """Start over in another child, which knows nothing of the earlier runs."""
@@ -96,7 +112,8 @@ class Examination:
             self._successes += 1
             self._seconds += seconds
         if has_succeeded and is_conclusive:
-            self.passed = self._successes
+            self.passed = max(self.passed, self._successes)
+            self.is_repeated &= self._successes < EXAMINED_RUNS
             if self.passed >= EXAMINED_RUNS or self._seconds >= LONG_EXAMINATION:
                 return Cause.EXAMINED
         if self._attempts < MAX_ATTEMPTS:

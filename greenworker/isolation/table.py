@@ -30,6 +30,7 @@ class Project:
     version: str = ""
     refreshes: Sequence[Refresh] = ()
     is_cleared: Callable[[Hazard], bool] = lambda hazard: False
+    version_of: Callable[[str], str] = lambda task: ""
 
 
 class VerdictTable:
@@ -68,7 +69,9 @@ class VerdictTable:
         """Apply ``decide``. A move to children does not log, lock or wait: it may come from a fork or a switch."""
         known = profile.in_children if profile.in_children.recent else profile.verdict
         proposed = Verdict(cause, detail, time.time(), 0, version, known.cpu, known.waited, hazard)
-        if proposed.place is Place.BARRED or cause is Cause.USES_GEVENT:
+        if hazard is not None and hazard.checksum:  # the cure may be in the task, and not at the finding's line
+            proposed = proposed._replace(version=self.project.version_of(profile.name))
+        elif proposed.place is Place.BARRED or cause is Cause.USES_GEVENT:
             proposed = proposed._replace(version=self.project.version)
         self._apply(profile, proposed)
 
@@ -80,7 +83,7 @@ class VerdictTable:
         """Take over the bars of another process, and its other verdicts where this one has learned nothing."""
         for name, verdict in verdicts.items():
             profile = self.profiles.get(name)
-            if profile is None or (current := self._in_current_code(verdict)) is None:
+            if profile is None or (current := self._in_current_code(name, verdict)) is None:
                 continue
             if current.hazard is not None:
                 self._hazards.add(current.hazard)
@@ -90,13 +93,14 @@ class VerdictTable:
             if is_open or (current.place is Place.BARRED and not was_undone):
                 self._apply(profile, current, note)
 
-    def _in_current_code(self, verdict: Verdict) -> Verdict | None:
+    def _in_current_code(self, name: str, verdict: Verdict) -> Verdict | None:
         """Return what a verdict on some version of the code means for this one, or None if it has lapsed."""
         hazard = verdict.hazard
         if hazard is not None and not self.counts(hazard):
             return None
         if hazard is not None and hazard.checksum:
-            hazard = hazard.in_current_code()
+            is_same_task = verdict.version in ("", self.project.version_of(name))  # 0.8.0 has not saved that
+            hazard = hazard.in_current_code() if is_same_task else None
             return None if hazard is None else verdict._replace(hazard=hazard, detail=hazard.evidence)
         if verdict.version == self.project.version:
             return verdict

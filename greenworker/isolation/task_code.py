@@ -75,6 +75,12 @@ def code_version(project: ProjectCode) -> str:
     return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
 
 
+def task_version(task: Any) -> str:
+    """Return a checksum of the instructions and names in a task's own code."""
+    parts = [(each.__code__.co_code, each.__code__.co_names) for each in _own_functions(task)]
+    return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
+
+
 def reachable_functions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, set[FunctionType]]:
     """Return each task's own code, and all functions of the project that it names, directly or through others."""
 

@@ -133,7 +133,7 @@ class Isolation:
     def _load_table(self, key: str, shared_state: SharedState) -> VerdictTable:
         from greenworker.isolation.refreshes import find_refreshes
         from greenworker.isolation.table import Project, VerdictTable
-        from greenworker.isolation.task_code import code_version
+        from greenworker.isolation.task_code import code_version, task_version
 
         worker = self.settings.worker
         refreshes = []
@@ -142,7 +142,13 @@ class Isolation:
             refreshes = [each for each in found if not is_cleared(each.expression, worker.shared_places)]
         table = VerdictTable(
             {name: first_verdict(self._app, name, mode) for name, mode in self.modes.items() if mode != GREEN},
-            Project(self._baseline.is_prefork, code_version(self.project), refreshes, self._is_cleared),
+            Project(
+                self._baseline.is_prefork,
+                code_version(self.project),
+                refreshes,
+                self._is_cleared,
+                lambda name: task_version(self._app.tasks[name]),
+            ),
             VerdictFile(state_directory(self.settings), key),
             shared_state.hazards,
         )

@@ -156,6 +156,20 @@ def test_verdict_survives_a_restart_and_new_code_is_examined_while_it_runs_green
 
 
 @full
+def test_state_that_an_outage_has_hidden_is_found_later_and_a_cure_in_the_caller_ends_the_bar(own_scene):
+    hasty = "from greenworker.isolation import profiles\nprofiles.FIRST_REPEAT = 1\n"
+    source = SOURCE.replace(CHANGING_LINE, "os.path.exists('recovered') and bill.run(customer)")
+    with billing(own_scene, source=source + hasty):
+        run_until(own_scene, "notify", "examined")
+        (own_scene.folder / "recovered").touch()
+        run_until(own_scene, "notify", "shares")
+    with billing(own_scene, source=source):
+        assert verdict(own_scene, "notify")["cause"] == "shares"
+    with billing(own_scene):
+        run_until(own_scene, "notify", "examined")
+
+
+@full
 def test_new_worker_asks_its_neighbor(own_scene):
     with billing(own_scene) as first:
         run_until(own_scene, "notify", "examined")

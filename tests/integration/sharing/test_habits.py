@@ -12,6 +12,7 @@ import coverage
 import pytest
 
 from tests.support.celery_compat.celery_worker import CeleryWorker
+from tests.support.execution.isolation import GEVENT_AUTO
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.worker import environment
@@ -54,11 +55,14 @@ def test_worker_watches_an_installed_project(open_scene: OpenScene, place: str) 
     scene = open_scene("redis", results="redis", app="habits")
     (installed := scene.folder / "site-packages").mkdir()
     (installed / "habits.py").write_text(HABITS)
-    with scene.worker(arguments=["-c", "1"] * (place == "child"), environ={"PYTHONPATH": str(installed)}) as worker:
+    arguments = ("-c", "1") if place == "child" else GEVENT_AUTO
+    with scene.worker(arguments=arguments, environ={"PYTHONPATH": str(installed)}) as worker:
         for task in TASKS:
             for number in range(4):
                 scene.run(f"habits.{task.name}", f"secret {number} of {task.name}")
-    check_findings(worker.output)
+    output, locks = re.subn(r".*habits.swap_under_a_lock waits while it holds habits.guard.*", "", worker.output)
+    assert locks == (place == "child")
+    check_findings(output)
 
 
 def test_celerys_prefork_worker(open_scene: OpenScene, project: Path) -> None:
