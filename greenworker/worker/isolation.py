@@ -126,7 +126,7 @@ class Isolation:
             statistics=statistics,
             timer=timer,
             restart=self._restart,
-            starts_one=self._starts_one,
+            first_children=self._first_children,
         )
         return self._gate
 
@@ -215,10 +215,16 @@ class Isolation:
         row = {key: getattr(hazard, key) for key in ("task", "expression", "text", "is_firm", "needs_restart")}
         return {**row, "fix": hazard.cure, "is_isolated": is_isolated}
 
-    def _starts_one(self) -> bool:
-        if self._starts_in_children:
-            return not self.has_green_tasks
-        return self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings)
+    def _first_children(self) -> int:
+        if self._is_like_prefork:
+            return max(1, self._kept_children())
+        return int(self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings))
+
+    @property
+    def _is_like_prefork(self) -> bool:
+        """Whether all tasks run in children, whose number the flags mean as prefork's."""
+        has_preforks_number = self._starts_in_children or (self._baseline.is_prefork and self._has_child_per_slot)
+        return has_preforks_number and not self.has_green_tasks
 
     def _kept_children(self) -> int:
         """Return how many children outlast a lull, as in prefork: a new one's first task imports and connects."""
@@ -227,7 +233,7 @@ class Isolation:
             return 0
         autoscale = self.settings.worker.autoscale
         in_prefork = self._baseline.processes if autoscale is None else autoscale.minimum
-        return min(in_prefork, _share(cpu_count(), self.settings))
+        return in_prefork if self._is_like_prefork else min(in_prefork, _share(cpu_count(), self.settings))
 
     def _make_placement(self, table: VerdictTable, shared_state: SharedState, pool: Pool, timer: Timer) -> Placement:
         from greenworker.isolation.candidates import Candidates
@@ -324,7 +330,7 @@ class Isolation:
         """Raise GreenworkerError if all tasks run in children, and none can start."""
         if self._gate is not None and not self.has_green_tasks:
             try:
-                self._gate.start_child()
+                self._gate.start_children(1)
             except OSError as exc:
                 raise GreenworkerError(f"all its tasks need a child process, but none can start: {exc}") from exc
 

@@ -38,6 +38,7 @@ SAMPLE_WEIGHT = 0.3  # the weight of one sample in a running task's load; one sh
 SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
 SUBTASK_FACTOR = 2  # times the usual limit of children, when all of those wait for subtasks
 POLLING_DELAY = 1.0  # seconds; a task that has sent a subtask and still runs after that may be polling for its result
+FIRST_CHILDREN_TIMEOUT = 5.0  # seconds of the worker's start; the other children start when tasks need them
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
 
 
@@ -52,11 +53,11 @@ class ChildGate(Gate, Middleware):
         statistics: Statistics,
         timer: Timer,
         restart: Callable[[], None],
-        starts_one: Callable[[], bool] = bool,
+        first_children: Callable[[], int] = int,
     ) -> None:
         """``restart`` restarts the worker, which is the only way to get a new fork server.
 
-        ``starts_one`` says whether a child starts with the worker.
+        ``first_children`` returns how many start with the worker.
         """
         self.placement = placement
         self._pool = pool
@@ -64,7 +65,7 @@ class ChildGate(Gate, Middleware):
         self._candidates = placement.candidates
         self._profiles = placement.table.profiles
         self.names = placement.table.profiles
-        self._starts_one = starts_one
+        self._first_children = first_children
         self._statistics = statistics
         self._timer = timer
         self._restart = restart
@@ -77,19 +78,26 @@ class ChildGate(Gate, Middleware):
     def start(self) -> None:
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
         self.placement.start()
-        if self._starts_one():  # as in prefork, worker_process_init does not wait for the first task
-            try:
-                self.start_child()
-            except OSError as exc:
-                logger.error("Cannot start a child process: %s. The first task tries again", exc)
+        try:  # as in prefork, worker_process_init does not wait for the first task
+            self.start_children(self._first_children())
+        except OSError as exc:
+            logger.error("Cannot start a child process: %s. The first task tries again", exc)
 
-    def start_child(self) -> None:
-        """Start a child, unless one is idle. Raise OSError on failure."""
-        child = self._pool.acquire()
-        self._pool.release(child)
-        self._candidates.init_holds = describe_holding(child.pid, child.server_pid)
-        if self._limits.allowance is not None:
-            self._limits.allowance.update(time.monotonic())
+    def start_children(self, count: int) -> None:
+        """Have up to ``count`` children ready, but only one if they are large. Raise OSError on failure."""
+        children: list[ChildProcess] = []
+        deadline = time.monotonic() + FIRST_CHILDREN_TIMEOUT
+        try:
+            while len(children) < min(count, self._limits.children()) and time.monotonic() < deadline:
+                children.append(child := self._pool.acquire())
+                if self._limits.allowance is not None:
+                    self._limits.allowance.update(time.monotonic())
+                self._candidates.init_holds = describe_holding(child.pid, child.server_pid)
+                if self._candidates.init_holds:
+                    return
+        finally:
+            for child in reversed(children):
+                self._pool.release(child)
 
     def stop(self) -> None:
         """Stop the children, and save the verdicts."""

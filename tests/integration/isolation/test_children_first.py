@@ -107,7 +107,7 @@ def test_tasks_that_fill_all_children_still_get_their_subtasks(own_scene, name, 
 def test_processes_are_those_of_prefork_until_a_name_goes_green_and_then_exit(own_scene):
     hasty = "from greenworker.isolation import children\nchildren.IDLE_TIMEOUT = 2\n"
     with billing(own_scene, source=SOURCE + hasty) as worker:
-        assert pids(own_scene, "process_init")
+        assert len(pids(own_scene, "process_init")) == cpu_count()
         assert worker.pid not in pids(own_scene, "process_init")
         run_until(own_scene, "notify", "examined")
         indexes = {line["pid"]: line["index"] for line in own_scene.journal.lines()}
