@@ -314,10 +314,10 @@ class ChildPool:
         with self._lock:
             if not self._idle:
                 return None
-            if preferred in self._idle:
-                child, entry = preferred, self._idle.pop(preferred)
-            else:
-                child, entry = self._idle.popitem()  # the most recently used, so that the others can time out
+            # The most recently used, so that the others can time out. An examiner is left for its own task name.
+            others = [each for each in self._idle.copy() if not each.examines] or list(self._idle)
+            child = preferred if preferred in self._idle else others[-1]
+            entry = self._idle.pop(child)
         entry.cancel()
         return child
 

@@ -97,6 +97,7 @@ class Examination:
             self._repeat_at = None
             self._interval = min(MAX_REPEAT, DELAY_FACTOR * self._interval)
             self._successes = self._attempts = 0
+            self.child = None
             self.is_repeated = True
 
     def begin(self, child: ChildProcess) -> None:

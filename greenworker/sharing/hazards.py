@@ -69,6 +69,8 @@ class Hazard(NamedTuple):
         cure = f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process"
         if self.kind == SESSION:  # sharing it is never safe
             return cure
+        if self.kind == LOCK:
+            return f"{cure}. But if it holds the lock only briefly, add {self.expression} to [worker] shared_places"
         clearing = "end the line with the comment # greenworker: shared"
         if not self.path:
             clearing = f"add {self.expression} to [worker] shared_places"

@@ -39,6 +39,7 @@ SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are 
 SUBTASK_FACTOR = 2  # times the usual limit of children, when all of those wait for subtasks
 POLLING_DELAY = 1.0  # seconds; a task that has sent a subtask and still runs after that may be polling for its result
 FIRST_CHILDREN_TIMEOUT = 5.0  # seconds of the worker's start; the other children start when tasks need them
+SLOW_START = 1.0  # seconds; tasks start such children sooner, since they do so in parallel
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
 
 
@@ -84,16 +85,17 @@ class ChildGate(Gate, Middleware):
             logger.error("Cannot start a child process: %s. The first task tries again", exc)
 
     def start_children(self, count: int) -> None:
-        """Have up to ``count`` children ready, but only one if they are large. Raise OSError on failure."""
+        """Have up to ``count`` children ready, but only one if they are large or slow. Raise OSError on failure."""
         children: list[ChildProcess] = []
         deadline = time.monotonic() + FIRST_CHILDREN_TIMEOUT
         try:
             while len(children) < min(count, self._limits.children()) and time.monotonic() < deadline:
+                began = time.monotonic()
                 children.append(child := self._pool.acquire())
                 if self._limits.allowance is not None:
                     self._limits.allowance.update(time.monotonic())
                 self._candidates.init_holds = describe_holding(child.pid, child.server_pid)
-                if self._candidates.init_holds:
+                if self._candidates.init_holds or time.monotonic() > began + SLOW_START:
                     return
         finally:
             for child in reversed(children):

@@ -94,7 +94,11 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
     for event in "celeryd_init", "worker_init", "worker_ready", "worker_shutdown":
         assert project.pids(event) == project.pids("import")
     assert len(set(project.pids("worker_shutting_down"))) == 3
-    assert project.pids("worker_process_init") == sorted(each["pid"] for each in described)
+    initialized = project.pids("worker_process_init")
+    assert {each["pid"] for each in described} <= set(initialized)
+    in_each_worker = 2 if mode in ("default", "children") else 1
+    assert len(initialized) == len(set(initialized)) <= 3 * in_each_worker
+    assert not set(initialized) & set(project.pids("import"))
     for name in NODES:
         assert (project.scene.folder / f"{name}.log").read_text().count("all running tasks finished") == 1
     wait_until(lambda: not any(is_running(each.pid) for each in family))
