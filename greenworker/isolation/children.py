@@ -271,6 +271,7 @@ class ChildPool:
         """``own_index`` is the worker's, if it may run tasks. ``kept`` returns how many stay, however long idle."""
         self._kept = kept
         self.server = services.server
+        self.spared: ChildProcess | None = None  # unless it is preferred, a task takes it only if no other is idle
         self._services = services
         self._lock = threading.Lock()
         self._busy: set[ChildProcess] = set()
@@ -314,8 +315,8 @@ class ChildPool:
         with self._lock:
             if not self._idle:
                 return None
-            # The most recently used, so that the others can time out. An examiner is left for its own task name.
-            others = [each for each in self._idle.copy() if not each.examines] or list(self._idle)
+            # The most recently used, so that the others can time out.
+            others = [each for each in self._idle.copy() if each is not self.spared] or list(self._idle)
             child = preferred if preferred in self._idle else others[-1]
             entry = self._idle.pop(child)
         entry.cancel()

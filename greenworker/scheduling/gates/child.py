@@ -267,6 +267,8 @@ class ChildGate(Gate, Middleware):
             return not self._needs_child(profile)
         request.child = child
         child.examines = candidates.is_examined_in(profile, child)
+        if child.examines and profile.is_green:  # its next task will not wait for this child
+            self._pool.spared = child
         self.placement.start_checking()  # while the child started, the worker may have seemed idle
         return True
 
