@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from greenworker.base.resources import anonymous_bytes, child_pids, tmpfs_bytes
+from greenworker.base.resources import anonymous_bytes, child_pids, resident_bytes, tmpfs_bytes
 
 SHARING_INTERVAL = 5.0  # seconds for which a process's shared pages are not counted again, since that reads every page
 
@@ -23,13 +23,25 @@ class TreeMemory:
         self._root = root
         self._corrections: dict[int, tuple[float, int]] = {}  # by process: when it was measured, and bytes to add
 
-    def measure(self) -> int:
-        """Return the bytes in use."""
+    def upper_bound(self) -> int:
+        """Return the bytes that the processes would use if they shared nothing. Unlike ``measure``, it reads no page."""
+        total = 0
+        for pid in self._pids():
+            with suppress(OSError):  # it has exited
+                total += resident_bytes(pid)
+        return total
+
+    def _pids(self) -> list[int]:
         pids = [self._root]
         for pid in pids:  # which grows meanwhile
             pids += child_pids(pid)
         if pids == [os.getppid()]:  # the kernel does not list children
             pids.append(os.getpid())
+        return pids
+
+    def measure(self) -> int:
+        """Return the bytes in use."""
+        pids = self._pids()
         now = time.monotonic()
         before = self._corrections
         known = self._corrections = {pid: before[pid] for pid in pids if pid in before}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from greenworker.base.tree_memory import TreeMemory
 from greenworker.base.units import MIB
 
 logger = logging.getLogger(__name__)
@@ -19,18 +20,16 @@ SETTLE_TIME = 6.0  # seconds; longer than TreeMemory takes to count shared pages
 
 
 class ChildAllowance:
-    """The number of children, from ``least`` to ``most``. ``measure`` returns the bytes of the worker with them."""
+    """The number of children, from ``least`` to ``most``. ``memory`` is that of the worker with them."""
 
-    def __init__(
-        self, least: int, most: int, budget_bytes: int, count: Callable[[], int], measure: Callable[[], int]
-    ) -> None:
+    def __init__(self, least: int, most: int, budget_bytes: int, count: Callable[[], int], memory: TreeMemory) -> None:
         """Create it before the first child starts."""
         self._least = least
         self._most = most
         self._budget_bytes = budget_bytes
         self._count = count
-        self._measure = measure
-        self._own_bytes = max(1, measure())
+        self._memory = memory
+        self._own_bytes = max(1, memory.measure())
         self._room_bytes = TARGET * budget_bytes - self._own_bytes
         self._trusted = int(self._room_bytes / self._own_bytes)
         self._fitting = most
@@ -48,6 +47,10 @@ class ChildAllowance:
         """Whether a child should exit when its task ends."""
         return self._used_bytes > self._budget_bytes and self._count() > max(self._least, self._fitting)
 
+    def _room_for(self, count: int) -> int:
+        """Return how many children fit, if they are as large as the ``count`` that have been measured."""
+        return int(count * self._room_bytes / max(1, self._used_bytes - self._own_bytes))
+
     def update(self, now: float) -> None:
         """Measure the children's memory. Call while tasks run."""
         count = self._count()
@@ -56,8 +59,10 @@ class ChildAllowance:
         self._last_count = count
         if not count:
             return
-        self._used_bytes = self._measure()
-        fitting = int(count * self._room_bytes / max(1, self._used_bytes - self._own_bytes))
+        self._used_bytes = self._memory.upper_bound()
+        if self._room_for(count) < self._most:
+            self._used_bytes = self._memory.measure()
+        fitting = self._room_for(count)
         if now >= self._grown_at + SETTLE_TIME:
             self._trusted = max(self._trusted, GROWTH_FACTOR * count)
             self._fitting = fitting

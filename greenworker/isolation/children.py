@@ -92,6 +92,7 @@ class ChildProcess:
         self._reports, reports = socket.socketpair()
         with jobs, reports:
             self.pid = services.server.fork(index, jobs.fileno(), reports.fileno())
+        self.forked_at = time.monotonic()
         self._receiver = Receiver(self._reports.recv)
         self._jobs.settimeout(JOB_TIMEOUT)
         self._reports.settimeout(timeout := services.handoff.start_timeout())

@@ -289,7 +289,7 @@ class Isolation:
             memory = TreeMemory(os.getppid())
             budget = settings.worker.memory_budget or default_memory_budget()
         least = 1 if self._starts_in_children else children
-        allowance = ChildAllowance(least, self._prefork_children or children, budget, self.child_count, memory.measure)
+        allowance = ChildAllowance(least, self._prefork_children or children, budget, self.child_count, memory)
         return limits(allowance.children, cpus, allowance)
 
     def watch_gevent_use(self, notify: Callable[[], None]) -> None:

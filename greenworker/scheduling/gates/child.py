@@ -39,7 +39,7 @@ SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are 
 SUBTASK_FACTOR = 2  # times the usual limit of children, when all of those wait for subtasks
 POLLING_DELAY = 1.0  # seconds; a task that has sent a subtask and still runs after that may be polling for its result
 FIRST_CHILDREN_TIMEOUT = 5.0  # seconds of the worker's start; the other children start when tasks need them
-SLOW_START = 1.0  # seconds; tasks start such children sooner, since they do so in parallel
+SLOW_START = 1.0  # seconds in worker_process_init; tasks start such children sooner, since they do so in parallel
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
 
 
@@ -90,12 +90,11 @@ class ChildGate(Gate, Middleware):
         deadline = time.monotonic() + FIRST_CHILDREN_TIMEOUT
         try:
             while len(children) < min(count, self._limits.children()) and time.monotonic() < deadline:
-                began = time.monotonic()
                 children.append(child := self._pool.acquire())
                 if self._limits.allowance is not None:
                     self._limits.allowance.update(time.monotonic())
                 self._candidates.init_holds = describe_holding(child.pid, child.server_pid)
-                if self._candidates.init_holds or time.monotonic() > began + SLOW_START:
+                if self._candidates.init_holds or time.monotonic() > child.forked_at + SLOW_START:
                     return
         finally:
             for child in reversed(children):
