@@ -15,19 +15,29 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from greenworker.adaptive.ceiling import BACKING_OFF, Ceiling
+from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
 from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.quotas import CUSTOMER_TIME
-from greenworker.adaptive.services import Call, Service
+from greenworker.adaptive.services import STALL_TIMEOUT, Call, Service
 from greenworker.adaptive.task_limit import TaskLimit
-from greenworker.adaptive.task_state import MAX_HOSTS, TaskState
-from greenworker.base.observations import RATE_LIMITS, CallEnded, CallStarted, Caught, MailTime, Observation, Swallowed
+from greenworker.adaptive.task_state import MAX_HOSTS, FailingNames, TaskState
+from greenworker.base.observations import (
+    RATE_LIMITS,
+    CallEnded,
+    CallStarted,
+    Caught,
+    LockTime,
+    MailTime,
+    Observation,
+    SshLogin,
+    Swallowed,
+)
 from greenworker.protocol.proofs import Proof
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
 MAX_RUN_HOSTS = 100  # that are remembered of one run
 MAX_OPEN_CALLS = 1_000  # of one run, which may abandon any number
-MAIL_SHARE = 0.5  # of its time in smtplib that makes a name a mail sender. It stays one down to half of that
 RUN_WEIGHT = 0.1  # of one run, in a name's averages
 CALLING_SHARE = 0.1  # if more of a name's runs make calls, the others have skipped the work
 SKIPPED_TIME = 0.25  # unless they take this share of the time of a run with calls
@@ -61,8 +71,9 @@ class Observed:
     has_logged_error: bool = False
     has_retried: bool = False
     caught: str = ""  # see Caught
-    mail_server: Service | None = None
-    mail_seconds: float = 0.0
+    fixed_service: Service | None = None
+    fixed_seconds: float = 0.0
+    lock_wait: float = 0.0  # seconds
 
 
 class ConcurrencyPolicy:
@@ -86,13 +97,14 @@ class ConcurrencyPolicy:
         self.is_limiting = floor is not None
         self._floor = floor or 1
         self._baseline = max(baseline, self._floor)
+        self._failing = FailingNames(self._baseline)
         self._clock_offset = clock_offset
         self._has_max_running = has_max_running
         self._log = log
         self._warn = warn or log
         self._tasks: dict[str, TaskState] = {}  # no more than there are registered tasks
         self._services: dict[str, Service] = {}  # the least recently called first
-        self._saved_mail_servers: dict[str, str] = {}  # by task name, like the next
+        self._saved_fixed_services: dict[str, str] = {}  # by task name, like the next
         self._saved_proofs: dict[str, Proof] = {}
         self._has_logged_memory = False
 
@@ -100,14 +112,14 @@ class ConcurrencyPolicy:
         def log(text: str) -> None:
             self._log(f"Concurrency of task {name} {text}")
 
-        task = self._tasks[name] = TaskState(name, None, self._floor)
+        task = self._tasks[name] = TaskState(name, None, self._floor, self._failing)
         if self.is_limiting:
             failures = Ceiling(self._floor, self._baseline, MAX_USUAL_FAILURES, log)
             task.limit = TaskLimit(self._floor, maximum, failures, self.memory, self._clock_offset)
             if name in self._saved_proofs:
                 task.limit.restore(self._saved_proofs.pop(name))
-            if name in self._saved_mail_servers:
-                self._set_mail_server(task, self._service(self._saved_mail_servers.pop(name)))
+            if name in self._saved_fixed_services:
+                self._set_fixed_service(task, self._service(self._saved_fixed_services.pop(name)))
         return task
 
     def _service(self, host: str) -> Service:
@@ -116,7 +128,7 @@ class ConcurrencyPolicy:
 
         service = self._services.pop(host, None) or Service(host, self._floor, self._baseline, log)
         if len(self._services) >= MAX_SERVICES:
-            unused = (key for key, each in self._services.items() if not (each.users or each.mail_senders))
+            unused = (key for key, each in self._services.items() if not (each.users or each.fixed_users))
             self._services.pop(next(unused, ""), None)
         self._services[host] = service
         return service
@@ -128,6 +140,8 @@ class ConcurrencyPolicy:
         assert task.limit is not None
         for service in task.services:
             service.active_at = now
+        if task.running == 1:
+            task.progress_at = now
         return task.limit.on_started(now, task.running)
 
     def on_observed(self, task: TaskState, run: Observed, seen: Observation, started_at: float, now: float) -> None:
@@ -136,10 +150,11 @@ class ConcurrencyPolicy:
         elif isinstance(seen, CallEnded):
             self._on_call_ended(task, run, seen, started_at, now)
         elif isinstance(seen, MailTime):
-            run.mail_server = self._service(seen.host)
-            run.mail_seconds += seen.seconds
-            if not task.ended and run.mail_seconds > MAIL_SHARE * (now - started_at):  # it may run for long
-                self._set_mail_server(task, run.mail_server)
+            self._add_fixed_time(task, run, seen.host, seen.seconds, now - started_at)
+        elif isinstance(seen, SshLogin):
+            self._on_ssh_login(task, run, seen.host)
+        elif isinstance(seen, LockTime):
+            self._on_lock_time(task, run, seen, now - started_at)
         elif isinstance(seen, Caught):
             run.caught = seen.kind
         elif isinstance(seen, Swallowed):
@@ -192,6 +207,28 @@ class ConcurrencyPolicy:
             run.has_streamed = True
             task.limit.on_stream(started_at, now, min(call.load, task.running), task.is_experimenting)
 
+    def _add_fixed_time(self, task: TaskState, run: Observed, host: str, seconds: float, age: float) -> None:
+        run.fixed_service = self._service(host)
+        run.fixed_seconds += seconds
+        if not task.ended and run.fixed_seconds > FIXED_SHARE * age:  # it may run for long
+            self._set_fixed_service(task, run.fixed_service)
+
+    def _on_ssh_login(self, task: TaskState, run: Observed, host: str) -> None:
+        """The whole run counts, since runs that start together also log in together, however long they then take."""
+        if task.ssh_host in {"", host}:  # a name that goes from server to server overloads none
+            self._add_fixed_time(task, run, host, math.inf, 0.0)
+        task.ssh_host = host
+
+    def _on_lock_time(self, task: TaskState, run: Observed, seen: LockTime, age: float) -> None:
+        """A name that has a lock for each customer or order does gain from more runs at once."""
+        if len(task.locks) < 2:
+            task.locks.add(seen.lock)
+        if len(task.locks) == 1:
+            run.lock_wait += seen.waited
+            self._add_fixed_time(task, run, seen.lock, seen.held, age)
+        else:
+            self._set_fixed_service(task, task.fixed_service)
+
     def _pause(self, task: TaskState, service: Service, seen: CallEnded, now: float) -> None:
         has_other_hosts = now < task.changed_hosts_at + CUSTOMER_TIME
         has_other_accounts = service.refused_account and service.accounts.has_several(now)
@@ -220,13 +257,15 @@ class ConcurrencyPolicy:
     ) -> None:
         """Count a run, which ``task.running`` still includes. ``on_started`` has returned its ``number``."""
         task.ended += 1
+        if started_at < task.progress_at + STALL_TIMEOUT:  # a later run has only been let past one that hangs
+            task.progress_at = now
         is_proof = True
         if run is not None or task.seconds:
             run = run or Observed()
             task.refusals.on_ended(started_at)
             self.close_calls(task, run, verdict, now)
             is_proof = self._count_hosts(task, run, now - started_at, now) and not run.has_streamed
-            self._count_mail(task, run, now - started_at)
+            self._count_fixed_time(task, run, now - started_at - run.lock_wait)
             verdict = self._judge(task, run, verdict)
         limit = task.limit
         if limit is None:
@@ -238,6 +277,10 @@ class ConcurrencyPolicy:
         elif verdict is Verdict.FAILURE:
             limit.failed_at = now
             limit.failures.on_failure(number, running_at_start, started_at, now, "runs failed, retried or timed out")
+        if verdict is not SUCCESS and task.fails_at_baseline:
+            self._failing.failed_at[task] = now
+        elif task in self._failing.failed_at:
+            del self._failing.failed_at[task]
         limit.on_ended(now, running_at_start)
 
     def close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
@@ -270,21 +313,22 @@ class ConcurrencyPolicy:
         task.last_hosts = set(hosts)
         return True
 
-    def _count_mail(self, task: TaskState, run: Observed, seconds: float) -> None:
+    def _count_fixed_time(self, task: TaskState, run: Observed, seconds: float) -> None:
         cold_runs = self._floor  # they also import and connect, so their times say little
         weight = 1.0 if task.ended <= cold_runs + 1 else RUN_WEIGHT
         task.seconds += weight * (seconds - task.seconds)
-        task.mail_seconds += weight * (run.mail_seconds - task.mail_seconds)
+        task.fixed_seconds += weight * (min(run.fixed_seconds, seconds) - task.fixed_seconds)
         if task.ended <= cold_runs:
-            self._set_mail_server(task, run.mail_server or task.mail_server)
-        elif task.mail_seconds < MAIL_SHARE / 2 * task.seconds:
-            task.set_mail_server(None)
-        elif task.mail_server is not None or task.mail_seconds > MAIL_SHARE * task.seconds:
-            self._set_mail_server(task, run.mail_server or task.mail_server)
+            self._set_fixed_service(task, run.fixed_service or task.fixed_service)
+        elif task.fixed_seconds < FIXED_SHARE / 2 * task.seconds:
+            task.set_fixed_service(None)
+        elif task.fixed_service is not None or task.fixed_seconds > FIXED_SHARE * task.seconds:
+            self._set_fixed_service(task, run.fixed_service or task.fixed_service)
 
-    def _set_mail_server(self, task: TaskState, server: Service | None) -> None:
-        is_exempt = task.limit is None or self._has_max_running(task.name)
-        task.set_mail_server(None if is_exempt else server)
+    def _set_fixed_service(self, task: TaskState, server: Service | None) -> None:
+        is_lock = server is not None and server.fixed_limit is LOCK
+        is_exempt = len(task.locks) > 1 if is_lock else self._has_max_running(task.name)
+        task.set_fixed_service(None if is_exempt or task.limit is None else server)
 
     def _judge(self, task: TaskState, run: Observed, verdict: Verdict) -> Verdict:
         """Return the verdict in the light of what the run has swallowed."""
@@ -328,12 +372,9 @@ class ConcurrencyPolicy:
             task.refusals.on_backlog(now, ages)
         elif service is None:
             task.limit.on_backlog(now, ages, computing)
-        elif service is task.mail_server and not service.has_logged_mail:
-            service.has_logged_mail = True
-            self._log(
-                f"Tasks that send mail through {service.host} run {self._baseline} at once, as in prefork, because "
-                f"finding the server's limit would lose mail. If it takes more, set max_running in [limit {task.name}]"
-            )
+        elif service is task.fixed_service and not service.has_logged_fixed_limit:
+            service.has_logged_fixed_limit = True
+            self._log(service.fixed_limit.notice.format(host=service.host, baseline=self._baseline, task=task.name))
         is_near_budget = task.limit.is_capped_by_memory and self.memory.used > self.memory.budget / 2
         if is_near_budget and not self._has_logged_memory:
             self._has_logged_memory = True
@@ -346,16 +387,19 @@ class ConcurrencyPolicy:
         assert task.limit is not None
         task.limit.review(now, task.running)
         limits = []
-        for service in filter(None, (task.mail_server, *task.services)):
-            is_mail = service is task.mail_server
-            limit, reason = service.explain(now, for_mail=is_mail)
+        for service in filter(None, (task.fixed_service, *task.services)):
+            is_fixed = service is task.fixed_service
+            limit, reason = service.explain(now, is_fixed=is_fixed)
             if limit is not None:
-                limits.append((limit, "mail" if is_mail else "service", f"{service.host}: {reason}"))
+                cause = service.fixed_limit.cause if is_fixed else "service"
+                limits.append((limit, cause, f"{service.host}: {reason}"))
         if task.refusals.limit < math.inf:
             limits.append((self._floor, "refusals", "most of its calls are refused"))
+        if task in self._failing.failed_at and self._failing.holds(task, task.running, now):
+            limits.append((max(1, task.running), "failing", "it shares the baseline with other task names that fail"))
         limits.append((task.limit.limit, *task.limit.explain()))
         limit, cause, reason = limits[0] if task.full_service(now) else min(limits, key=lambda each: each[0])
-        if limit and not self.memory.is_full:
+        if limit and cause != LOCK.cause and not self.memory.is_full:
             others = sum(each.running for each in self._tasks.values()) - task.running
             limit = max(limit, self._baseline - others)
         return limit, cause, reason
@@ -382,10 +426,10 @@ class ConcurrencyPolicy:
             host: {
                 "ceiling": 0 if each.refused_account else each.ceiling.learned,
                 "confirmations": each.ceiling.confirmations,
-                "mail_senders": sorted(task.name for task in each.mail_senders),
+                "mail_senders": sorted(task.name for task in each.fixed_users),
             }
             for host, each in self._services.items()
-            if each.users or each.mail_senders
+            if each.users or each.fixed_users
         }
 
     def restore(self, learned: Mapping[str, Mapping[str, Any]]) -> None:
@@ -394,7 +438,7 @@ class ConcurrencyPolicy:
             if row["ceiling"]:
                 cut_at = row["saved_at"] - self._clock_offset
                 self._service(host).ceiling.restore(row["ceiling"], row["confirmations"], cut_at)
-            self._saved_mail_servers.update(dict.fromkeys(row["mail_senders"], host))
+            self._saved_fixed_services.update(dict.fromkeys(row["mail_senders"], host))
 
     def proofs(self) -> dict[str, Proof]:
         """Return the proven concurrency of each task name, as far as its ceilings allow it."""

@@ -1,6 +1,7 @@
 """Detects that more runs at once only make each run slower, as when a service queues its calls.
 
-Run times may vary tenfold by nature, so only the quickest recent runs count: a queue delays those too.
+Run times may vary tenfold by nature, so only the quickest recent runs count: a queue delays those too. A lock that
+lets new runs overtake old ones does not. It shows in the ends of the runs, which come no faster than one at a time.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ IMPLAUSIBLE = 4  # times the delay that a name's runs would cause each other on 
 FIRST_SAMPLES = 4  # runs for the first estimate of the usual time
 SAMPLES = 24  # for each later estimate
 SKIPPED = 50  # times quicker than another run, as after a cache hit
+SERIAL_GAP = 0.6  # of a run's time. Two runs side by side end at most half of that time apart
+STEADY = 2.0  # the largest ratio of two such gaps. Runs whose times vary by nature end at irregular intervals
+SERIAL_STREAK = 2  # such gaps in a row that stop the growth
 MIN_MEASURE_INTERVAL = 15.0  # seconds
 MEASURE_INTERVAL_RUNS = 12  # run times between two measurements, each of which costs about one
 
@@ -37,6 +41,9 @@ class RunTimes:
         self.quickest = math.inf  # of the latest slow runs
         self.last = 0.0
         self.slow_streak = 0
+        self.serial_streak = 0
+        self._gap = math.inf
+        self._unqueued = math.inf  # the quickest run of that streak
         self._samples: list[float] = []
         self._needed = FIRST_SAMPLES
 
@@ -46,8 +53,16 @@ class RunTimes:
         self._samples.clear()
         self._needed = min(max(FIRST_SAMPLES, samples), SAMPLES)
 
-    def add(self, seconds: float) -> None:
-        """Count a run that has ended well."""
+    def add(self, seconds: float, gap: float, load: int) -> None:
+        """Count a run that has ended well, ``gap`` seconds after the one before. ``load`` is that at its start."""
+        is_steady = self._gap == math.inf or self._gap / STEADY < gap < self._gap * STEADY
+        if seconds < self._unqueued or not self.serial_streak:
+            self._unqueued = seconds
+        if not (is_steady and gap > SERIAL_GAP * self._unqueued):
+            self.serial_streak = 0
+        elif load > 1:
+            self.serial_streak += 1
+        self._gap = gap
         self.last = seconds
         is_slow = seconds > SLOWER * self.usual + JITTER
         self._samples.append(seconds)
@@ -61,6 +76,12 @@ class RunTimes:
         self.slow_streak += 1
         is_new_group = self.slow_streak % GROUP == 1
         self.quickest = seconds if is_new_group else min(self.quickest, seconds)
+
+    def explain(self) -> str:
+        """Say why more runs at once do not pay."""
+        if self.serial_streak >= SERIAL_STREAK:
+            return "its runs end no faster than one at a time would, as if they waited for a lock"
+        return f"more at once make its runs slower: even the quickest take {self.quickest:.2f} s"
 
     @property
     def useful_share(self) -> float:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from greenworker.adaptive.ceiling import OPEN, Ceiling
+from greenworker.adaptive.fixed_limits import LOCK, fixed_limit_of
 from greenworker.adaptive.quotas import Accounts, Quota
 from greenworker.base.observations import RATE_LIMITS, CallEnded
 
@@ -46,6 +47,7 @@ class ServiceUser(Protocol):
 
     name: str
     running: int
+    progress_at: float
 
     def may_call(self, service: Service) -> int: ...
 
@@ -59,11 +61,12 @@ class Service:
         self.quota = Quota(baseline)
         self.accounts = Accounts()
         self.users: set[ServiceUser] = set()
-        self.mail_senders: set[ServiceUser] = set()
+        self.fixed_limit = fixed_limit_of(host)
+        self.fixed_users: set[ServiceUser] = set()  # the names that spend most of their time here, and have that limit
         self.runs: Counter[str] = Counter()  # the running tasks that have called it, by name
         self.active_at = self.warned_at = -math.inf
         self.refused_account = 0  # if only one account's rate limit has lowered the ceiling
-        self.has_logged_mail = False
+        self.has_logged_fixed_limit = False
         self.callers: dict[str, SwallowedRefusals] = {}
         self.calls = self.open_calls = self.refusals = 0
         self.last_refusal = ""
@@ -83,9 +86,12 @@ class Service:
         """The running tasks that have called it, or are expected to."""
         return self.runs.total() + sum(user.may_call(self) for user in self.users)
 
-    @property
-    def is_mail_full(self) -> bool:
-        return sum(each.running for each in self.mail_senders) >= self._floor
+    def is_at_fixed_limit(self, user: ServiceUser) -> bool:
+        """At a server, each name may run one task, so that a newsletter does not hold up a password reset."""
+        running = sum(each.running for each in self.fixed_users)
+        if self.fixed_limit is LOCK:
+            return running > 0
+        return user.running > 0 and running >= self._floor
 
     def is_full(self, now: float) -> bool:
         """Return whether no more tasks may start. After a stall one may, since the others may be waiting for it."""
@@ -164,7 +170,7 @@ class Service:
     def describe(self, now: float) -> dict[str, Any]:
         """Return its row in ``inspect services``."""
         self._fade(now)
-        limit, reason = self.explain(now, for_mail=bool(self.mail_senders))
+        limit, reason = self.explain(now, is_fixed=bool(self.fixed_users))
         has_calls = self._recent_calls > 0.01
         # A fading sum takes minutes to fill: after one, it has only 63 % of that minute's calls.
         windows = max(now - self._recent_since, 0.001) / WINDOW
@@ -181,12 +187,12 @@ class Service:
             "reason": reason,
         }
 
-    def explain(self, now: float, *, for_mail: bool) -> tuple[int | None, str]:
+    def explain(self, now: float, *, is_fixed: bool) -> tuple[int | None, str]:
         """Return the limit on its tasks at once, if there is one, and the reason."""
         if self.users and now < self.quota.paused_until:
             return 0, f"its quota is spent, so its tasks pause for up to {self.quota.paused_until - now:.0f} s"
-        if for_mail:
-            return self._floor, "a mail server gets one task per core, unless max_running is set"
+        if is_fixed:
+            return 1 if self.fixed_limit is LOCK else self._floor, self.fixed_limit.reason
         if not self.users or self.ceiling.state is OPEN:
             return None, ""
         return int(self.ceiling.limit), self.ceiling.reason

@@ -3,7 +3,7 @@
 Rules:
 
 * Concurrency is earned by runs that end well, as in TCP's slow start. Waiting earns nothing, because tasks also wait
-  when their service is overloaded.
+  when their service is overloaded. Neither do runs that end no faster than they would one at a time.
 * A run that is no slower than usual proves the concurrency at its start, and what is proven is kept. The concurrency
   at its end would be no proof: the later runs may all be waiting in the service's queue.
 """
@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from greenworker.adaptive.ceiling import PROBING, Ceiling
 from greenworker.adaptive.memory import MemoryBudget
-from greenworker.adaptive.run_times import SLOW_STREAK, RunTimes
+from greenworker.adaptive.run_times import SERIAL_STREAK, SLOW_STREAK, RunTimes
 from greenworker.protocol.proofs import PROOF_LIFETIME, Proof
 
 SPARE = 1.25  # times the proven concurrency. If a service hangs, tasks start up to the limit, and all of them fail
@@ -91,8 +91,8 @@ class TaskLimit:
             return cause, self.failures.reason
         if min(self._computing) >= self._floor:
             return "subprocesses", "the programs that its tasks have started keep all cores busy"
-        if self.phase is not GROWING:
-            return "slower", f"more at once make its runs slower: even the quickest take {self._times.quickest:.2f} s"
+        if self.phase is not GROWING or self._times.serial_streak >= 2 * SERIAL_STREAK:
+            return "slower", self._times.explain()
         if self.limit == self._maximum:
             return "maximum", "the most for one task name, which leaves slots for the others"
         cause = "unrelated_failures" if self.failures.fails_at_random else "backlog"
@@ -135,11 +135,14 @@ class TaskLimit:
         if started_at < self._lowered_at:
             return
         times = self._times
-        times.add(now - started_at)
+        times.add(now - started_at, now - previous_end, load)
         if self.phase is MEASURING:
             if times.usual < math.inf:
                 self.phase = GROWING
                 self._lower(int(self._earned * times.useful_share), now)
+        elif times.serial_streak >= SERIAL_STREAK and self.limit >= max(2, self._proven):
+            if times.serial_streak >= 2 * SERIAL_STREAK and self.limit <= self._floor + 2 * SERIAL_STREAK:
+                self._lower(self._floor, now)  # take back the first steps, which have not paid
         elif times.slow_streak < SLOW_STREAK:
             self.phase = GROWING
             self._grow(load, now)

@@ -6,13 +6,15 @@ import math
 from collections import Counter, deque
 from collections.abc import Sequence
 
-from greenworker.adaptive.services import Service
+from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
+from greenworker.adaptive.services import STALL_TIMEOUT, Service
 from greenworker.adaptive.task_limit import MEASURING, TaskLimit
 
 RECENT_RUNS = 16  # of which most must have called a service for its limit to apply
 MAX_HOSTS = 10  # a run that calls more has no service of its own
 ONE_HOST = 1.5  # hosts in an average run
 CALL_WEIGHT = 0.05  # of one call, in the share of refused calls
+FAILING_TIME = 30.0  # seconds after its last failure, in which a name shares the baseline
 ACCEPTED_AFTER = 4  # times the duration of a refused run; a run that lasts longer has not been refused
 
 
@@ -67,27 +69,44 @@ class Refusals:
             self.limit = math.inf
 
 
+class FailingNames:
+    """The task names that fail even at the baseline. They share it, or each would use up its backlog as fast."""
+
+    def __init__(self, baseline: int) -> None:
+        self._baseline = baseline
+        self.failed_at: dict[TaskState, float] = {}  # until the name's next success
+
+    def holds(self, task: TaskState, running: int, now: float) -> bool:
+        """Return whether ``task``, which is one of them, has to leave room for the others."""
+        others = sum(each.running for each in self.failed_at if each is not task)
+        return others > 0 and others + running >= self._baseline and now < self.failed_at[task] + FAILING_TIME
+
+
 class TaskState:
     """What the adaptive limits know of a task name. ``limit`` is None unless ``concurrency = auto``."""
 
-    def __init__(self, name: str, limit: TaskLimit | None, floor: int = 1) -> None:
+    def __init__(self, name: str, limit: TaskLimit | None, floor: int = 1, failing: FailingNames | None = None) -> None:
         self.name = name
         self.limit = limit
         self.running = 0  # the scheduler counts them
         self.calling = 0  # those of them that have made a call
         self.refusals = Refusals(floor)
         self.services: list[Service] = []  # those that most of its recent runs have called
-        self.mail_server: Service | None = None
+        self.fixed_service: Service | None = None  # see fixed_limits
+        self.progress_at = -math.inf  # it stands still while a run hangs
+        self.ssh_host = ""  # of its last login
+        self.locks: set[str] = set()  # the first two that it has waited for or held
         self.ended = 0
         self.logged_errors = 0  # runs
         self.calling_share = 0.0  # of its recent runs
         self.hosts_per_run = 1.0  # of an average run with calls, like the next
         self.calling_seconds = 0.0
-        self.mail_seconds = 0.0  # of an average run, like the next
+        self.fixed_seconds = 0.0  # of an average run, like the next
         self.seconds = 0.0
         self.measured_end_at = -math.inf  # when memory was last measured right after one of its runs
         self.last_hosts: set[Service] = set()
         self.changed_hosts_at = -math.inf  # when two runs in a row last had no host in common
+        self._failing = failing or FailingNames(floor)
         self._recent: deque[Sequence[Service]] = deque()
         self._counts: Counter[Service] = Counter()
 
@@ -95,6 +114,12 @@ class TaskState:
     def calls_one_host(self) -> bool:
         """Whether the first call of a run shows which service it uses."""
         return self.hosts_per_run < ONE_HOST
+
+    @property
+    def fails_at_baseline(self) -> bool:
+        assert self.limit is not None
+        ceilings = (self.limit.failures, *(service.ceiling for service in self.services))
+        return self.refusals.limit < math.inf or any(ceiling.is_down for ceiling in ceilings)
 
     def may_call(self, service: Service) -> int:
         """Return how many of its running tasks have not called ``service`` yet, and are expected to."""
@@ -117,12 +142,12 @@ class TaskState:
         for service in self.services:
             service.users.add(self)
 
-    def set_mail_server(self, server: Service | None) -> None:
-        if self.mail_server is not None:
-            self.mail_server.mail_senders.discard(self)
-        self.mail_server = server
+    def set_fixed_service(self, server: Service | None) -> None:
+        if self.fixed_service is not None:
+            self.fixed_service.fixed_users.discard(self)
+        self.fixed_service = server
         if server is not None:
-            server.mail_senders.add(self)
+            server.fixed_users.add(self)
 
     def is_experimenting(self, now: float) -> bool:
         """Return whether one of its limits is being tested. A second experiment would falsify the first."""
@@ -135,17 +160,26 @@ class TaskState:
         if self.limit is None:
             return False
         running = self.running + starting
+        if self in self._failing.failed_at and self._failing.holds(self, running, now):
+            return True
         return running >= self.limit.limit or running >= self.refusals.limit or self.full_service(now) is not None
 
     def full_service(self, now: float) -> Service | None:
         """Return the service that keeps its tasks from starting, if any."""
-        server = self.mail_server
-        if server is not None and self.running and server.is_mail_full:
+        server = self.fixed_service
+        if server is not None and server.is_at_fixed_limit(self):
             return server
         for service in self.services:
             if service is not server and service.is_full(now):
                 return service
         return None
+
+    def would_wait_for_lock(self, now: float) -> bool:
+        """Return whether another run needs the lock under which it does most of its work."""
+        lock = self.fixed_service
+        if lock is None or lock.fixed_limit is not LOCK or self.fixed_seconds <= FIXED_SHARE * self.seconds:
+            return False
+        return any(each.running and now < each.progress_at + STALL_TIMEOUT for each in lock.fixed_users)  # it may hang
 
     def paused_service(self, now: float) -> Service | None:
         """Return the service whose spent quota has paused it, if any."""

@@ -13,6 +13,8 @@ from greenworker.base.current import current_run
 
 CONNECTION_REFUSED = "connection refused"
 TOO_MANY_REQUESTS = "HTTP 429"
+SSH_PREFIX = "ssh://"
+LOCK_PREFIX = "Redis lock "
 RATE_LIMITS = frozenset({TOO_MANY_REQUESTS, "HTTP 403"})  # a 403 is a refusal only if its headers show a rate limit
 ACCOUNT_SALT = os.urandom(16)  # made here, before the fork server starts, so that child processes have the same
 
@@ -47,6 +49,20 @@ class MailTime(NamedTuple):
     seconds: float
 
 
+class SshLogin(NamedTuple):
+    """The run begins to log in to ``host``, which starts with SSH_PREFIX."""
+
+    host: str
+
+
+class LockTime(NamedTuple):
+    """The run has ``waited`` for a lock, or has ``held`` it, for so many seconds. ``lock`` starts with LOCK_PREFIX."""
+
+    lock: str
+    waited: float
+    held: float
+
+
 class Swallowed(NamedTuple):
     """The run has logged an error, has lost a call or has sent its own retry, and may still end as a success."""
 
@@ -63,7 +79,7 @@ class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
-Observation = CallStarted | CallEnded | MailTime | Swallowed | Caught | ResultAwaited
+Observation = CallStarted | CallEnded | MailTime | SshLogin | LockTime | Swallowed | Caught | ResultAwaited
 Report = Callable[[Observation], None]
 
 

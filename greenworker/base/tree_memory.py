@@ -24,7 +24,7 @@ class TreeMemory:
         self._corrections: dict[int, tuple[float, int]] = {}  # by process: when it was measured, and bytes to add
 
     def upper_bound(self) -> int:
-        """Return the bytes that the processes would use if they shared nothing. Unlike ``measure``, it reads no page."""
+        """Return the bytes that the processes would use without sharing. Unlike ``measure``, it reads no page."""
         total = 0
         for pid in self._pids():
             with suppress(OSError):  # it has exited

@@ -40,6 +40,7 @@ class Integration(NamedTuple):
 
 BLOCKS = "Its waits block all tasks: give those that use it isolation = process"
 UNOBSERVED = "Refusals that tasks catch do not lower their concurrency: set max_running if the service has a limit"
+UNLIMITED_LOGINS = "Nothing limits how many tasks log in to an SSH server at once: set max_running"
 UNTIMED = "The time of its queries counts as other time"
 
 _ROWS = (
@@ -284,6 +285,36 @@ _ROWS = (
         installer="calls.smtp:install",
         change="Calls and their duration are observed.",
         loss="Nothing limits how many tasks use a mail server at once: set max_running",
+        in_children=True,
+    ),
+    Integration(
+        name="paramiko",
+        module="paramiko",
+        kind=Kind.OBSERVER,
+        installer="calls.ssh:install_paramiko",
+        change="Logins are observed.",
+        loss=UNLIMITED_LOGINS,
+        tested=Versions("paramiko", "3.4", "5.1"),
+        in_children=True,
+    ),
+    Integration(
+        name="asyncssh",
+        module="asyncssh",
+        kind=Kind.OBSERVER,
+        installer="calls.ssh:install_asyncssh",
+        change="Logins are observed.",
+        loss=UNLIMITED_LOGINS,
+        tested=Versions("asyncssh", "2.14", "2.26"),
+        in_children=True,
+    ),
+    Integration(
+        name="redis_lock",
+        module="redis.lock",
+        kind=Kind.OBSERVER,
+        installer="calls.redis_lock:install",
+        change="The time under a `Lock` is observed.",
+        loss="More tasks than in prefork may wait for one lock, and give up: set max_running",
+        tested=Versions("redis", "4.3", "8.2"),
         in_children=True,
     ),
     Integration(

@@ -25,6 +25,7 @@ class Wait:
 SLOT = Wait("slots", "a free slot", looks_ahead=False)
 LOOP = Wait("loop", "its turn in the event loop", looks_ahead=False)
 LIMIT = Wait("limit", "the concurrency limit of its task name", is_adaptive=True)
+LOCK = Wait("limit", "its turn with a Redis lock")
 QUOTA = Wait("quota", "a service's quota, which this worker has spent")
 MEMORY = Wait("memory", "room in the memory budget")
 EXPECTED_MEMORY = Wait("memory", "room in the memory budget", is_adaptive=True)  # it is not full, but would be

@@ -42,10 +42,10 @@ _CLASSES = Names(
 )
 # The rows of ``integrations/catalog``, which is in a higher layer. A test compares them.
 INTEGRATION_NAMES = (
-    "aiohttp", "asgiref", "certificates", "channels_redis", "ddtrace", "django", "django_cache", "django_queries",
-    "grpc", "http", "httpx", "httpx2", "logging", "mysql", "newrelic", "opentelemetry", "proxies", "psycopg",
-    "psycopg2", "pycurl", "redis", "scoped_session", "smtp", "sqlalchemy", "sqlalchemy_queries", "sqlite", "trio",
-    "urllib3", "urllib3_pool", "uvloop",
+    "aiohttp", "asgiref", "asyncssh", "certificates", "channels_redis", "ddtrace", "django", "django_cache",
+    "django_queries", "grpc", "http", "httpx", "httpx2", "logging", "mysql", "newrelic", "opentelemetry", "paramiko",
+    "proxies", "psycopg", "psycopg2", "pycurl", "redis", "redis_lock", "scoped_session", "smtp", "sqlalchemy",
+    "sqlalchemy_queries", "sqlite", "trio", "urllib3", "urllib3_pool", "uvloop",
 )  # fmt: skip
 _INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))
 _RELEASES = Names(

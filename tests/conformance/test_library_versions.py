@@ -13,6 +13,8 @@ from tests.support.worker import REPOSITORY
 
 CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
 REFUSALS = "integration/adaptive/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
+LOGINS = "integration/adaptive/test_services.py::test_ssh_logins_keep_the_concurrency_of_prefork"
+LOCKS = "integration/adaptive/test_services.py::test_names_that_work_under_one_redis_lock_take_turns[green]"
 DRIVERS = "integration/integrations/test_database_drivers.py"
 POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once[gevent]"
 HABITS = "integration/celery_compat/test_prefork_habits.py"
@@ -23,6 +25,7 @@ PARTS = "integration/diagnosis/test_time_breakdown.py::test_parts_of_100_tasks_a
 TESTS = {
     "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
+    "asyncssh": [f"{LOGINS}[asyncssh]"],
     "channels-redis": [f"{DRIVERS}::test_channels_redis_closes_only_the_connections_of_its_caller"],
     "django": [
         PARTS,
@@ -34,6 +37,7 @@ TESTS = {
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],
     "httpx2": [f"{CALLS}[httpx2]"],
+    "paramiko": [f"{LOGINS}[paramiko]"],
     "psycopg[binary]": [
         f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]",
         f"{DRIVERS}::test_psycopg[gevent]",
@@ -43,7 +47,7 @@ TESTS = {
         f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "transactions", "timeouts")
     ],
     "pycurl": ["integration/integrations/test_pycurl.py"],
-    "redis": [POOLS],
+    "redis": [POOLS, LOCKS],
     "sqlalchemy": [
         PARTS,
         POOLS,

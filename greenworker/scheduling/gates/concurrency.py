@@ -11,7 +11,7 @@ from greenworker.execution.subprocesses import count_computing
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import Statistics, TaskStats
-from greenworker.scheduling.waits import EXPECTED_MEMORY, LIMIT, LOOP, MEMORY, QUOTA
+from greenworker.scheduling.waits import EXPECTED_MEMORY, LIMIT, LOCK, LOOP, MEMORY, QUOTA
 
 BACKLOG_INTERVAL = 0.2  # seconds between looks at the running tasks of a name that is at its limit
 PEAK_DIVISOR = 16  # a batch exceeds a name's highest concurrency so far by one task, plus that part
@@ -43,7 +43,7 @@ class ConcurrencyGate(Gate):
         if task.running + stats.asking >= limit.memory_cap:
             return MEMORY if self._statistics.policy.memory.is_full else EXPECTED_MEMORY
         if task.is_at_limit(batch.now, stats.asking):
-            return LIMIT
+            return LOCK if task.locks and task.would_wait_for_lock(batch.now) else LIMIT
         if task.running > stats.peak + stats.peak // PEAK_DIVISOR:
             return LOOP  # a server that refuses the first of a large batch would refuse the rest too
         return None

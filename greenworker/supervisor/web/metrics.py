@@ -267,7 +267,7 @@ METRICS = (
         "greenworker_task_concurrency_info",
         "gauge",
         "Always 1. The cause label says what has set the task name's concurrency limit: backlog, maximum, service, "
-        "refusals, mail, memory, slower, failures, probe, unrelated_failures or subprocesses.",
+        "refusals, failing, mail, ssh, lock, memory, slower, failures, probe, unrelated_failures or subprocesses.",
         ("task", "cause"),
         lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
     ),

@@ -4,6 +4,10 @@ import json
 import math
 import re
 import socket
+import subprocess
+import sys
+from importlib.util import find_spec
+from subprocess import PIPE
 from urllib.request import urlopen
 
 import pytest
@@ -12,12 +16,14 @@ from benchmarks.services import SPENT, Service
 from greenworker.base.resources import cpu_count
 from greenworker.base.tree_memory import TreeMemory
 from tests.conftest import skip_or_fail
+from tests.support.celery_compat.celery_versions import install
 from tests.support.monitoring import browser
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scheduling.services import Shop, closed_port
 from tests.support.servers.agent_sink import open_sink
 from tests.support.servers.rabbitmq import free_port
+from tests.support.worker import REPOSITORY
 
 # Seconds, where refusals are counted. If waits for a core are a large part of a run, the number of running tasks says
 # little about the calls at once, and the limit takes more refusals to find.
@@ -95,6 +101,35 @@ def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared,
         server.capacity = 0
         assert shared.run(f"{place}.newsletter", host) == [False]
     assert refusals(shared, host) == 1
+
+
+@pytest.mark.quick_cases("green")
+@places
+def test_names_that_work_under_one_redis_lock_take_turns(shared, place):
+    names = [f"{place}.reindex", f"{place}.unindex"]
+    for name in names:
+        shared.run(name, count=2)
+    results = [shared.client.send_task(name, priority=number % 3) for number, name in enumerate(names * 3)]
+    assert all(each.get(60) for each in results)
+    limits = shared.inspect("concurrency")
+    assert [(limits[name]["limit"], limits[name]["cause"]) for name in names] == [(1, "lock")] * 2
+    assert "secret" not in json.dumps(limits)
+
+
+@pytest.mark.packages
+@pytest.mark.parametrize("library", ["paramiko", "asyncssh"])
+def test_ssh_logins_keep_the_concurrency_of_prefork(shop, library):
+    packages = str(install("ssh", ["paramiko", "asyncssh>=2.26"], timeout=300.0))
+    if find_spec(library) is None:  # test_library_versions.py brings its own
+        shop.environ["PYTHONPATH"] = f"{packages}:{REPOSITORY}"
+    port = free_port()
+    command = [sys.executable, "-c", load_program("services/ssh_server"), str(port)]
+    with subprocess.Popen(command, env={"PYTHONPATH": packages}, stdin=PIPE, stdout=PIPE) as server, shop.worker():
+        assert server.stdout.readline() == b"ready\n"
+        for name in "green.log_in", "child.log_in":
+            shop.run(name, library, port, count=60)
+            row = shop.inspect("concurrency")[name]
+            assert (row["limit"], row["cause"]) == (cpu_count(), "ssh")
 
 
 @pytest.mark.quick_cases("green")

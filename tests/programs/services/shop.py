@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import redis
 import requests
 from celery import Celery
 
@@ -106,6 +107,30 @@ def mail(self, host):
         return False
 
 
+def reindex(self):
+    """Return whether the lock was free."""
+    lock = redis.Redis.from_url(os.environ["BROKER"]).lock("secret-index", timeout=60, blocking_timeout=30)
+    was_free = not lock.locked()
+    with lock:
+        time.sleep(0.3)
+    return was_free
+
+
+def log_in(self, library, port):
+    async def with_asyncssh():
+        import asyncssh
+
+        async with asyncssh.connect("127.0.0.1", port, known_hosts=None, client_keys=None, config=None):
+            pass
+
+    if library == "asyncssh":
+        return asyncio.run(with_asyncssh())
+    import paramiko
+
+    with paramiko.Transport(("127.0.0.1", port)) as transport:
+        return transport.connect()
+
+
 def swallow(self, how):
     time.sleep(0.05)
     if how == "log":
@@ -122,8 +147,9 @@ def convert(self):
 
 
 ALIASES = {"newsletter": mail, "alert": notify, **{f"swallow_{how}": swallow for how in ("log", "retry", "cancel")}}
+ALIASES["unindex"] = reindex
 for name, body in (
-    {each.__name__: each for each in (fetch, notify, ask, stream, sync, mail, convert)} | ALIASES
+    {each.__name__: each for each in (fetch, notify, ask, stream, sync, mail, reindex, log_in, convert)} | ALIASES
 ).items():
     for place in "green", "child":
         app.task(name=f"{place}.{name}", bind=True)(body)

@@ -10,7 +10,7 @@ import math
 import random
 
 from greenworker.adaptive.policy import ConcurrencyPolicy, Observed, Verdict
-from greenworker.base.observations import CallEnded, CallStarted
+from greenworker.base.observations import LOCK_PREFIX, CallEnded, CallStarted, LockTime
 
 START_COST = 0.003  # seconds between two starts in a worker
 FULL_RATE = 1 / START_COST
@@ -153,6 +153,32 @@ class Run:
         self.backlog.ended.append((now, self.task.name, is_done))
         self.worker.runs.remove(self)
         self.worker.wake()
+
+
+class PolledLock:
+    """``use`` is a body that holds the lock for ``seconds``, or gives up after one. With a ``name``, it is observed."""
+
+    def __init__(self, seconds, name="", other_seconds=0.05):
+        self.seconds = seconds
+        self.other_seconds = other_seconds
+        self._name = name
+        self._is_held = False
+
+    def use(self, run):
+        yield self.other_seconds * run.dice.uniform(0.5, 1.5)
+        began = run.backlog.now
+        while self._is_held:
+            if run.backlog.now > began + 1:
+                run.verdict = Verdict.FAILURE
+                return False
+            yield 0.1
+        waited = run.backlog.now - began
+        self._is_held = True
+        yield self.seconds * run.dice.uniform(0.8, 1.2)
+        self._is_held = False
+        if self._name:
+            run.observe(LockTime(LOCK_PREFIX + self._name, waited, self.seconds))
+        return True
 
 
 class Server:

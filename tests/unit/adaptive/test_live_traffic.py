@@ -76,6 +76,23 @@ def test_the_baseline_is_a_total_and_each_name_keeps_one_per_core(tmp_path):
     assert Counter(each.task for each in traffic.play(10).started_between(0, 10)) == {HELD: 16, OTHER: CORES}
 
 
+@pytest.mark.parametrize("refusal", ["HTTP 503", "timeout"])
+def test_failing_names_share_the_baseline_until_their_services_are_back(tmp_path, refusal):
+    outage = 5 if refusal == "HTTP 503" else 200
+
+    def play(**options):
+        traffic = Traffic(tmp_path, lambda call: refusal if call.started_at < outage else 0.2, **options)
+        for _ in range(300):
+            traffic.burst(1, at=0, host=HOSTS[0])
+            traffic.burst(1, at=0, host=HOSTS[1], task=OTHER)
+        return traffic.play(outage + 15)
+
+    auto = play()
+    assert auto.refused() <= play(is_fixed=True).refused() + 3 * CORES  # the first failures show the outage
+    assert {each.task for each in auto.started_between(outage / 2, outage)} == {HELD, OTHER}
+    assert len(auto.started_between(0, math.inf)) == 600
+
+
 def test_another_name_follows_a_refused_backlog_on_rabbitmq(tmp_path):
     traffic = Traffic(tmp_path, lambda call: TOO_MANY_REQUESTS if call.host else 0.1, can_release=False)
     traffic.burst(500, at=0, account=0)

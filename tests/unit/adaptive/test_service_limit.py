@@ -1,4 +1,4 @@
-"""What refusals, quotas and mail servers do to the tasks that use a service."""
+"""What refusals, quotas, locks, and mail and SSH servers do to the tasks that use a service."""
 
 import itertools
 import math
@@ -9,8 +9,8 @@ import pytest
 from greenworker.adaptive.policy import MAX_LISTED, MAX_SERVICES, Verdict
 from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
-from greenworker.base.observations import TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime
-from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, Server
+from greenworker.base.observations import SSH_PREFIX, TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime, SshLogin
+from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, PolledLock, Server
 from tests.support.tiers import quick_only
 
 seeds = pytest.mark.parametrize("seed", quick_only(range(3), 0))
@@ -230,6 +230,44 @@ def test_other_names_find_a_mail_servers_limit_by_refusals(limited, other_second
     backlog = Backlog(limited=limited, task=sends_mail(server, other_seconds)).run(60)
     assert server.peak == 10
     assert backlog.lost_share() < 0.03
+
+
+@pytest.mark.parametrize(("hosts", "limited", "is_fixed"), [(1, [], True), (1, ["task"], False), (50, [], False)])
+def test_logins_to_one_ssh_server_run_one_per_core(hosts, limited, is_fixed):
+    def upload(run):
+        run.observe(SshLogin(f"{SSH_PREFIX}host{run.dice.randrange(hosts)}:22"))
+        yield 1
+        return True
+
+    backlog = Backlog(limited=limited, task=upload).run(15.5)
+    assert backlog.running == FLOOR if is_fixed else backlog.running > 100
+    assert (backlog.explain()[1] == "ssh") is is_fixed
+
+
+@seeds
+def test_names_that_work_under_one_lock_take_turns(seed):
+    lock = PolledLock(0.2, "index")
+    backlog = Backlog(seed, task=lock.use, other=lock.use).run(60)
+    assert backlog.lost() == 0
+    assert backlog.explain()[:2] == (1, "lock")
+    assert backlog.rate(name="task") > 1.8 < backlog.rate(name="other")
+
+
+def test_a_run_that_hangs_has_its_lock_to_itself_only_for_a_while():
+    lock = PolledLock(0.2, "index")
+    backlog = Backlog(task=lock.use).run(60)
+    task = backlog.workers[0].tasks["task"]
+    lock.other_seconds = 200
+    assert task.would_wait_for_lock(backlog.run(20).now)
+    lock.other_seconds = 0.05
+    assert not task.would_wait_for_lock(backlog.run(20).now)
+    assert task.would_wait_for_lock(backlog.run(300).now)
+
+
+def test_a_lock_for_each_order_or_a_brief_one_limits_nothing():
+    brief = PolledLock(0.001, "counter", other_seconds=1)
+    for body in brief.use, lambda run: PolledLock(1, str(run.started_at)).use(run):
+        assert Backlog(task=body).run(15).running > 100
 
 
 def test_a_restarted_worker_begins_with_what_was_learned():

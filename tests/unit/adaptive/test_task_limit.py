@@ -7,7 +7,7 @@ import pytest
 
 from greenworker.adaptive.policy import Verdict
 from greenworker.base.observations import Swallowed
-from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, MB, Backlog, Server
+from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, MB, Backlog, PolledLock, Server
 from tests.support.tiers import quick_only
 
 seeds = pytest.mark.parametrize("seed", quick_only(range(3), 0))
@@ -110,6 +110,17 @@ def test_timeouts_correct_a_fleet_that_has_taken_its_own_queue_for_the_usual_tim
 )
 def test_run_times_that_vary_by_nature_do_not_stop_the_growth(seconds):
     assert min(Backlog(seed, task=waits(seconds)).run(35).running for seed in range(8)) > 100 * FLOOR
+
+
+@pytest.mark.parametrize("seconds", [0.05, 0.15])
+def test_runs_that_poll_for_an_unobserved_lock_stay_at_one_per_core(seconds):
+    """Even two at once lose 3 % of the longer runs. A lock for only half of each run is not recognized."""
+    backlogs = [Backlog(seed, task=PolledLock(seconds, other_seconds=seconds / 3).use).run(60) for seed in range(10)]
+    assert mean(each.lost_share() for each in backlogs) < 0.05
+    backlog = backlogs[0]
+    assert backlog.explain()[0] == FLOOR
+    backlog.bodies["task"] = waits(seconds)
+    assert backlog.run(40).rate(since=95) > 0.9 * FULL_RATE
 
 
 def test_a_service_that_is_slower_for_good_gets_more_tasks():

@@ -11,7 +11,7 @@ from greenworker.integrations.registry import DECLINED, Registry
 from greenworker.settings.worker import INTEGRATION_NAMES
 
 # The job `packages` installs these for their own tests.
-NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis"}
+NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis", "paramiko", "asyncssh"}
 
 
 def exists(name):
