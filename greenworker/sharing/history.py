@@ -27,6 +27,8 @@ BALANCER_COOKIE = re.compile(
 # These keep scratch data, but never wait. That matters only if the project reads it later, as with Markdown's ``Meta``.
 TEXT_PROCESSOR = re.compile(r"(markdown\w*|mistune|bleach|html5lib|html2text|pybars|ply|pyparsing|cssutils)\.")
 CACHE = re.compile(r"cachetools\.|\w+\.LRUCache")  # their order changes with each read
+# In these, logging lists all handlers, and paramiko lists and numbers the threads of all connections.
+REGISTRIES = ("_handlerList", "_active_threads", "_g_thread_counter")
 MEASUREMENTS = (float, datetime.datetime, datetime.timedelta)
 
 
@@ -149,7 +151,7 @@ def _is_known_habit(changes: list[Change]) -> bool:
     route, old, new = changes[0]
     if route.form == ATTRIBUTES and TASK_CLASS in route.owner:
         return type(old) is not list  # see isolation/task_attributes
-    if route.key == "_handlerList" or any(map(CACHE.match, route.owner)):  # logging lists all handlers in the former
+    if route.key in REGISTRIES or any(map(CACHE.match, route.owner)):
         return True
     if "logging.Logger" in route.owner and route.key == "handlers" and type(old) is list:
         return len(changes) == 1 and old[:-1] == new  # the run removes its own: see isolation/run_output

@@ -14,7 +14,6 @@ from tests.support.worker import REPOSITORY
 CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
 REFUSALS = "integration/adaptive/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
 LOGINS = "integration/adaptive/test_services.py::test_ssh_logins_keep_the_concurrency_of_prefork"
-LOCKS = "integration/adaptive/test_services.py::test_names_that_work_under_one_redis_lock_take_turns[green]"
 DRIVERS = "integration/integrations/test_database_drivers.py"
 POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once[gevent]"
 HABITS = "integration/celery_compat/test_prefork_habits.py"
@@ -47,7 +46,7 @@ TESTS = {
         f"{DRIVERS}::test_psycopg2[{each}-gevent]" for each in ("features", "short-queries", "transactions", "timeouts")
     ],
     "pycurl": ["integration/integrations/test_pycurl.py"],
-    "redis": [POOLS, LOCKS],
+    "redis": [POOLS],
     "sqlalchemy": [
         PARTS,
         POOLS,

@@ -130,6 +130,7 @@ def test_ssh_logins_keep_the_concurrency_of_prefork(shop, library):
             shop.run(name, library, port, count=60)
             row = shop.inspect("concurrency")[name]
             assert (row["limit"], row["cause"]) == (cpu_count(), "ssh")
+        assert shop.inspect("isolation")["verdicts"]["green.log_in"]["cause"] != "shares"
 
 
 @pytest.mark.quick_cases("green")

@@ -135,6 +135,17 @@ def test_worker_does_not_load_another_copy_of_a_model(own_scene):
 
 
 @full
+@pytest.mark.parametrize(
+    ("slow_step", "children"), [("unpatching.on_undo", 3), ("signals.worker_process_init.connect", 1)]
+)
+def test_children_start_with_the_worker_unless_each_takes_long(own_scene, slow_step, children):
+    """Undoing the patches takes a large project a second, but only before its first child."""
+    source = f"{SOURCE}\nfrom greenworker.green import unpatching\n@{slow_step}\ndef slow(**_): time.sleep(1.1)\n"
+    with billing(own_scene, "-c", "3", source=source):
+        assert len(isolation_of(own_scene)["children"]) == children
+
+
+@full
 def test_children_stay_within_the_memory_budget(own_scene):
     with billing(own_scene, "-c", "8", environ={"MODEL_MIB": "120"}, worker={"memory_budget": "500MiB"}) as worker:
         assert len(set(burst(own_scene, "notify", 60))) in (2, 3)

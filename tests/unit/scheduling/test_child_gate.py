@@ -78,6 +78,15 @@ def test_a_task_whose_name_has_moved_since_the_gate_goes_back(gate: ChildGate) -
     assert not gate.may_start(task)
 
 
+@pytest.mark.parametrize(("usual", "age", "answer"), [(20, 18, CHILD), (20, 5, None), (20, 30, None), (1, 1, None)])
+def test_the_last_long_task_waits_only_for_an_examiner_that_is_about_to_finish(tmp_path, usual, age, answer):
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 8, baseline=8))
+    profile = gate.placement.table.profiles["parent"]
+    profile.failures.longest_success = usual
+    profile.examination.begin(SimpleNamespace(has_job=True, examines=True, job_started_at=time.monotonic() - age))
+    assert ask(gate, Task("parent")) is answer
+
+
 def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path) -> None:
     gate = make_gate(tmp_path, ChildLimits(lambda: 8, 1, baseline=6))
     assert [ask(gate, Task("heavy")) for _ in range(7)] == [None] * 6 + [CHILD]
