@@ -275,8 +275,7 @@ class ConcurrencyPolicy:
             if is_proof:
                 limit.on_success(started_at, now, running_at_start, task.is_experimenting)
         elif verdict is Verdict.FAILURE:
-            limit.failed_at = now
-            limit.failures.on_failure(number, running_at_start, started_at, now, "runs failed, retried or timed out")
+            limit.on_failure(number, running_at_start, started_at, now)
         if verdict is not SUCCESS and task.fails_at_baseline:
             self._failing.failed_at[task] = now
         elif task in self._failing.failed_at:

@@ -77,6 +77,11 @@ class RunTimes:
         is_new_group = self.slow_streak % GROUP == 1
         self.quickest = seconds if is_new_group else min(self.quickest, seconds)
 
+    def add_failure(self, seconds: float) -> None:
+        """A run that fails without having waited explains a gap between two successes."""
+        if seconds < SLOWER * self._unqueued:
+            self.serial_streak = 0
+
     def explain(self) -> str:
         """Say why more runs at once do not pay."""
         if self.serial_streak >= SERIAL_STREAK:

@@ -74,8 +74,8 @@ class TaskLimit:
         self._earlier_peaks = Peaks()
         self._longest = 0.0  # recent success, in seconds
         self._period_end = self._proof_used_at = self._lowered_at = self._reached_at = -math.inf
-        self._succeeded_at = self._ended_at = self._stepped_at = -math.inf
-        self.failed_at = self.waited_at = -math.inf  # when a run last failed, and when tasks last waited for any limit
+        self._succeeded_at = self._failed_at = self._ended_at = self._stepped_at = -math.inf
+        self.waited_at = -math.inf  # when tasks last waited for any limit
 
     @property
     def is_capped_by_memory(self) -> bool:
@@ -156,6 +156,11 @@ class TaskLimit:
                 self._careful_below = 2 * self.limit
                 times.forget(self.limit // MEASURE_DIVISOR)
 
+    def on_failure(self, number: int, load: int, started_at: float, now: float) -> None:
+        self._failed_at = now
+        self._times.add_failure(now - started_at)
+        self.failures.on_failure(number, load, started_at, now, "runs failed, retried or timed out")
+
     def on_stream(self, started_at: float, now: float, load: int, is_busy: Callable[[float], bool]) -> None:
         """Like ``on_success``, at the headers of a streamed answer. The run keeps its place, so it earns two."""
         self.on_success(started_at, now, load, is_busy)
@@ -227,7 +232,7 @@ class TaskLimit:
         """Make room beside runs that take very long, or that wait for tasks which have not started."""
         self._stepped_at = now
         long_runs = [age for age in ages if age >= SLOW_INTERVAL / 2]
-        if now >= self.failed_at + SLOW_INTERVAL and self.phase is GROWING:
+        if now >= self._failed_at + SLOW_INTERVAL and self.phase is GROWING:
             overdue_age = OVERDUE * max(self._longest, self._peaks.seconds) or math.inf
             self._earned = max(self._earned, len(ages) + sum(age < overdue_age for age in long_runs))
         if now >= self._ended_at + SLOW_INTERVAL:
