@@ -3,7 +3,7 @@
 Rule: only the project's own calls count. The patched standard library makes such calls too, and so do libraries that
 have found the process patched. All of those work as well in an unpatched one.
 
-Only runs in the worker are watched. So if a task first uses gevent in a child process, that run is not patched.
+Runs in children are watched too. They are not patched, so a task that is seen to use gevent there goes green.
 """
 
 from __future__ import annotations

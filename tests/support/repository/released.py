@@ -17,6 +17,7 @@ COMMITS = {
     "0.5.0": "bdcba386",
     "0.6.0": "be3a995b",
     "0.7.0": "4f91fae4",
+    "0.8.0": "a1019ce7",
 }
 RELEASES = tuple(COMMITS)  # oldest first
 
