@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -12,23 +11,20 @@ from typing import TypeVar
 from greenworker.app.app import App
 from greenworker.app.remote.broadcast import NO_BROADCASTS
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
-from greenworker.app.remote.dead_letters import SUFFIX
-from greenworker.app.remote.survey import Survey, impatient_driver, survey
+from greenworker.app.remote.survey import Survey, find_other_queues, survey
 from greenworker.base import units
 from greenworker.cli.project import SHOWN
 from greenworker.cli.values import duration
 from greenworker.diagnosis.model import listing
-from greenworker.errors import BrokerError, ResultsError
+from greenworker.diagnosis.queues import check_other_queues
+from greenworker.errors import ResultsError
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 
-logger = logging.getLogger(__name__)
-
 Value = TypeVar("Value")
 
 BACKEND_TIMEOUT = 2.0  # seconds
-MAX_OTHER_QUEUES = 50
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -54,17 +50,7 @@ def take_survey(app: App, namespace: argparse.Namespace) -> Survey:
 
 def other_queues(app: App, found: Survey) -> str:
     """Return a sentence on the queues with tasks that the survey has left out, if the broker shows any."""
-    driver = impatient_driver(app.settings)
-    try:
-        others = set(driver.list_queues()) - {queue.name for queue in found.queues}
-        names = sorted(name for name in others if not name.endswith((SUFFIX, ".pidbox")) and ".side." not in name)
-        with_tasks = [name for name in names[:MAX_OTHER_QUEUES] if driver.sample_tasks(name, 1)]
-    except BrokerError as exc:
-        logger.warning("Cannot look for other queues, so name them with -Q: %s", exc)
-        return ""
-    if not with_tasks:
-        return ""
-    return f"Tasks wait in {listing(with_tasks)}, which neither the app nor a worker that replied names"
+    return next((finding.text for finding in check_other_queues(find_other_queues(app, found))), "")
 
 
 def describe_scope(found: Survey) -> str:

@@ -45,7 +45,7 @@ class Deployment:
     * ``rate_delays``: like ``limited``, the seconds that a rate per key needs for the longest backlog of one key.
     * ``breakers`` and ``errors``: see BreakerReport and ``task_failures``. ``schedule``: see ``beat/report``.
     * ``runs``: task -> how many have ``ended``, ``failed`` and ``retried`` on one worker in the last minute.
-    * ``paused_tasks`` and ``max_running``: see Survey.
+    * ``paused_tasks`` and ``max_running``: see Survey. ``other_queues``: see ``find_other_queues``.
     """
 
     time: float
@@ -62,6 +62,7 @@ class Deployment:
     paused_tasks: Sequence[Row] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)
     rate_delays: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    other_queues: Sequence[str] = ()
 
     def task(self, name: str) -> Iterator[Row]:
         """Yield what each node has reported about a task name."""

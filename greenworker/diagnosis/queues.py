@@ -73,6 +73,15 @@ def check_queues(found: Deployment) -> Iterator[Finding]:
         if queue["dead"]:
             text, fix = f"{name} has {queue['dead']:,} dead letter(s)", f"greenworker dead list -Q {name}"
             yield Finding(WARNING, "queues", text, fix, "dead", name, ("dead", name))
+    known = {queue["name"] for queue in found.queues}  # which may be more recent
+    yield from check_other_queues([name for name in found.other_queues if name not in known])
+
+
+def check_other_queues(names: Sequence[str]) -> Iterator[Finding]:
+    if names:
+        text = f"Tasks wait in {listing(names)}, which neither the app nor a worker that replied names"
+        fix = "unless they are another project's, start a worker for them with -Q, or correct the sender's queue"
+        yield Finding(WARNING, "queues", text, fix, "unknown_queue")
 
 
 def _check_backlog(found: Deployment, queue: Row) -> Iterator[Finding]:

@@ -31,6 +31,7 @@ from greenworker.settings.model import Settings
 logger = logging.getLogger(__name__)
 
 GREENWORKER, CELERY = "greenworker", "celery"
+MAX_OTHER_QUEUES = 50
 
 
 class KnowsQueues(HasQueues, Protocol):
@@ -224,6 +225,18 @@ def queues_to_search(app: KnowsQueues) -> tuple[str, ...]:
         return settings.worker.consumed_queues
     names = {*settings.worker.queues, *(queue.name for queue in survey(app).queues)}
     return tuple(sorted(names.difference(settings.worker.exclude_queues)))
+
+
+def find_other_queues(app: KnowsQueues, found: Survey) -> list[str]:
+    """Return the queues with tasks that the survey has left out, if the broker shows any."""
+    driver = impatient_driver(app.settings)
+    try:
+        others = set(driver.list_queues()) - {queue.name for queue in found.queues}
+        names = sorted(name for name in others if not name.endswith((SUFFIX, ".pidbox")) and ".side." not in name)
+        return [name for name in names[:MAX_OTHER_QUEUES] if driver.sample_tasks(name, 1)]
+    except BrokerError as exc:
+        logger.warning("Cannot look for other queues, so name them with -Q: %s", exc)
+        return []
 
 
 def _read_commands(settings: Settings) -> list[PersistedCommand]:

@@ -200,8 +200,9 @@ METRICS = (
     MetricRow(
         "greenworker_finding",
         "gauge",
-        "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, growing, behind and "
-        "late. Others include stuck, failing, refused_calls, service_down, overdue, no_beat, memory and shared_state.",
+        "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, unknown_queue, "
+        "growing, behind and late. Others include stuck, failing, refused_calls, service_down, overdue, no_beat, "
+        "memory and shared_state.",
         ("kind", "subject"),
         _findings,
     ),

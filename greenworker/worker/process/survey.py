@@ -15,7 +15,15 @@ from greenworker.app.remote.backlog_by_key import ParkingKeys, backlog_by_key
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.history import find_tasks
 from greenworker.app.remote.purge import Purge
-from greenworker.app.remote.survey import GREENWORKER, NodeReport, Survey, ask_nodes, ask_some, survey
+from greenworker.app.remote.survey import (
+    GREENWORKER,
+    NodeReport,
+    Survey,
+    ask_nodes,
+    ask_some,
+    find_other_queues,
+    survey,
+)
 from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.beat.report import schedule_report
@@ -31,6 +39,7 @@ REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
 KNOWN_NODE_TIMEOUT = 3.0  # the same for nodes that are asked by name, where the wait ends with the last reply
 NODES_MAX_AGE = 15.0  # seconds for which a search relies on the last list of nodes
 DEMAND_MAX_AGE = 180.0  # seconds for which other nodes' last replies count towards the demand
+OTHER_QUEUES_INTERVAL = 60.0  # seconds between searches for unknown queues, which scan the keys of Redis
 MAX_SIDE_QUEUES = 1_000  # counted in each poll
 MAX_BREAKERS = 50  # listed one by one
 NODE_FIELDS = ("kind", "queues", "slots", "running", "total", "uptime", "memory_bytes")
@@ -44,6 +53,8 @@ class Surveyor(Backlog):
         self._app = consumer.parts.app
         self._lock = threading.Lock()
         self._last_nodes: tuple[float, Mapping[str, NodeReport]] = (0.0, {})  # with the monotonic time of the survey
+        self._other_queues: list[str] = []
+        self._other_queues_deadline = 0.0
 
     def backlog(self) -> dict[str, Any]:
         """Return the state of the broker and its queues, without asking any node."""
@@ -64,6 +75,10 @@ class Surveyor(Backlog):
             observed = collect_vitals(self._app.control, self._app.settings, found, KNOWN_NODE_TIMEOUT)
             observed["vitals"][self.consumer.node.hostname] = self.consumer.node.vitals.report()  # even without control
             observed["schedule"] = {} if found.broker.alarms else schedule_report(self._app)
+            if found.nodes and time.monotonic() >= self._other_queues_deadline:
+                self._other_queues_deadline = time.monotonic() + OTHER_QUEUES_INTERVAL
+                self._other_queues = find_other_queues(self._app, found)
+            observed["other_queues"] = self._other_queues
         return {
             "observed": observed,
             "backlog": self._backlog(found),

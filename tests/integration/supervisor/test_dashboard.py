@@ -366,6 +366,30 @@ def test_views_fit_phone_width(browser: Browser) -> None:
             browser.picture(Path(folder) / f"dashboard-{width}-{scheme}.png", width, scheme)
 
 
+def test_words_stay_whole_at_phone_width(browser: Browser) -> None:
+    browser.resize(360, 740)
+    go(browser, "errors")
+    group = {"exception": "ConnectionRefusedError", "name": "webhooks.tasks.reconcile_subscriptions", "count": 12_345}
+    broken_words = f"""(() => {{
+        kept.fill([{json.dumps(group)}]);
+        const texts = document.createTreeWalker(find("errors-view"), NodeFilter.SHOW_TEXT), broken = [];
+        while (texts.nextNode()) for (const word of texts.currentNode.data.matchAll(/[A-Z]?[a-z]+/g)) {{
+            const range = new Range();
+            range.setStart(texts.currentNode, word.index);
+            range.setEnd(texts.currentNode, word.index + word[0].length);
+            if (new Set([...range.getClientRects()].map(box => box.top)).size > 1) broken.push(word[0]);
+        }}
+        return broken;
+    }})()"""
+    assert browser.evaluate(broken_words) == []
+
+
+def test_tasks_that_wait_for_a_limit_are_not_called_due_later(browser: Browser) -> None:
+    assert "for a time or a limit" in browser.evaluate(text_of("figures"))
+    task = {"id": "1", "name": "shop.deliver", "queue": "celery", "due": None}
+    assert "limited" in browser.evaluate(f"delayed.fill([{json.dumps(task)}]); find('delayed').textContent")
+
+
 def test_unreachable_worker_is_reported(browser: Browser, worker: Worker) -> None:
     assert browser.errors == [], "a request or script failed in an earlier test"
     worker.kill()
