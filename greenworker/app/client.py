@@ -158,7 +158,7 @@ class Client(ABC):
         """
         self.close()
         lines = (each.where for each in settings.origins.values() if each.kind == "file" and ":" in each.where)
-        files = {Path(where.rpartition(":")[0]) for where in lines}
+        files = {Path(where.rpartition(":")[0]) for where in lines} or set(map(Path, settings.files))
         self._warn_of_other_files({file for file in files if file.parent.name != DROP_IN_DIRECTORY})
         if self._config is not None and not files:
             logger.warning(

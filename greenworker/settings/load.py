@@ -57,7 +57,8 @@ def load_settings(
     given, problems = _gather(files, environ, overrides or {})
     effective = _effective(given, files, environ)
     settings = _settings(effective)
-    settings = replace(settings, workers=_named_workers(files, settings.workers))
+    paths = tuple(os.path.realpath(file.path) for file in files if file.text is not None)
+    settings = replace(settings, workers=_named_workers(files, settings.workers), files=paths)
 
     invalid = [(value.name, problem) for value in given if (problem := value.convert()[1]) is not None]
     problems += [problem for _, problem in invalid]
@@ -66,7 +67,7 @@ def load_settings(
     by_worker = {}
     for name in settings.workers:
         own = _values_of_worker(name, settings, effective)
-        by_worker[name] = replace(_settings(own), worker_name=name)
+        by_worker[name] = replace(_settings(own), worker_name=name, files=paths)
         problems += checks.find_problems(by_worker[name], own, invalid_names)
     if problems:
         raise SettingsError([str(problem) for problem in sorted(set(problems))])

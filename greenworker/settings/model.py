@@ -555,6 +555,8 @@ class Settings:
     # the first gets them, so that only one warns.
     covered_queues: frozenset[str] = field(default=frozenset(), repr=False, compare=False, kw_only=True)
     origins: Mapping[tuple[str, str], Origin] = field(default_factory=_empty_mapping, repr=False, compare=False)
+    # Not a setting: the real paths of the INI files that were read, even if they set nothing.
+    files: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     # Not a setting: creates kombu connections with a Celery project's options (ConnectionOptions.make_kombu).
     make_kombu: Callable[..., Any] | None = field(default=None, repr=False, compare=False)
     # Not a setting: the project's TLS options for Redis that [broker] has no key for (ConnectionOptions.redis_tls).

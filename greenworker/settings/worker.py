@@ -338,8 +338,8 @@ class WorkerSettings:
     reload: bool = setting(
         False,
         Boolean(),
-        "For development: when a project module changes, finish the running tasks and restart. Requires the watchfiles "
-        "package.",
+        "For development: when a project module or an INI file changes, finish the running tasks and restart. "
+        "Requires the watchfiles package.",
         flags=("--reload",),
     )
     state_directory: str | None = optional(

@@ -1,4 +1,4 @@
-"""The autoreload step, for development: restarts the worker when a project module changes (``--reload``).
+"""The autoreload step, for development: restarts the worker when a module or INI file changes (``--reload``).
 
 A separate process imports the new code first. While that fails, the worker keeps running its current code. If the code
 breaks later, while the worker is finishing its tasks, the restarted process waits until it can be imported.
@@ -10,7 +10,7 @@ import importlib.util
 import logging
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.threads import LoopThread
@@ -43,7 +43,8 @@ def project_files() -> set[str]:
 class FileWatcher:
     """Detects changes to the project's files."""
 
-    def __init__(self) -> None:
+    def __init__(self, config_files: Iterable[str] = ()) -> None:
+        self._config_files = set(config_files)
         self._directories: set[str] = set()
         self._changes: Iterator[Any] = iter(())
 
@@ -53,7 +54,7 @@ class FileWatcher:
         With ``new_modules``, include neighbouring Python files that this process has not imported. Raise OSError or
         RuntimeError if the OS does not allow watching.
         """
-        files = project_files()
+        files = project_files() | self._config_files
         directories = {os.path.dirname(file) for file in files}  # noqa: PTH120 - a thousand Paths cost 5 ms
         if not directories <= self._directories:  # a task has imported more modules
             self._directories = directories
@@ -83,7 +84,7 @@ def _watch(*directories: str, **options: Any) -> Iterator[Any]:
 
 
 class Autoreload(Step["WorkController"]):
-    """Restarts the worker when a project module changes, with ``--reload``.
+    """Restarts the worker when a project module or an INI file changes, with ``--reload``.
 
     It only asks the worker to stop: ``cli/run_worker`` then starts the new process.
     """
@@ -97,7 +98,7 @@ class Autoreload(Step["WorkController"]):
         if importlib.util.find_spec("watchfiles") is None:
             raise SettingsError(["[worker] reload needs the watchfiles package: pip install watchfiles"])
         logging.getLogger("watchfiles").setLevel(logging.WARNING)  # it logs every changed file
-        self._watch = FileWatcher()
+        self._watch = FileWatcher(parent.settings.files)
         self._thread = LoopThread("autoreload", lambda: self._serve(parent))
         self._preflight = Preflight(parent.spawn_preflight)
 
