@@ -37,6 +37,8 @@ def load_app(name: str, adopt: Adopt | None = None) -> App:
     expected, where, and what was found, or AppImportError if the app's own code raised.
     """
     module_name, _, attribute = name.partition(":")
+    if module_name.endswith(".py") and Path(module_name).is_file():
+        raise AppError(f"app {name!r}: expected a module, got a file; write -A {name.replace('.py', '', 1)}")
     if not _NAME.fullmatch(name):
         raise AppError(
             f"app {name!r}: expected module:attribute, such as shop.tasks:app, or a module, such as shop.tasks"
@@ -118,6 +120,8 @@ def _describe_import_error(exc: BaseException, module_name: str, name: str) -> s
         return "\n".join(lines)
     frames = [frame for frame in traceback.extract_tb(exc.__traceback__) if not _is_internal_frame(frame.filename)]
     lines += [f"  {frame.filename}:{frame.lineno}, in {frame.name}: {frame.line}" for frame in frames[-SHOWN_FRAMES:]]
+    if "DJANGO_SETTINGS_MODULE" in str(exc):
+        lines.append("For Django's tasks, leave out -A in the folder of manage.py, or name the settings module with it")
     return "\n".join(lines)
 
 
@@ -157,6 +161,8 @@ def _only_app(module: ModuleType, name: str) -> Any:
     if (found := next(filter(is_celery, map(_unwrap, [*vars(module).values()])), None)) is not None:
         return found  # the first one, as in Celery
     advice = _module_with_app(module) or "write app = App('shop') in it"
+    if Path("manage.py").exists():
+        advice = f"for Django's tasks, leave out -A. Otherwise {advice}"
     raise AppError(f"app {name!r}: {_describe_module(module)} has no App; {advice}")
 
 
@@ -168,7 +174,7 @@ def _describe_module(module: ModuleType) -> str:
 def _module_with_app(package: ModuleType) -> str:
     """Return a hint for when a package was named, as is common with Celery, but its App may be in a submodule."""
     modules = {module.name for module in pkgutil.iter_modules(getattr(package, "__path__", ()))}
-    likely = next((name for name in ("celery", "app", "tasks") if name in modules), "")
+    likely = next((name for name in ("celery", "app", "tasks", "settings") if name in modules), "")
     return f"name the module that has it, such as {package.__name__}.{likely}" if likely else ""
 
 

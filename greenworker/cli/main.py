@@ -53,8 +53,11 @@ CELERY_COMMANDS = ("amqp", "flower", "graph", "list", "logtool", "report", "resu
 class Parser(argparse.ArgumentParser):
     """A parser that exits with 64 (EX_USAGE) on a usage error, instead of argparse's 2."""
 
+    short_help = ""  # replaces the full help
+
     def print_help(self, file: Any = None) -> None:
-        print(self.format_help(), end="", file=file, flush=True)  # argparse's own method ignores write errors
+        text = self.short_help or self.format_help()
+        print(text, end="", file=file, flush=True)  # argparse's own method ignores write errors
 
     def error(self, message: str) -> NoReturn:
         print_stderr(f"{self.format_usage()}{self.prog}: {message}")
@@ -145,6 +148,8 @@ def parse(name: str, command: ModuleType, arguments: Sequence[str]) -> argparse.
     """Parse the command's arguments. On a usage error, print the usage and exit with 64."""
     parser = Parser(prog=f"greenworker {name}")
     configure(command, parser)
+    if "--help-all" not in arguments:
+        parser.short_help = getattr(command, "SHORT_HELP", "")
     return parse_arguments(parser, arguments)
 
 

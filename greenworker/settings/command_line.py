@@ -38,7 +38,7 @@ _POOL = "worker.pool"
 # Celery takes 0 in these flags as if they were not given.
 _UNSET_BY_ZERO = ("worker.concurrency", "worker.prefetch_multiplier", "task.time_limit", "task.soft_time_limit")
 _PRECEDENCE = "Flags override environment variables, which override files, which override the defaults."
-_OTHERS = 'The flags of all other settings are accepted too; "greenworker worker --help" lists them.'
+_OTHERS = 'The flags of all other settings are accepted too; "greenworker worker --help-all" lists them.'
 
 
 @record
@@ -51,6 +51,8 @@ class ExtraArguments:
 
     def refuse(self) -> None:
         """Raise UsageError if there are any."""
+        if len(self.words) == 1 and not self.words[0].startswith("-"):
+            raise UsageError(f"{unknown_text(self.words, self.known)}. To name the app, put -A before it")
         if self.words:
             raise UsageError(unknown_text(self.words, self.known))
 

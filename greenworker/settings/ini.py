@@ -82,7 +82,7 @@ def _read(path: Path) -> SourceFile:
 def _cannot_read(error: OSError | ValueError) -> str:
     reason = (error.strerror or "unknown reason") if isinstance(error, OSError) else "invalid file name"
     advice: dict[type[Exception], str] = {
-        FileNotFoundError: "; check the path in -C/--config or GREENWORKER_CONFIG",
+        FileNotFoundError: "; check the path in -C/--config or GREENWORKER_CONFIG, or the app's config option",
         PermissionError: "; make it readable by the user who runs greenworker",
         IsADirectoryError: "; specify a file instead",
     }

@@ -334,6 +334,8 @@ def _check_url(url: str, brokers: Iterable[BrokerKind], expected: str) -> None:
         raise ValueError(expected)
     scheme = match["scheme"].lower()
     broker = next((broker for broker in brokers if scheme in broker.schemes), None)
+    if scheme.startswith(("postgresql+", "postgres+")):
+        raise ValueError("a URL that starts with postgresql://, so remove the + and the name of SQLAlchemy's driver")
     if broker is None:
         raise ValueError(f"{expected}; the URL scheme is unknown")
     broker.check(scheme, match["rest"], expected)

@@ -352,7 +352,7 @@ def test_settings_as_flags(tmp_path: Path) -> None:
         elif " " not in section:
             row, _, short = line.partition("|")
             flags |= {f"--{section}-{row.partition(' =')[0]}".replace("_", "-"), *short.split()}
-    shown = run(tmp_path, "worker", "--help").stdout
+    shown = run(tmp_path, "worker", "--help-all").stdout
     assert sorted(flags - set(shown.replace(",", " ").split())) == []
 
 

@@ -44,9 +44,39 @@ exit codes:
   78  invalid settings
 """
 
+SHORT_HELP = f"""\
+usage: greenworker worker [-A APP] [-C FILE] [OPTIONS]
+
+{SUMMARY}
+
+common options:
+  -A, --app MODULE[:NAME]   the app; Django's tasks need none beside manage.py
+  -C, --config FILE         an INI file with settings, which flags override
+  -b, --broker URL          Redis, RabbitMQ or PostgreSQL, instead of SQLite
+  --result-backend URL      where results are stored
+  -Q, --queues NAMES        the queues to consume, separated by commas
+  -I, --include MODULES     more modules that define tasks
+  -c, --concurrency N|auto  how many tasks run at once
+  --processes N|auto        how many worker processes run
+  -P, --pool NAME           gevent, eventlet, threads or solo
+  --isolation MODE          where tasks run: auto, green or process
+  --time-limit TIME         stop a task that runs for longer, such as 30s or 5m
+  --soft-time-limit TIME    raise SoftTimeLimitExceeded in it instead
+  -B, --beat                also send the periodic tasks
+  --reload                  restart when the code or the INI file changes
+  --http-listen HOST:PORT   serve the dashboard, metrics and health checks
+  -n, --hostname NAME       the name of this node
+  -l, --loglevel LEVEL      debug, info, warning or error
+  -f, --logfile FILE        log to this file instead of standard error
+  --workdir DIR             change to this directory
+  --help-all                show all options, with their defaults
+
+{EPILOG}"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the flags of all settings, and Celery's."""
+    parser.add_argument("--help-all", action="help", help="show all options; --help shows only the common ones")
     add_arguments(parser)
     add_celery_flags(parser)
     parser.set_defaults(extra=None)

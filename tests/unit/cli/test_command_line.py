@@ -53,19 +53,19 @@ def test_help_lists_only_relevant_settings(
     command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    code, out, err = ran(capsys, command, "--help")
+    code, out, err = ran(capsys, command, "--help-all" if command == "worker" else "--help")
     assert (code, err) == (0, "")
     listed = {word for line in out.splitlines() if re.match(r" +-", line) for word in re.findall(r"--[a-z-]+", line)}
     assert listed & FLAGS == SHOWN[command]
     assert "examples:" in out and "exit codes:" in out and "-C, --config FILE" in out
-    assert ('"greenworker worker --help" lists' in " ".join(out.split())) == (command != "worker")
+    assert ('"greenworker worker --help-all" lists' in " ".join(out.split())) == (command != "worker")
     assert [line for line in out.splitlines() if len(line) > 100] == []
 
 
 def test_worker_help_is_compact(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The metavar appears once, after all spellings of a flag, and the usage line omits rarely used flags."""
     monkeypatch.setenv("COLUMNS", "100")
-    _, out, _ = ran(capsys, "worker", "--help")
+    _, out, _ = ran(capsys, "worker", "--help-all")
     assert "  -P, --pool, --worker-pool gevent|eventlet|threads|solo\n" in out
     assert "\n[worker]:\n  The worker process:" in out and "\n[broker]:\n" in out
     assert "\n  TERM  warm shutdown" in out, "indented lines stay as they are"
