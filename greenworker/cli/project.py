@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import importlib
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,9 +16,9 @@ from typing import Any, cast
 from greenworker.app.app import App
 from greenworker.app.loader import is_django_settings, load_app
 from greenworker.base.platforms import IS_LINUX
-from greenworker.cli.django_project import django_app, settings_module
+from greenworker.cli.django_project import django_app, settings_module, uses_django_tasks
 from greenworker.cli.output import warn, warn_about_settings
-from greenworker.errors import AppError, SettingsError
+from greenworker.errors import AppError, AppImportError, SettingsError
 from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, config_files, settings_from
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings, SettingsWarning
@@ -50,6 +51,16 @@ def load_project(name: str, extra: ExtraArguments | None = None) -> App:
         extra.refuse()
     _check_django()
     return app
+
+
+def import_included(settings: Settings) -> None:
+    """Import the modules in ``[worker] include``. Raise AppImportError on failure."""
+    for module in settings.worker.include:
+        try:
+            importlib.import_module(module)
+        except (Exception, SystemExit) as exc:  # user code can raise anything
+            problem = f"[worker] include: importing {module} failed: {type(exc).__name__}: {exc}"
+            raise AppImportError(problem) from exc
 
 
 def _check_django() -> None:
@@ -92,8 +103,16 @@ def import_project(settings: Settings, namespace: argparse.Namespace) -> App:
     if name is None:
         raise SettingsError(["--import: expected the name of an app, such as -A shop.tasks:app, got none"])
     app = load_project(name)
-    app.use_settings(with_app_config_file(settings, app, namespace))
+    settings = with_app_config_file(settings, app, namespace)
+    import_included(settings)
+    app.use_settings(settings)
     return app
+
+
+def project_settings(namespace: argparse.Namespace) -> Settings:
+    """Return the settings without ``--import``. They include Django's ``TASKS``. Raises like ``import_project``."""
+    settings = settings_from(namespace)
+    return import_project(settings, namespace).settings if uses_django_tasks(find_app_name(settings)) else settings
 
 
 def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
@@ -170,23 +189,30 @@ def app_config_file(app: App, namespace: argparse.Namespace) -> str | None:
 
 
 def with_app_config_file(settings: Settings, app: App, namespace: argparse.Namespace) -> Settings:
-    """Return ``settings``, reloaded with the app's own INI file if that applies. Raise SettingsError if invalid."""
-    file = app_config_file(app, namespace)
-    return settings if file is None else settings_from(namespace, {**os.environ, CONFIG_VARIABLE: file})
+    """Return ``settings``, reloaded with the app's own INI file if that applies. Raise SettingsError if invalid.
+
+    For Django's tasks, also import ``[worker] include``, because those modules state their own queues and schedules.
+    """
+    if (file := app_config_file(app, namespace)) is not None:
+        settings = settings_from(namespace, {**os.environ, CONFIG_VARIABLE: file})
+    if uses_django_tasks(find_app_name(settings)):
+        import_included(settings)
+    return settings
 
 
 def client_app(command: str, namespace: argparse.Namespace, *, always_import: bool = False) -> App:
     """Return an App with the settings of ``greenworker COMMAND``.
 
-    The user's app is imported if no setting specifies the broker, because its code may do so, or with
-    ``always_import``. Raise SettingsError for invalid settings, and AppError if an app given with ``-A`` cannot be
+    The user's app is imported if no setting specifies the broker, because its code may do so, for Django's tasks, or
+    with ``always_import``. Raise SettingsError for invalid settings, and AppError if an app given with ``-A`` cannot be
     imported.
     """
     settings = settings_from(namespace)
     warn_about_settings(command, settings)
     app = App(f"greenworker {command}", set_as_current=False)
     needs_broker = settings.origin("broker", "url").is_default
-    if (needs_broker or always_import) and (name := find_app_name(settings)) is not None:
+    name = find_app_name(settings)
+    if name is not None and (needs_broker or always_import or uses_django_tasks(name)):
         try:
             app = load_project(name)
             settings = with_app_config_file(settings, app, namespace)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import importlib
 import logging
 import os
 import resource
@@ -36,13 +35,14 @@ from greenworker.cli.project import (
     app_config_file,
     app_name,
     default_queue_warnings,
+    import_included,
     load_project,
     project_steps,
     start_notes,
     with_app_config_file,
 )
 from greenworker.consumer.control import NameTakenError
-from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, SettingsError, StateFolderError
+from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, SettingsError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.integrations.registry import registry
@@ -223,7 +223,9 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
         return None
     if (file := app_config_file(app, namespace)) is not None:
         # The file may set the pool, logging and other things that must be known before the app is imported.
-        invocation.reexec({**node_name.exec_environ(), CONFIG_VARIABLE: file})
+        # It may also make this process a supervisor, which must not hold on to the name of its worker.
+        kept_name = node_name.exec_environ() if is_supervised(invocation.environ) else {}
+        invocation.reexec({**kept_name, CONFIG_VARIABLE: file})
         return None
     use_native_handler_locks(backend)
     return LoadedProject(app)
@@ -330,12 +332,7 @@ def _load(settings: Settings, extra: ExtraArguments) -> App:
         registry.install("certificates", get_backend(settings.worker.pool))
     replace_build_tracer()
     app = load_project(app_name(settings), extra)
-    for module in settings.worker.include:
-        try:
-            importlib.import_module(module)
-        except (Exception, SystemExit) as exc:  # user code can raise anything
-            problem = f"[worker] include: importing {module} failed: {type(exc).__name__}: {exc}"
-            raise AppImportError(problem) from exc
+    import_included(settings)
     return app
 
 

@@ -1,4 +1,4 @@
-"""Finds ``[task PATTERN]`` and ``[limit PATTERN]`` sections that are valid, but probably not what was meant."""
+"""Finds sections about tasks that are valid, but probably not what was meant."""
 
 from __future__ import annotations
 
@@ -19,6 +19,9 @@ def section_warnings(app: App) -> Iterator[str]:
     for kind, sections in (("task", app.settings.tasks), ("limit", app.settings.limits)):
         yield from _unmatched(app, kind, sections)
         yield from _hiding(app, kind, sections)
+    for name, entry in app.settings.periodic.items():
+        if entry.task is not None and entry.task not in app.tasks:
+            yield f"{app.settings.origin(f'beat {name}', 'task')}: [beat {name}] task: {app.tasks.unknown(entry.task)}"
 
 
 def _unmatched(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:

@@ -8,11 +8,11 @@ import django
 from django.conf import settings
 
 _USES_BACKPORT = django.VERSION < (6,) or (settings.configured and "django_tasks" in settings.INSTALLED_APPS)
-_PACKAGE = "django_tasks" if _USES_BACKPORT else "django.tasks"
+PACKAGE = "django_tasks" if _USES_BACKPORT else "django.tasks"
 
-task_backends = import_module(_PACKAGE).task_backends
-base = import_module(f"{_PACKAGE}.base")
-exceptions = import_module(f"{_PACKAGE}.exceptions")
-signals = import_module(f"{_PACKAGE}.signals")
-BaseTaskBackend = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
+task_backends = import_module(PACKAGE).task_backends
+base = import_module(f"{PACKAGE}.base")
+exceptions = import_module(f"{PACKAGE}.exceptions")
+signals = import_module(f"{PACKAGE}.signals")
+BaseTaskBackend = import_module(f"{PACKAGE}.backends.base").BaseTaskBackend
 normalize_json = import_module("django_tasks.utils" if _USES_BACKPORT else "django.utils.json").normalize_json

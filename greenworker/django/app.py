@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import logging
 import os
 import sys
@@ -13,11 +14,15 @@ from typing import Any, cast
 from django.conf import settings as django_settings
 
 from greenworker.app.app import DJANGO_SETTINGS, App
+from greenworker.app.periodic import new_periodic_task
+from greenworker.app.send.routes import configured_route
 from greenworker.broker.drivers import driver_class_for
 from greenworker.django import api
 from greenworker.django.database import broker_url_of, check_database
 from greenworker.django.embedded import create_embedded_files
+from greenworker.django.options import OPTIONS_ATTRIBUTE
 from greenworker.django.task import DjangoTask, body_of
+from greenworker.errors import SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import broker_of, is_embedded, is_postgresql
 
@@ -40,21 +45,36 @@ class DjangoApp(App):
         self._queues = queues
         self._warned = False
         self._files_lock = threading.Lock()
-        self._has_files = False
+        self._broker_with_files: tuple[str, ...] = ()  # the fixtures lend each test another broker
         self.autodiscover_tasks()
 
     def begin_worker(self, settings: Settings) -> Settings:
-        self._has_files = True  # the worker creates them
-        return super().begin_worker(settings)
+        settings = super().begin_worker(settings)
+        self._broker_with_files = settings.broker.url  # the worker creates them
+        return settings
+
+    def use_settings(self, settings: Settings) -> Settings:
+        """Also let a ``[beat NAME]`` with a task's name replace or disable the schedule in its code."""
+        self.periodic_tasks = [task for task in self.periodic_tasks if task.name not in settings.periodic]
+        return super().use_settings(settings)
+
+    def settings_problems(self) -> list[str]:
+        """Return the mistakes in the settings. They are not kept, because a test runner may yet change them."""
+        try:
+            self._load()
+        except SettingsError as exc:
+            return list(exc.problems)
+        return []
 
     def ensure_files(self) -> None:
         """Call ``create_embedded_files`` unless that has been done."""
-        if self._has_files:
+        broker = self.settings.broker.url
+        if self._broker_with_files == broker:
             return
         with self._files_lock:
-            if not self._has_files:
+            if self._broker_with_files != broker:
                 create_embedded_files(self)
-                self._has_files = True
+                self._broker_with_files = broker
 
     def _completed(self, settings: Settings) -> Settings:
         """Consume the project's queues, and keep results in a broker that can, unless the settings say otherwise."""
@@ -70,15 +90,23 @@ class DjangoApp(App):
         return settings
 
     def joined_database(self) -> str | None:
-        """Return the alias of the database that is the broker, unless the operator has set another broker."""
+        """Return the alias of the database that is the broker, unless the operator or a fixture has set another."""
+        if self._database is None or is_embedded(self.settings.broker.url):
+            return None
         return self._database if self.settings.origin("broker", "url").is_default else None
 
     def add(self, definition: Any) -> None:
         """Register one of Django's tasks, unless it is a variant (``using``) of a known one."""
         name = definition.module_path
-        if name not in self.tasks:
-            decorator = self.task(name=name, base=DjangoTask, bind=True, typing=False, queue=definition.queue_name)
-            cast(DjangoTask, decorator(body_of(definition))).definition = definition
+        if name in self.tasks:
+            return
+        options = {**getattr(definition.func, OPTIONS_ATTRIBUTE, {}), "queue": definition.queue_name}
+        if (schedule := options.pop("schedule", None)) is not None:
+            code = inspect.unwrap(definition.func).__code__
+            location = f"{code.co_filename}:{code.co_firstlineno}"
+            self.periodic_tasks.append(new_periodic_task(self, name, name, schedule, location=location))
+        decorator = self.task(name=name, base=DjangoTask, bind=True, typing=False, **options)
+        cast(DjangoTask, decorator(body_of(definition))).definition = definition
 
     def import_tasks(self) -> None:
         """Import the installed apps' ``tasks`` modules and the URLconf, since views may define tasks too."""
@@ -92,9 +120,17 @@ class DjangoApp(App):
                     self.add(value)
 
     def _route(self, name: str, *call: Any) -> dict[str, Any] | None:
-        """Give a task its own priority, also when beat or ``greenworker call`` sends it."""
+        """Give a task its own priority, also when beat or ``greenworker call`` sends it.
+
+        An unknown name goes to one of the project's queues, where a worker reports it, unless the settings route it.
+        """
         task = self.tasks.find(name)
-        return {"priority": self.priority_of(task.definition)} if isinstance(task, DjangoTask) else None
+        if task is not None:
+            return {"priority": self.priority_of(task.definition)} if isinstance(task, DjangoTask) else None
+        if configured_route(self.settings.routes, name) or not self.settings.origin("task", "default_queue").is_default:
+            return None
+        usual = api.base.DEFAULT_TASK_QUEUE_NAME
+        return {"queue": usual if usual in self._queues else min(self._queues, default=usual)}
 
     def priority_of(self, definition: Any) -> int:
         """Return the broker's priority for a task. Django's go from -100 to 100; others get four levels."""

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
+from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 from django.utils import timezone
@@ -48,6 +49,13 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
     @property
     def supports_get_result(self) -> bool:
         return keeps_results(self.app.settings)
+
+    def check(self, **kwargs: Any) -> list[Any]:
+        """Return an error for Django's system checks for each mistake in the settings. This opens no connection."""
+        if self.alias != next(iter(our_aliases()), self.alias):  # they all have the same settings
+            return []
+        where = f'TASKS["{self.alias}"]["OPTIONS"]'
+        return [checks.Error(problem, obj=where, id="greenworker.E001") for problem in self.app.settings_problems()]
 
     def validate_task(self, task: Any) -> None:
         """Validate and register a task. Django calls this whenever one is defined."""

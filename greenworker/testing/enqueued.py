@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from greenworker.app.send.publishers import SignallingPublisher
 from greenworker.app.task import Task
@@ -12,6 +12,13 @@ from greenworker.broker.publisher import Outgoing, Publisher, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.protocol.serialization import decode, encode
 from greenworker.settings.model import SERIALIZERS
+
+
+class HasModulePath(Protocol):
+    """One of Django's tasks."""
+
+    @property
+    def module_path(self) -> str: ...
 
 
 class RecordingPublisher:
@@ -59,7 +66,7 @@ class Enqueued:
 
     def __call__(
         self,
-        task: Task | str,
+        task: Task | HasModulePath | str,
         *,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
@@ -71,6 +78,8 @@ class Enqueued:
         receive them, so a tuple equals a list.
         """
         __tracebackhide__ = True
+        if hasattr(task, "module_path"):
+            task = task.module_path
         name = task if isinstance(task, str) else task.name
         found = [message for message in self.messages if message.task == name]
         typed = None if isinstance(task, str) else task.typed_call

@@ -47,10 +47,16 @@ def pytest_runtest_setup() -> None:
 
 @pytest.fixture
 def greenworker_app(pytestconfig: pytest.Config) -> App:
-    """The App under test, named by the ini option ``greenworker_app``. A project may override this fixture."""
+    """The App under test, named by the ini option ``greenworker_app``, or else that of Django's tasks.
+
+    A project may override this fixture.
+    """
     from greenworker.app.loader import load_app
+    from greenworker.cli.django_project import django_app, settings_module, uses_django_tasks
 
     name = pytestconfig.getini(INI_OPTION)
+    if uses_django_tasks(project := name or settings_module() or ""):
+        return load_app(project, django_app)
     if not name:
         raise pytest.UsageError(
             f"no App to test: expected {INI_OPTION} = shop.tasks:app in pytest's configuration, "

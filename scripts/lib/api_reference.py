@@ -33,6 +33,9 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.in_transaction": "",
         "greenworker.add_timestamp": "",
         "greenworker.django.Backend": "",
+        "greenworker.django.task_options": "",
+        "greenworker.django.report_progress": "",
+        "greenworker.django.get_progress": "",
     },
     "Tasks": {
         "greenworker.Task": """delay apply_async delay_on_commit apply_async_on_commit apply bulk s si signature map

@@ -89,11 +89,11 @@ def run(namespace: argparse.Namespace) -> int:
         return spawn_detached()
     invocation = Invocation.current()
     settings = settings_from(namespace)
-    name = app_name(settings)
     warn_about_settings(COMMAND, settings)
     for flag, reason in ignored_flags(namespace).items():
         warn(COMMAND, f"{flag} has no effect here: {reason}")
     prepare(namespace)
+    name = app_name(settings)  # manage.py may be in --workdir
     if namespace.uid is not None:
         settings = for_current_user(settings)
     node = f"celerybeat@{socket.gethostname()}"  # for the placeholders in paths

@@ -7,12 +7,14 @@ import argparse
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
 from greenworker.cli.celery_flags import add_celery_flags
+from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn
 from greenworker.cli.project import (
     default_queue_warnings,
     find_app_name,
     import_project,
     project_lines,
+    project_settings,
     project_steps,
 )
 from greenworker.cli.section_warnings import section_warnings
@@ -27,11 +29,11 @@ SUMMARY = "Validate the settings and report every error."
 DESCRIPTION = """\
 Load the settings as a worker would with the same flags, files and environment, and report all errors at once, sorted by
 FILE:LINE. This opens no connections and prints no secrets. The only modules it imports are those of boot steps and
-middleware ([worker] steps, [consumer] steps, [worker] middleware).
+middleware ([worker] steps, [consumer] steps, [worker] middleware), and a project that uses Django's tasks.
 
 With --import, it also imports the app and checks the settings in its code. It warns of a [task PATTERN] or
-[limit PATTERN] section that matches no task, or that hides another section's keys. For a Celery project, it lists each
-setting and what it maps to, or why it has no effect."""
+[limit PATTERN] section that matches no task, or that hides another section's keys, and of an unknown task in
+[beat NAME]. For a Celery project, it lists each setting and what it maps to, or why it has no effect."""
 
 EPILOG = """\
 exit codes: 0 valid settings, even with warnings; 78 invalid settings
@@ -53,10 +55,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Print a summary of the settings and return 0, or print the errors on stderr and return 78."""
     try:
-        settings = settings_from(namespace)
-        app = import_project(settings, namespace) if namespace.imports else None
-        if app is not None:
-            settings = app.settings
+        app = import_project(settings_from(namespace), namespace) if namespace.imports else None
+        settings = project_settings(namespace) if app is None else app.settings
         _check_steps(settings, app)
     except SettingsError as error:
         print_stderr(f"{error}\n{_count(len(error.problems))}")
@@ -69,6 +69,8 @@ def run(namespace: argparse.Namespace) -> int:
         print("\n".join([f"  tasks    {app.tasks.own_count()}", *project_lines(app, settings)]))
     elif settings.covered_queues:
         print("The sections replace the app's default queues. Add --import to check that none is left out.")
+    elif settings.origin("broker", "url").is_default and (name := settings.worker.app) and not uses_django_tasks(name):
+        print("The app's code may name another broker or INI file. Add --import to check those.")
     for warning in warnings:
         warn("check-config", str(warning))
     return EXIT_OK

@@ -44,7 +44,7 @@ class Site:
         environ = environment(self.folder, self.environ)
         command = [sys.executable, *arguments]
         done = subprocess.run(command, cwd=self.folder, env=environ, capture_output=True, timeout=100, check=False)
-        assert done.returncode == 0, done.stderr.decode()
+        assert done.returncode == 0, (done.stdout + done.stderr).decode()
         return done.stderr.decode()
 
     def expect(self, case: str) -> None:

@@ -35,7 +35,7 @@ from greenworker.errors import EXIT_PUT_BACK
 REPOSITORY = Path(__file__).resolve().parents[3]
 BLOCK = re.compile(r"(?P<excuse><!-- not run: .+ -->\n+)?^```(?P<language>\w*)\n(?P<text>(?:.*\n)*?)```$", re.M)
 FILE = re.compile(r"# (?P<name>[\w./-]+\.\w+)(?P<continued>, continued)?\n")
-SERVER = re.compile(r"(greenworker|celery .*) (worker|beat)\b(?!.*--(list|help))")
+SERVER = re.compile(r"((python manage\.py )?greenworker|celery .*) (worker|beat)\b(?!.*--(list|help))")
 URLS = {
     "rabbitmq": re.compile(r"\bamqp://[^\s'\"`]+"),
     "redis": re.compile(r"\bredis://[^\s'\"`]+"),
