@@ -13,7 +13,8 @@ from pathlib import Path
 
 from greenworker.base.records import record
 from greenworker.cli.order import command_first
-from greenworker.cli.output import one_line, print_stderr
+from greenworker.cli.output import one_line, print_stderr, warn
+from greenworker.cli.project import project_settings
 from greenworker.cli.reload_wait import reload_and_wait
 from greenworker.cli.values import duration, positive_int
 from greenworker.errors import EXIT_OK, AppError, UsageError

@@ -366,28 +366,41 @@ def test_views_fit_phone_width(browser: Browser) -> None:
             browser.picture(Path(folder) / f"dashboard-{width}-{scheme}.png", width, scheme)
 
 
-def test_words_stay_whole_at_phone_width(browser: Browser) -> None:
+def quiet_answers(browser: Browser) -> dict[str, Any]:
+    status = healthy_status(browser)
+    return {
+        "status": status,
+        "fleet": {"measured_at": status["time"], "nodes": [], "errors": []},
+        "failed": {"groups": []},
+        "history": {"interval": 5, "points": []},
+    }
+
+
+def test_words_stay_whole_at_phone_width(browser: Browser, stub_server: StubServer) -> None:
+    group = {"exception": "ConnectionRefusedError", "name": "webhooks.tasks.reconcile_subscriptions", "count": 12_345}
+    stub_server({**quiet_answers(browser), "failed": {"groups": [{**group, "at": 1}]}})
     browser.resize(360, 740)
     go(browser, "errors")
-    group = {"exception": "ConnectionRefusedError", "name": "webhooks.tasks.reconcile_subscriptions", "count": 12_345}
-    broken_words = f"""(() => {{
-        kept.fill([{json.dumps(group)}]);
-        const texts = document.createTreeWalker(find("errors-view"), NodeFilter.SHOW_TEXT), broken = [];
-        while (texts.nextNode()) for (const word of texts.currentNode.data.matchAll(/[A-Z]?[a-z]+/g)) {{
+    browser.wait_for(f"{text_of('kept')}.includes('12,345')")
+    broken_words = """(() => {
+        const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), broken = [];
+        while (texts.nextNode()) for (const word of texts.currentNode.data.matchAll(/[A-Z]?[a-z]+/g)) {
             const range = new Range();
             range.setStart(texts.currentNode, word.index);
             range.setEnd(texts.currentNode, word.index + word[0].length);
             if (new Set([...range.getClientRects()].map(box => box.top)).size > 1) broken.push(word[0]);
-        }}
+        }
         return broken;
-    }})()"""
+    })()"""
     assert browser.evaluate(broken_words) == []
 
 
-def test_tasks_that_wait_for_a_limit_are_not_called_due_later(browser: Browser) -> None:
+def test_tasks_that_wait_for_a_limit_are_not_called_due_later(browser: Browser, stub_server: StubServer) -> None:
     assert "for a time or a limit" in browser.evaluate(text_of("figures"))
     task = {"id": "1", "name": "shop.deliver", "queue": "celery", "due": None}
-    assert "limited" in browser.evaluate(f"delayed.fill([{json.dumps(task)}]); find('delayed').textContent")
+    stub_server({**quiet_answers(browser), "delayed": {"tasks": [task]}})
+    go(browser, "delayed")
+    browser.wait_for(f"{text_of('delayed')}.includes('limited')")
 
 
 def test_unreachable_worker_is_reported(browser: Browser, worker: Worker) -> None:

@@ -295,7 +295,8 @@ def test_missing_file_or_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(SettingsError) as caught:
         load_settings(config_files=named, environ={"HOME": "/"})
     assert caught.value.problems == (
-        f"{named[0]}: cannot read: No such file or directory; check the path in -C/--config or GREENWORKER_CONFIG",
+        f"{named[0]}: cannot read: No such file or directory; check the path in -C/--config or GREENWORKER_CONFIG, "
+        "or the app's config option",
         f"{named[1]}: cannot read: Is a directory; specify a file instead",
     )
     with pytest.raises(SettingsError, match=r"none\.ini: cannot read"):
