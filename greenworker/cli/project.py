@@ -109,10 +109,15 @@ def import_project(settings: Settings, namespace: argparse.Namespace) -> App:
     return app
 
 
-def project_settings(namespace: argparse.Namespace) -> Settings:
-    """Return the settings without ``--import``. They include Django's ``TASKS``. Raises like ``import_project``."""
+def project_settings(command: str, namespace: argparse.Namespace) -> Settings:
+    """Return the settings without ``--import``. They include Django's ``TASKS``. Raises SettingsError."""
     settings = settings_from(namespace)
-    return import_project(settings, namespace).settings if uses_django_tasks(find_app_name(settings)) else settings
+    if uses_django_tasks(find_app_name(settings)):
+        try:
+            return import_project(settings, namespace).settings
+        except AppError as exc:  # the worker may have an environment in which it loads
+            warn(command, f"{exc}\nWhat Django's settings add is therefore left out.")
+    return settings
 
 
 def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:

@@ -158,7 +158,7 @@ class WorkerSettings:
     processes: int | None = optional(
         ProcessCount(1, 256),
         "Number of worker processes, or auto for one per core. A supervisor starts them, replaces any that exit, and "
-        "restarts them one by one on HUP. concurrency, min_concurrency, autoscale, children, prefetch_bytes, "
+        "replaces them all on HUP. concurrency, min_concurrency, autoscale, children, prefetch_bytes, "
         "database_connections and task limits are totals across all processes. See docs/how-to/several-workers.md.",
         flags=("--processes",),
         default_note="off: one process, without a supervisor",

@@ -56,7 +56,7 @@ def run(namespace: argparse.Namespace) -> int:
     """Print a summary of the settings and return 0, or print the errors on stderr and return 78."""
     try:
         app = import_project(settings_from(namespace), namespace) if namespace.imports else None
-        settings = project_settings(namespace) if app is None else app.settings
+        settings = project_settings("check-config", namespace) if app is None else app.settings
         _check_steps(settings, app)
     except SettingsError as error:
         print_stderr(f"{error}\n{_count(len(error.problems))}")

@@ -54,7 +54,7 @@ def run(namespace: argparse.Namespace) -> int:
         _keep_private(sys.stdout.fileno())
         print(_project_text(settings, remarks, masked=masked), end="")
     else:
-        settings = _with_django_origins(project_settings(namespace), settings_from(namespace))
+        settings = _with_django_origins(project_settings("print-config", namespace), settings_from(namespace))
         masked = True
         print(settings_text(settings), end="")
     names = ", ".join(row.name for row in masked_rows(settings)) if masked else ""

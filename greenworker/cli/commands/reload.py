@@ -13,11 +13,11 @@ from pathlib import Path
 
 from greenworker.base.records import record
 from greenworker.cli.order import command_first
-from greenworker.cli.output import one_line, print_stderr, warn
+from greenworker.cli.output import one_line, print_stderr
 from greenworker.cli.project import project_settings
 from greenworker.cli.reload_wait import reload_and_wait
 from greenworker.cli.values import duration, positive_int
-from greenworker.errors import EXIT_OK, AppError, UsageError
+from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments, config_files
 
 SUMMARY = "Reload a local worker's code and settings."
@@ -99,10 +99,7 @@ def run(namespace: argparse.Namespace) -> int:
             raise UsageError("--wait reloads the service that runs it: leave out PID, --pidfile and --all")
         reload_and_wait(namespace.wait)
         return EXIT_OK
-    try:
-        project_settings(namespace)  # report invalid settings here instead of in the worker's log
-    except AppError as exc:  # the worker may have an environment in which it loads
-        warn("reload", f"{exc}\nThe project's settings were not checked.")
+    project_settings("reload", namespace)  # report invalid settings here instead of in the worker's log
     configs = config_files(namespace)
     pids = [*namespace.pids, *([_read_pid(namespace.pidfile)] if namespace.pidfile else [])]
     running = list(workers())

@@ -77,6 +77,13 @@ def test_a_site_without_tasks_is_not_loaded_by_check_config(tmp_path: Path) -> N
     assert (done.returncode, done.stderr) == (EXIT_OK, "")
 
 
+def test_check_config_still_works_without_the_sites_environment(site: Site) -> None:
+    add_settings(site, "import os", "SECRET_KEY = os.environ['ONLY_IN_PRODUCTION']")
+    done = run(site.folder, "check-config")
+    assert done.returncode == EXIT_OK
+    assert "ONLY_IN_PRODUCTION" in done.stderr
+
+
 def test_an_empty_ini_file_is_not_called_ignored(site: Site) -> None:
     done = run(site.folder, "check-config", "--import")
     assert (done.returncode, done.stderr) == (EXIT_OK, "")
