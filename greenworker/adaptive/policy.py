@@ -23,6 +23,7 @@ from greenworker.adaptive.task_limit import TaskLimit
 from greenworker.adaptive.task_state import MAX_HOSTS, FailingNames, TaskState
 from greenworker.base.observations import (
     RATE_LIMITS,
+    BodyEnded,
     CallEnded,
     CallStarted,
     Caught,
@@ -149,6 +150,13 @@ class ConcurrencyPolicy:
             self._on_call_started(task, run, seen, now)
         elif isinstance(seen, CallEnded):
             self._on_call_ended(task, run, seen, started_at, now)
+        elif isinstance(seen, BodyEnded):
+            if seen.refusal:
+                # As with a 500, the name's limit reacts. The service's would take the next headers for a recovery.
+                self._on_call_ended(task, run, CallEnded(seen.number, seen.refusal, is_error=True), started_at, now)
+            elif seen.number in run.open_calls:  # the limits have counted its answer at the headers
+                service, call = run.open_calls.pop(seen.number)
+                service.count_end(now, now - call.began_at, "", call.open_calls)
         elif isinstance(seen, MailTime):
             self._add_fixed_time(task, run, seen.host, seen.seconds, now - started_at)
         elif isinstance(seen, SshLogin):
@@ -180,13 +188,17 @@ class ConcurrencyPolicy:
     def _on_call_ended(self, task: TaskState, run: Observed, seen: CallEnded, started_at: float, now: float) -> None:
         if seen.number not in run.open_calls:
             return
-        service, call = run.open_calls.pop(seen.number)
-        service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
+        service, call = run.open_calls[seen.number]
+        if seen.has_body:
+            service.active_at = now
+        else:
+            del run.open_calls[seen.number]
+            service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
         run.has_server_error |= seen.is_error
         run.has_customer_error = seen.is_client_error or (seen.is_error and task not in service.users)
         if service in run.last_refused:
             run.last_refused[service] = bool(seen.refusal)
-            if seen.refusal:
+            if seen.refusal and not seen.is_error:
                 run.refused_by.add(service)
         if task.limit is None or seen.is_error:
             return
@@ -284,7 +296,7 @@ class ConcurrencyPolicy:
 
     def close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
         """Take a run off the load of its services."""
-        for service, call in run.open_calls.values():  # its child has died, for example
+        for service, call in run.open_calls.values():  # it has left a response open, or its child has died
             service.count_end(now, now - call.began_at, "", call.open_calls)
         task.calling -= bool(run.last_refused)
         for service, was_refused in run.last_refused.items():

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from greenworker.base.current import current_run
 
+BROKEN_RESPONSE = "broken response"
 CONNECTION_REFUSED = "connection refused"
 TOO_MANY_REQUESTS = "HTTP 429"
 SSH_PREFIX = "ssh://"
@@ -30,7 +31,8 @@ class CallEnded(NamedTuple):
     """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503". ``retry_after`` is in seconds.
 
     ``account`` is a salted 64-bit hash of the request's credential, or 0 if it had none. ``is_error`` marks a status of
-    500 or more that is no refusal. The body of an answer that ``is_streamed`` is still being produced.
+    500 or more that is no refusal. The body of an answer that ``is_streamed`` is still being produced. A call that
+    ``has_body`` has only been answered: it lasts until its BodyEnded, or else until the end of the run.
     """
 
     number: int
@@ -40,6 +42,14 @@ class CallEnded(NamedTuple):
     is_error: bool = False
     is_streamed: bool = False
     is_client_error: bool = False  # such as a revoked key or a deleted webhook, which no load causes
+    has_body: bool = False
+
+
+class BodyEnded(NamedTuple):
+    """The body of an answer has been read or closed. If it has broken off or timed out, ``refusal`` says so."""
+
+    number: int
+    refusal: str = ""
 
 
 class MailTime(NamedTuple):
@@ -79,7 +89,7 @@ class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
-Observation = CallStarted | CallEnded | MailTime | SshLogin | LockTime | Swallowed | Caught | ResultAwaited
+Observation = CallStarted | CallEnded | BodyEnded | MailTime | SshLogin | LockTime | Swallowed | Caught | ResultAwaited
 Report = Callable[[Observation], None]
 
 

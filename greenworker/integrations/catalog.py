@@ -233,6 +233,7 @@ _ROWS = (
         installer="calls.http_client:install",
         change="The calls of urllib, urllib3, requests and botocore are observed.",
         loss=UNOBSERVED,
+        private_names=("http.client:HTTPResponse._close_conn",),
         optional_names=("http.client:HTTPConnection._tunnel_host", "http.client:HTTPConnection._tunnel_port"),
         in_children=True,
     ),
@@ -244,6 +245,7 @@ _ROWS = (
         change="Failures to open an HTTPS connection are observed.",
         loss=UNOBSERVED,
         tested=Versions("urllib3", "1.26", "2.8"),
+        optional_names=("urllib3:HTTPResponse._fp",),
         in_children=True,
     ),
     Integration(
@@ -275,7 +277,7 @@ _ROWS = (
         loss=UNOBSERVED,
         tested=Versions("aiohttp", "3.9", "3.14"),
         private_names=("aiohttp:ClientSession._request",),
-        optional_names=("aiohttp:ClientSession._base_url",),
+        optional_names=("aiohttp:ClientSession._base_url", "aiohttp:StreamReader._timer"),
         in_children=True,
     ),
     Integration(

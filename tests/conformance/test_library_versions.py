@@ -12,6 +12,7 @@ from tests.support.runner.reruns import RERUN
 from tests.support.worker import REPOSITORY
 
 CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
+STREAMS = "integration/adaptive/test_streamed_calls.py::test_a_call_ends_with_its_body_and_fails_only_if_that_is_lost"
 REFUSALS = "integration/adaptive/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
 LOGINS = "integration/adaptive/test_services.py::test_ssh_logins_keep_the_concurrency_of_prefork"
 DRIVERS = "integration/integrations/test_database_drivers.py"
@@ -22,7 +23,13 @@ SESSIONS = "integration/integrations/test_database_sessions.py"
 SHARED = "integration/integrations/test_shared_connection.py"
 PARTS = "integration/diagnosis/test_time_breakdown.py::test_parts_of_100_tasks_at_once[gevent]"
 TESTS = {
-    "aiohttp": [f"{CALLS}[aiohttp]", f"{CALLS}[aiohttp_auth]", f"{CALLS}[aiohttp_headers]"],
+    "aiohttp": [
+        f"{CALLS}[aiohttp]",
+        f"{CALLS}[aiohttp_auth]",
+        f"{CALLS}[aiohttp_headers]",
+        f"{STREAMS}[aiohttp]",
+        f"{STREAMS}[aiohttp_total]",
+    ],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
     "asyncssh": [f"{LOGINS}[asyncssh]"],
     "channels-redis": [f"{DRIVERS}::test_channels_redis_closes_only_the_connections_of_its_caller"],
@@ -34,8 +41,8 @@ TESTS = {
         "integration/celery_compat/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
     ],
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
-    "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]"],
-    "httpx2": [f"{CALLS}[httpx2]"],
+    "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]", f"{STREAMS}[httpx]", f"{STREAMS}[async_httpx]"],
+    "httpx2": [f"{CALLS}[httpx2]", f"{STREAMS}[httpx2]"],
     "paramiko": [f"{LOGINS}[paramiko]"],
     "psycopg[binary]": [
         f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]",
@@ -57,6 +64,7 @@ TESTS = {
     "trio": [f"{LOOPS}::test_trio_run_raises_and_suggests_threads_pool[gevent]"],
     "urllib3": [
         f"{CALLS}[requests]",
+        f"{STREAMS}[requests]",
         f"{REFUSALS}[requests-green]",
         f"{DRIVERS}::test_requests_behaves_as_without_its_speedups[gevent]",
     ],

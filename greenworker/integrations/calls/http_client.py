@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import traceback
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,8 +17,13 @@ from greenworker.integrations.calls.observer import (
     guarded,
     host_name,
     report_answer,
+    report_body_end,
     report_end,
 )
+
+READING_MODULES = frozenset({"http.client", "urllib3.response"})
+# urllib3's wrappers, and what an empty line in place of a chunk's size raises
+READ_ERRORS = frozenset({"ProtocolError", "ReadTimeoutError", "SSLError", "IncompleteRead", "ValueError"})
 
 
 def _connection_host(connection: Any, method: str = "", url: str = "", *args: Any, **kwargs: Any) -> str:
@@ -90,8 +97,41 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
     except BaseException as exc:
         report_end(call, exc)
         raise
-    report_answer(call, response)
+    report_answer(call, response, _follow_body)
     return response
+
+
+@guarded
+def _follow_body(call: OpenCall, response: Any) -> bool:
+    if response.length == 0:
+        return False
+    setattr(response, OPEN_CALL, call)
+    return True
+
+
+def _close_conn(original: Method, response: Any, /) -> Any:
+    """Every body ends here: at its last byte, when its response is closed, and when urllib3 fails to read it."""
+    try:
+        return original(response)
+    finally:
+        if (call := _take_call(response)) is not None:
+            report_body_end(call, _read_error(response))
+
+
+@guarded
+def _read_error(response: Any) -> BaseException | None:
+    """Return the exception that is being handled, if it comes from reading this response and not from the task."""
+    if response.length and not response.closed:
+        return EOFError()  # the body is shorter than its Content-Length, which only the caller will notice
+    error = sys.exception()
+    if error is None or not (isinstance(error, OSError) or type(error).__name__ in READ_ERRORS):
+        return None
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_globals.get("__name__") in READING_MODULES:
+            reader = frame.f_locals.get("self")
+            if getattr(reader, "_fp", reader) is response:
+                return error
+    return None
 
 
 def install() -> None:
@@ -101,6 +141,7 @@ def install() -> None:
         MethodHook("HTTPConnection", "putheader", _putheader),
         MethodHook("HTTPConnection", "send", _send),
         MethodHook("HTTPConnection", "getresponse", _getresponse),
+        MethodHook("HTTPResponse", "_close_conn", _close_conn),
     )
 
 

@@ -4,8 +4,10 @@ Rules:
 
 * A hook never alters, delays or repeats a call. It passes on the arguments, the result and the exception as they are.
 * A hook is installed only on a method with the expected parameters, and its own errors never reach the task.
+* No hook runs for each chunk of a body.
 
-An HTTP call lasts until the headers of its response have arrived.
+An HTTP call with a status of 200 to 399 lasts until its body has been read, closed or lost. Any other ends at the
+headers.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 from greenworker.base.observations import (
+    BROKEN_RESPONSE,
     CONNECTION_REFUSED,
+    BodyEnded,
     CallEnded,
     CallStarted,
     Report,
@@ -35,7 +39,7 @@ REFUSING_STATUSES = frozenset({429, 502, 503, 504, 529})  # the last is Anthropi
 REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
 MAX_HOST_CHARS = 253  # the longest name in DNS
 MAX_CAUSES = 8  # libraries wrap the socket's error in up to four of their own
-OPEN_CALL = "_greenworker_call"  # an attribute of a connection, while it has a call in progress
+OPEN_CALL = "_greenworker_call"  # an attribute of a connection or a response, while it has a call in progress
 
 Parameters = ParamSpec("Parameters")
 Returned = TypeVar("Returned")
@@ -49,8 +53,14 @@ class OpenCall:
     def __init__(self, report: Report, number: int, host: str) -> None:
         self.report = report
         self.number = number
+        self.host = host
         self.account = 0
+        self.has_open_body = False
         self.timing = CallTiming(host)
+
+
+# Takes a call and its response, and returns whether it has arranged for ``report_body_end`` to be called.
+FollowBody = Callable[[OpenCall, Any], bool | None]
 
 
 class CallTiming:
@@ -115,24 +125,39 @@ def begin_call(destination: Callable[..., str], /, *args: Any, **kwargs: Any) ->
 
 
 @guarded
-def report_answer(call: OpenCall | None, response: Any) -> None:
+def report_answer(call: OpenCall | None, response: Any, follow_body: FollowBody | None = None) -> None:
     if call is None:
         return
-    call.timing.end()
+    call.timing.end()  # this much counts even if the task never closes the response
     status = getattr(response, "status_code", None) or response.status
     headers = getattr(response, "headers", None) or {}
     if status in REFUSING_STATUSES or (status == 403 and _shows_rate_limit(headers)):
         retry_after = parse_retry_after(headers.get("Retry-After"), time.time())
         call.report(CallEnded(call.number, f"HTTP {status}", retry_after, call.account))
     else:
+        if follow_body is not None and 200 <= status < 400 and follow_body(call, response):
+            call.has_open_body = True
+            call.timing = CallTiming(call.host)
         answer = CallEnded(
             call.number,
             account=call.account,
             is_error=status >= 500,
             is_streamed=status < 300 and headers.get("Content-Type", "").startswith(STREAMED_TYPES),
             is_client_error=status in CLIENT_ERRORS,
+            has_body=call.has_open_body,
         )
         call.report(answer)
+
+
+@guarded
+def report_body_end(call: OpenCall | None, error: BaseException | None = None) -> None:
+    """End a call whose body is still open. ``error`` is the client's failure to read it, never the task's own."""
+    if call is None or not call.has_open_body:
+        return
+    call.has_open_body = False
+    call.timing.end()
+    refusal = "" if error is None else refusal_in(error) or BROKEN_RESPONSE
+    call.report(BodyEnded(call.number, refusal))
 
 
 def _shows_rate_limit(headers: Any) -> bool:
@@ -182,7 +207,7 @@ def host_name(name: str, port: int | None, scheme: str = "") -> str:
     return f"{name}:{port or default_port}"
 
 
-async def await_response(call: OpenCall | None, pending: Any) -> Any:
+async def await_response(call: OpenCall | None, pending: Any, follow_body: FollowBody) -> Any:
     try:
         response = await pending
     except BaseException as exc:
@@ -192,5 +217,5 @@ async def await_response(call: OpenCall | None, pending: Any) -> Any:
         else:
             report_end(call, exc)
         raise
-    report_answer(call, response)
+    report_answer(call, response, follow_body)
     return response

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
-from greenworker.base.observations import CallEnded, CallStarted
+from greenworker.base.observations import BROKEN_RESPONSE, BodyEnded, CallEnded, CallStarted
 from greenworker.protocol.message import TaskMessage
 from greenworker.scheduling.stats import Statistics
 from tests.support.scheduling.simulated_worker import HELD, STEP, Worker, World, pause
@@ -34,6 +34,7 @@ class Call:
     host: str | None = "api:443"
     task: str = HELD
     stream_seconds: float = 0.0  # of the body, after the headers
+    breaks_at: float = math.inf  # other calls at once, from which the body breaks off at its end
     retries: int = 0
     started_at: float = math.inf
     at_once: int = 0  # the other calls that its host is serving
@@ -131,8 +132,11 @@ class CallingWorker(Worker):
             return
         traffic.serving[call.host] += 1
         self._sleep(answer)
-        run.observe(CallEnded(0, account=call.account, is_streamed=bool(call.stream_seconds)))
+        run.observe(CallEnded(0, account=call.account, is_streamed=bool(call.stream_seconds), has_body=True))
         self._sleep(call.stream_seconds)
+        if call.at_once >= call.breaks_at:
+            call.refusal = BROKEN_RESPONSE
+        run.observe(BodyEnded(0, call.refusal))
         traffic.serving[call.host] -= 1
 
     def _sleep(self, seconds):

@@ -237,3 +237,11 @@ def test_a_streamed_answer_counts_from_its_headers(tmp_path):
     traffic = Traffic(tmp_path, lambda call: 0.5)
     traffic.burst(100, at=0, stream_seconds=60)
     assert traffic.play(10).wait(1) < 6
+
+
+def test_streams_that_break_under_load_lower_the_limit(tmp_path):
+    traffic = Traffic(tmp_path, lambda call: 1.0)
+    traffic.burst(700, at=0, stream_seconds=2, breaks_at=30)
+    late = traffic.play(45).started_between(20, 40)
+    assert sum(bool(call.refusal) for call in late) < 0.1 * len(late)
+    assert len(late) > 15 * 20 / 3  # more than half of what the service can take

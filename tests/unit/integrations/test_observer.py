@@ -8,6 +8,7 @@ import sys
 from contextvars import copy_context
 from types import SimpleNamespace
 
+import httpx
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.dispatch import Signal
@@ -22,7 +23,13 @@ def install(monkeypatch, transport):
     class AsyncTransport:
         async def handle_async_request(self, request): ...
 
-    library = SimpleNamespace(HTTPTransport=transport, AsyncHTTPTransport=AsyncTransport)
+    library = SimpleNamespace(
+        HTTPTransport=transport,
+        AsyncHTTPTransport=AsyncTransport,
+        Response=type("Response", (httpx.Response,), {}),
+        RequestError=httpx.RequestError,
+        TransportError=type("TransportError", (httpx.RequestError,), {}),
+    )
     monkeypatch.setitem(sys.modules, "httpx", library)
     registry = Registry()
     for _ in range(2):
