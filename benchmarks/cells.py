@@ -21,6 +21,7 @@ from benchmarks import (
     postgresql,
     rates,
     scraping,
+    streams,
     waiting,
 )
 from benchmarks.contenders import CONTENDERS
@@ -56,6 +57,8 @@ NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no fl
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
 POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
+STREAMING = "greenworker (streams)"
+STREAMING_GEVENT, STREAMING_THREADS = "celery (streams, gevent)", "celery (streams, threads)"
 TRACED = "greenworker (traced)"
 MANY_TASKS = "greenworker (200 names)"
 CELERYS = ("celery", "celery (shared backend)")
@@ -147,6 +150,16 @@ def order_cell(broker: str) -> Cell:
         (who, PREFORK_32),
         (Goal(order.P95, read(who, order.P95), most=32),),
         shown=(order.MEDIAN, order.P95),
+    )
+
+
+def streams_cell(title: str, task: str, others: Sequence[str], most: float) -> Cell:
+    """``most`` is the goal for greenworker's CPU time, over that of each of the ``others``."""
+    return Cell(
+        f"{streams.STREAMS} streams with {title}",
+        partial(streams.read, task=task),
+        (STREAMING, *others),
+        [Goal(f"times the CPU time of {who}", ratio(STREAMING, who, streams.CHUNK_CPU), most=most) for who in others],
     )
 
 
@@ -767,6 +780,9 @@ CELLS = {
         shown=(postgresql.SHORT, postgresql.BACKLOG, postgresql.DELAYED, postgresql.SNAPSHOT),
         once=True,
     ),
+    "streams-requests": streams_cell("requests", "stream_requests", (STREAMING_GEVENT, STREAMING_THREADS), 1.0),
+    "streams-run": streams_cell("`asyncio.run` and httpx", "stream_asyncio_run", (STREAMING_THREADS,), 1.0),
+    "streams-async": streams_cell("`async def` and httpx", "stream_async", ("arq", "taskiq"), 1.1),
     "start": Cell(
         "Startup, until the first task has finished",
         waiting.start,

@@ -154,6 +154,21 @@ CONTENDERS = {
     "greenworker (without -E)": replace(_GREENWORKER, events=""),
     "greenworker (1 process)": replace(_GREENWORKER, command=f"{GREENWORKER} --processes 1", processes=1),
     "greenworker (2 processes)": replace(_GREENWORKER, command=f"{GREENWORKER} --processes 2", processes=2),
+    "greenworker (streams)": Contender(
+        "greenworker-lean",
+        GREENWORKER.replace("apps.greenworker:", "apps.greenworker_streams:"),
+        takes_celerys=True,
+        package="greenworker",
+    ),
+    **{
+        f"celery (streams, {pool})": Contender(
+            "celery-django",
+            f"celery -A benchmarks.apps.celery_streams worker -P {pool} -c {{slots}} -l WARNING {ALONE}",
+            takes_celerys=True,
+            package="celery",
+        )
+        for pool in ("gevent", "threads")
+    },
     "celery": _CELERY,
     "celery (shared backend)": replace(_CELERY, command=_CELERY.command.replace("apps.celery", "apps.celery_shared")),
     "celery (default flags)": Contender(environment="celery", command=CELERY, app="celery", takes_celerys=True),

@@ -28,7 +28,7 @@ DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
 # Not the extra "redis", which may refuse the version in .venv
 FOR_COMMITS = ("packaging", "redis", "django-tasks", *DJANGO)
 REQUIREMENTS = {
-    "arq": ("arq",),
+    "arq": ("arq", "httpx"),
     "celery": ("celery[redis]", "gevent"),
     "celery-django": ("celery[redis]", "gevent", "psycopg-pool", *DJANGO),
     "django-tasks-db": ("django-tasks-db[compat]", "psycopg[binary]"),
@@ -38,7 +38,7 @@ REQUIREMENTS = {
     "procrastinate": ("procrastinate", "psycopg[binary]"),
     "rq": ("rq",),
     "saq": ("saq[redis,hiredis]", "typing_extensions"),
-    "taskiq": ("taskiq", "taskiq-aio-pika", "taskiq-redis", "uvloop"),
+    "taskiq": ("taskiq", "taskiq-aio-pika", "taskiq-redis", "uvloop", "httpx"),
 }
 INSTALL_TIMEOUT = 600.0
 _VERSION = "import sys; from importlib.metadata import version; print(version(sys.argv[1]))"

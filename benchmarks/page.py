@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from html import escape
 
-from benchmarks import fairness, live, postgresql, record
+from benchmarks import fairness, live, postgresql, record, streams
 from benchmarks.cells import (
     ALL_CORES,
     BROKERS,
@@ -19,6 +19,7 @@ from benchmarks.cells import (
     OURS,
     PREFORK,
     SAME_SLOTS,
+    STREAMING,
     THREADED_POOLS,
     over_best_celery,
 )
@@ -30,6 +31,7 @@ from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured
 from benchmarks.tables import number
+from benchmarks.waiting import P50, P99
 from tests.support.worker import REPOSITORY
 
 PAGE = "docs/explanation/performance.md"
@@ -73,7 +75,7 @@ The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for e
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
 A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
 the lead.
-{cores}{named}{kept}{overload}{hazards}{live}{fair}{postgresql}
+{cores}{named}{kept}{overload}{hazards}{live}{fair}{streams}{postgresql}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better, except for tasks/s.
@@ -162,6 +164,15 @@ once the backlog is sorted. `BROKER` is `rabbitmq`, `redis` or `embedded`.
 
 {table}
 """
+STREAMS = """
+## Streamed answers
+
+Each task reads one stream over HTTP, and one process on one core reads {rate:,.0f} chunks a second in all. The delays
+are from the server's write until the task has the line. `asyncio.run` does not work in Celery's gevent pool. Taskiq
+runs on uvloop, and arq on the standard event loop. `scripts/bench --pairs` compares the CPU times more precisely.
+
+{table}
+"""
 POSTGRESQL = """
 ## PostgreSQL as the broker
 
@@ -199,6 +210,9 @@ def _page(cells: Mapping[str, Measured]) -> str:
     eight = {name: cell for name, cell in others.items() if EIGHT_PROCESSES in cell.contenders}
     named = {name: cell for name, cell in others.items() if NAMED_WORKERS in cell.contenders}
     others = {name: cell for name, cell in others.items() if name not in eight and name not in named}
+    streamed = {name: others.pop(name) for name, cell in measured.items() if STREAMING in cell.contenders}
+    stream_rows = _overload_rows(streamed, (streams.CHUNK_CPU, PSS, P50, P99))
+    chunk_rate = streams.STREAMS / streams.CHUNK_INTERVAL
     on_postgresql = {"postgresql": others.pop("postgresql")} if "postgresql" in others else {}
     postgresql_rows = _overload_rows(on_postgresql, (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU))
     named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
@@ -210,6 +224,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
         fair=FAIR.format(table="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         postgresql=POSTGRESQL.format(table="\n".join(postgresql_rows)) if on_postgresql else "",
+        streams=STREAMS.format(table="\n".join(stream_rows), rate=chunk_rate) if streamed else "",
         cores=CORES.format(table="\n".join(eight_rows)) if eight else "",
         named=NAMED.format(table="\n".join(named_rows)) if named else "",
         django="\n".join(_django_rows(django)),

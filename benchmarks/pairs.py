@@ -12,9 +12,9 @@ from statistics import median
 
 from rich.console import Console
 
-from benchmarks import django_tasks, overload
+from benchmarks import django_tasks, overload, streams
 from benchmarks.brokers import Brokers
-from benchmarks.cells import DJANGO, PREFORK, PROJECT, SAME_SLOTS
+from benchmarks.cells import DJANGO, PREFORK, PROJECT, SAME_SLOTS, STREAMING, STREAMING_GEVENT, STREAMING_THREADS
 from benchmarks.contenders import find
 from benchmarks.processors import on_at_most
 from benchmarks.rates import run_together
@@ -28,13 +28,16 @@ RELEASE_6, RELEASE_7 = "be3a995bd0", "4f91fae482"
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """``ours`` and ``other`` are contenders. Each gets a backlog of ``count`` calls of ``task``."""
+    """``ours`` and ``other`` are contenders. Each gets a backlog of ``count`` calls of ``task``.
+
+    Without a count, the task reads an endless stream, and the CPU time is that of a chunk.
+    """
 
     title: str
     ours: str
     other: str
     task: str
-    count: int
+    count: int = 0
     broker: str = "redis"
     has_database: bool = True
 
@@ -69,6 +72,14 @@ PAIRS = {
     "invoice": Pair(
         "Take the next free number, against prefork", "greenworker (no flags)", "celery (no flags)", "invoice", 1_500
     ),
+    "streams-requests": Pair(
+        "A chunk with requests, against Celery's gevent pool", STREAMING, STREAMING_GEVENT, "stream_requests"
+    ),
+    "streams-run": Pair(
+        "The same with `asyncio.run` and httpx, against its threads", STREAMING, STREAMING_THREADS, "stream_asyncio_run"
+    ),
+    "streams-async": Pair("The same with `async def` and httpx, against arq", STREAMING, "arq", "stream_async"),
+    "streams-uvloop": Pair("The same against Taskiq on uvloop", STREAMING, "taskiq", "stream_async"),
 }
 
 
@@ -80,17 +91,21 @@ def compare(name: str, against: str | None, rounds: int, servers: Sequence[Broke
         other = pair.ours if against == SAME else f"{pair.ours}@{against}"
     console.out(f"{name}: {pair.ours} against {other}", highlight=False)
     ratios = []
+    unit = "task" if pair.count else "chunk"
     for number in range(rounds):
         if number % 2:  # so that neither always starts first
             theirs, ours = _measure(pair, (other, pair.ours), servers)
         else:
             ours, theirs = _measure(pair, (pair.ours, other), servers)
         ratios.append(ours / theirs)
-        console.out(f"  {ours:,.1f} µs against {theirs:,.1f} µs a task: {ours / theirs:.3f}", highlight=False)
+        console.out(f"  {ours:,.1f} µs against {theirs:,.1f} µs a {unit}: {ours / theirs:.3f}", highlight=False)
     console.out(f"  median {median(ratios):.3f} [{min(ratios):.3f}, {max(ratios):.3f}]", highlight=False)
 
 
 def _measure(pair: Pair, contenders: Sequence[str], servers: Sequence[Brokers]) -> list[float]:
+    if not pair.count:
+        trials = [Trial(find(who), brokers) for who, brokers in zip(contenders, servers, strict=True)]
+        return [figures[streams.CHUNK_CPU] for figures in streams.read_together(trials, pair.task)]
     with ExitStack() as stack:
         stands = [stack.enter_context(_filled(pair, *each)) for each in zip(contenders, servers, strict=True)]
         return run_together(stands, pair.count)

@@ -10,7 +10,7 @@ from typing import Any
 from arq import create_pool
 from arq.connections import RedisSettings
 
-from benchmarks import work_async
+from benchmarks import work_async, work_streams
 from benchmarks.work_async import BROKER
 
 REDIS = RedisSettings.from_dsn(BROKER)
@@ -28,8 +28,12 @@ async def stamp(context: dict[str, Any], sent_at: float) -> None:
     await work_async.stamp(sent_at)
 
 
+async def stream_async(context: dict[str, Any], url: str) -> None:
+    await work_streams.stream_async(url)
+
+
 class WorkerSettings:
-    functions = (noop, sleep, stamp)
+    functions = (noop, sleep, stamp, stream_async)
     redis_settings = REDIS
     max_jobs = int(os.environ["BENCH_SLOTS"])
     keep_result = 0

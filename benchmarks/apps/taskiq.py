@@ -13,11 +13,13 @@ from taskiq_aio_pika import AioPikaBroker
 from taskiq_redis import ListQueueBroker
 
 from benchmarks.work_async import BROKER, noop, sleep, stamp
+from benchmarks.work_streams import stream_async
 
 broker: AsyncBroker = (
     AioPikaBroker(BROKER, qos=int(os.environ["BENCH_SLOTS"])) if BROKER.startswith("amqp") else ListQueueBroker(BROKER)
 )
-tasks = {function.__name__: broker.task(task_name=function.__name__)(function) for function in (noop, sleep, stamp)}
+FUNCTIONS = (noop, sleep, stamp, stream_async)
+tasks = {function.__name__: broker.task(task_name=function.__name__)(function) for function in FUNCTIONS}
 
 
 def send(task: str, calls: Iterable[tuple[Any, ...]]) -> None:
