@@ -100,6 +100,10 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
     pin_context_setters()
+    if pool == "gevent" and sys.version_info >= (3, 15):  # eventlet would hand out a module that is half loaded
+        from greenworker.green.lazy_imports import separate_lazy_imports
+
+        separate_lazy_imports()
     if truststore:
         importlib.import_module(truststore).inject_into_ssl()
         findings = [each for each in findings if not _is_repaired_by_injection(each)]

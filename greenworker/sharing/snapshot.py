@@ -39,6 +39,8 @@ MADE_FOR_SHARING = re.compile(
     r"(Pool|PoolManager|Queue|BaseCache|AdaptersMap)$|enum\.|sqlalchemy\..*(Cache|Registry|Dispatch|Attribute)$"
 )
 VALUES = objects.PLAIN_TYPES | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}
+LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
+KEPT = VALUES | {id(LAZY_IMPORT)}
 WRAPPERS = (
     tuple,
     types.MethodType,
@@ -74,7 +76,7 @@ class Change(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """The contents of an object at one time. Of the values, only the plain ones are kept."""
+    """The contents of an object at one time. Of the values, only the plain ones and lazy imports are kept."""
 
     keys: Iterable[Any]
     ids: list[int]
@@ -82,10 +84,10 @@ class Seen(NamedTuple):
 
     @classmethod
     def of(cls, keys: Iterable[Any], values: list[Any]) -> Seen:
-        return cls(keys, list(map(id, values)), [each for each in values if id(type(each)) in VALUES])
+        return cls(keys, list(map(id, values)), [each for each in values if id(type(each)) in KEPT])
 
     def marks(self) -> dict[Any, Any]:
-        plain = {id(each): each for each in self.plain}
+        plain = {id(each): MISSING if type(each) is LAZY_IMPORT else each for each in self.plain}
         return {_key(key): plain.get(each, (each,)) for key, each in zip(self.keys, self.ids, strict=False)}
 
 

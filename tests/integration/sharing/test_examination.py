@@ -53,6 +53,12 @@ def test_hazards_and_harmless_habits(tmp_path: Path) -> None:
     assert without_line.cure.endswith("add compared.logger.level to [worker] shared_places")
 
 
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no lazy imports")
+def test_lazy_imports_are_neither_triggered_nor_findings(tmp_path: Path) -> None:
+    (tmp_path / "loud.py").write_text("import traceback; traceback.print_stack()")
+    check_tasks(tmp_path, "lazy")
+
+
 @pytest.mark.full
 def test_common_libraries(tmp_path: Path, redis_url: str, postgresql_url: str) -> None:
     check_tasks(tmp_path, "clients", REDIS=redis_url, POSTGRESQL=postgresql_url.partition("?")[0])

@@ -1,0 +1,29 @@
+"""A Celery project with lazy imports. Unlike the keyword ``lazy``, this spelling is valid for older Pythons' tools."""
+
+__lazy_modules__ = ["circle", "slow", "slow_package.part", "unused"]
+
+import os
+
+import slow
+import unused
+from celery import Celery
+from circle import endless
+from slow_package.part import PRICE
+from unused import never
+
+app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+
+
+def price(is_rare=False):
+    if is_rare:
+        unused.state = never()
+    return slow.PRICE + PRICE
+
+
+app.task(name="green.price")(price)
+app.task(name="examined.price")(price)
+
+
+@app.task(name="green.circle")
+def circle():
+    return endless
