@@ -82,7 +82,9 @@ class SwitchTimer:
         """Runs in the greenlet that was switched to, and so in its context."""
         now = self._switched_at = monotonic()
         left = self._computing
-        if left is not None and left.is_computing:
+        entered = self._computing = getattr(CURRENT.get(), "stopwatch", None)
+        # Each step of a coroutine switches within its run, and reading the CPU time is a system call.
+        if left is not None and left is not entered and left.is_computing:
             left.is_computing = False
             cpu = thread_time()
             left.cpu += cpu
@@ -90,7 +92,6 @@ class SwitchTimer:
             if lost > MIN_CORE_WAIT:
                 left.core += self._core_wait.take(lost)
             left.suspended_at = now
-        entered = self._computing = getattr(CURRENT.get(), "stopwatch", None)
         if entered is not None and not entered.is_computing:
             entered.is_computing = True
             entered.resumed_at = now

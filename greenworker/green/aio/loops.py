@@ -162,13 +162,16 @@ def _selector_class(backend: Backend, switcher: StateSwitcher) -> Any:
             self._resumed_at = time.monotonic()  # no other greenlet has run since then
 
         def select(self, timeout: float | None = None) -> Any:
-            found = super().select(0)
-            busy = found or (timeout is not None and timeout <= 0)
-            if busy:
+            # Two of the three polls for a chunk find nothing, which the bare epoll object tells for far less.
+            found = super().select(0) if self._selector.poll(0, 1) else []
+            if timeout is None:
+                timeout = FOREVER
+            if found or timeout <= 0:
                 self.yield_if_due()
                 switcher.watch()
                 return found
-            self._wait(FOREVER if timeout is None else timeout)
+            # Waking early is harmless, and whole seconds let the waiter reuse its timer.
+            self._wait(timeout // 1 or timeout)
             return super().select(0)
 
         def yield_if_due(self) -> None:
