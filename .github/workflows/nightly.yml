@@ -21,3 +21,10 @@ jobs:
     with:
       long: ${{ matrix.tests }} --rotation=${{ github.run_number }}
       dependencies: newest
+  # The jobs above run on the oldest Python, which the newest Django does not support. The tag 3 is the latest release.
+  newest:
+    uses: ./.github/workflows/tests.yml
+    with:
+      long: --full --rotation=${{ github.run_number }}
+      python: "3"
+      dependencies: newest

@@ -9,9 +9,13 @@ on:
   workflow_call:
     inputs:
       long:
-        description: Run scripts/test with these options instead, on the oldest Python
+        description: Run scripts/test with these options instead, on one Python
         type: string
         default: ""
+      python:
+        description: That Python, as a tag of its Docker image
+        type: string
+        default: "3.11"
       dependencies:
         description: The versions to install, locked or newest
         type: string
@@ -21,7 +25,7 @@ permissions:
   contents: read
 
 concurrency:
-  group: tests-${{ github.workflow }}-${{ github.ref }}-${{ inputs.long }}
+  group: tests-${{ github.workflow }}-${{ github.ref }}-${{ inputs.long }}-${{ inputs.python }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -34,7 +38,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ${{ fromJSON(inputs.long && '["3.11"]' || '["3.11", "3.12", "3.13", "3.14"]') }}
+        python: ${{ fromJSON(inputs.long && format('["{0}"]', inputs.python) || '["3.11", "3.12", "3.13", "3.14", "3.15"]') }}
     # The scripts install Debian's packages as root. On the runner itself, Chromium's packages are snaps, and AppArmor
     # restricts user namespaces.
     container:
@@ -50,7 +54,7 @@ jobs:
       - name: Let root read the runner's checkout with git
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Run the fast tier while only its own requirements are installed
-        if: ${{ matrix.python == '3.14' }}
+        if: ${{ matrix.python == '3.15' }}
         run: scripts/test --fast
       # The threshold of the benchmark in .ci/run was measured on Python 3.11.
       - if: ${{ !inputs.long && matrix.python == '3.11' }}
