@@ -168,10 +168,13 @@ STREAMS = """
 ## Streamed answers
 
 Each task reads one stream over HTTP, and one process on one core reads {rate:,.0f} chunks a second in all. The delays
-are from the server's write until the task has the line. `asyncio.run` does not work in Celery's gevent pool. Taskiq
-runs on uvloop, and arq on the standard event loop. `scripts/bench --pairs` compares the CPU times more precisely.
+are from the server's write until the task has the line. Taskiq runs on uvloop, and arq on the standard event loop.
+Other work shared the machine. `scripts/bench --pairs` compares the CPU times more precisely.
 
 {table}
+
+greenworker spends more CPU time on a chunk than the others. Here each chunk wakes the process, and passes through
+gevent's event loop as well as asyncio's. With httpx, `[worker] time_breakdown = no` saves about a twentieth.
 """
 POSTGRESQL = """
 ## PostgreSQL as the broker
