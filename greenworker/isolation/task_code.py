@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+import types
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -55,6 +56,7 @@ def gevent_use(task: Any) -> bool:
         if names & GEVENT_NAMES:
             values = [function.__globals__.get(name) for name in names & GEVENT_NAMES]
             modules = {str(each.__module__) for each in values if issubclass(type(each), type | FunctionType)}
+            modules.update(map(_lazy_name, values))
             if any(name.partition(".")[0] in GREEN_POOLS for name in names | modules):
                 return True
     return False
@@ -153,6 +155,12 @@ def _closure(function: FunctionType) -> Iterator[Any]:
             yield cell.cell_contents
 
 
+def _lazy_name(value: Any) -> str:
+    """Return the dotted name of a ``lazy import`` that is unresolved, or "". Only its repr tells that."""
+    is_lazy = type(value) is getattr(types, "LazyImportType", None)
+    return repr(value).partition("'")[2].rstrip("'>") if is_lazy else ""
+
+
 def _find_use(names: set[str], values: list[Any]) -> str:
     starters = names & _STARTERS
     candidates = {(module, name) for module in names for name in starters}  # imports inside the function
@@ -165,6 +173,9 @@ def _find_use(names: set[str], values: list[Any]) -> str:
         elif type(value) is ModuleType:
             package = vars(value).get("__name__")
             candidates |= {(f"{package}.{part}", name) for part in names for name in starters}
+        elif lazy_name := _lazy_name(value):
+            package, _, member = lazy_name.rpartition(".")
+            candidates |= {(package, member), *((lazy_name, name) for name in starters)}
         else:  # perhaps a multiprocessing context
             candidates |= {(type(value).__module__, name) for name in starters}
     found = (

@@ -88,9 +88,9 @@ class Readers:
     def expect(self, **figures):
         wait_until(lambda: figures.items() <= self.service().items(), 10.0, state=self.service)
 
-    def check_ending(self, place, client, ending):
+    def check_ending(self, task, client, ending):
         refusals = self.service()["refusals"]
-        result = self.send(f"{place}.read", client, f"http://{self.host}/{ending}", ending)
+        result = self.send(task, client, f"http://{self.host}/{ending}", ending)
         try:
             assert self.steps.blpop("steps", 60)[1] == b"reading"
             if ending in SERVER_ENDINGS:
@@ -105,13 +105,13 @@ class Readers:
         is_unnoticed = (client, ending) == ("urllib", "cut_sized")
         assert bool(error) == (ending in {*FAILING, "raise"} and not is_unnoticed), error
 
-    def check_endings(self, client):
+    def check_endings(self, client, body="read"):
         for place in PLACES:
             for ending in SERVER_ENDINGS + TASK_ENDINGS:
                 try:
-                    self.check_ending(place, client, ending)
+                    self.check_ending(f"{place}.{body}", client, ending)
                 except AssertionError as exc:
-                    exc.add_note(f"with {client} in {place}.read, and the ending {ending}")
+                    exc.add_note(f"with {client} in {place}.{body}, and the ending {ending}")
                     raise
 
 
@@ -143,6 +143,11 @@ def readers(open_module_scene):
 @pytest.mark.parametrize("client", [*CLIENTS, "openai", "async_openai"])
 def test_a_call_ends_with_its_body_and_fails_only_if_that_is_lost(readers, client):
     readers.check_endings(client)
+
+
+@pytest.mark.parametrize("client", ["async_httpx", "aiohttp"])
+def test_async_def_tasks(readers, client):
+    readers.check_endings(client, "read_async")
 
 
 @pytest.mark.packages

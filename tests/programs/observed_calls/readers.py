@@ -139,6 +139,17 @@ def read(client, url, ending):
     return error
 
 
+async def read_async(client, url, ending):
+    error = ""
+    try:
+        await globals()[f"with_{client}"](url, Reading(ending))
+    except Exception as exc:
+        error = repr(exc)
+    steps.rpush("steps", "done")
+    steps.blpop("leave", 60)
+    return error
+
+
 def abandon(url):
     import aiohttp
     import httpx
@@ -170,6 +181,6 @@ def count_hooks(client, url):
     return sum("/integrations/calls/" in each for each in files)
 
 
-for body in read, abandon, count_calls, count_hooks:
+for body in read, read_async, abandon, count_calls, count_hooks:
     for place in "green", "child":
         app.task(name=f"{place}.{body.__name__}")(body)

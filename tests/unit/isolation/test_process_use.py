@@ -1,11 +1,14 @@
 """Static detection of tasks that start processes."""
 
+import sys
+from types import SimpleNamespace
+
 import pytest
 from celery import Celery
 from django.utils.functional import SimpleLazyObject
 
 from greenworker import App
-from greenworker.isolation.task_code import process_use
+from greenworker.isolation.task_code import gevent_use, process_use
 
 
 def use_in(source: str) -> str:
@@ -61,3 +64,11 @@ def test_detection_follows_decorators_and_methods() -> None:
         self.spread()
 
     assert process_use(job._get_current_object()) == "billiard.Pool"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no lazy imports")
+def test_lazy_imports_are_recognized_and_left_unresolved() -> None:
+    scope = {"__name__": "shop"}
+    exec("lazy from pebble import ProcessPool\nlazy from gevent import spawn\ndef run(): spawn(ProcessPool)", scope)
+    task = SimpleNamespace(run=scope["run"], __module__="shop")
+    assert (process_use(task), gevent_use(task)) == ("pebble.ProcessPool", True)
