@@ -256,6 +256,7 @@ _ROWS = (
         change="Calls are observed.",
         loss=UNOBSERVED,
         tested=Versions("httpx", "0.23", "0.29"),
+        optional_names=("httpx._transports.default:ResponseStream",),
         in_children=True,
     ),
     Integration(
@@ -266,6 +267,7 @@ _ROWS = (
         change="Calls are observed, such as those of the OpenAI and Anthropic SDKs.",
         loss=UNOBSERVED,
         tested=Versions("httpx2", "2.0", "2.18"),
+        optional_names=("httpx2._transports.default:ResponseStream",),
         in_children=True,
     ),
     Integration(

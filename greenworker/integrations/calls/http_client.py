@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import traceback
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -16,6 +15,7 @@ from greenworker.integrations.calls.observer import (
     begin_call,
     guarded,
     host_name,
+    objects_passed,
     report_answer,
     report_body_end,
     report_end,
@@ -126,12 +126,8 @@ def _read_error(response: Any) -> BaseException | None:
     error = sys.exception()
     if error is None or not (isinstance(error, OSError) or type(error).__name__ in READ_ERRORS):
         return None
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        if frame.f_globals.get("__name__") in READING_MODULES:
-            reader = frame.f_locals.get("self")
-            if getattr(reader, "_fp", reader) is response:
-                return error
-    return None
+    readers = objects_passed(error, READING_MODULES)
+    return error if any(getattr(each, "_fp", each) is response for each in readers) else None
 
 
 def install() -> None:

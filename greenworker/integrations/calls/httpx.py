@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -15,12 +14,15 @@ from greenworker.integrations.calls.observer import (
     begin_call,
     guarded,
     host_name,
+    objects_passed,
     report_answer,
     report_body_end,
     report_end,
 )
 
-# By request and by response. An attribute would break the pickling of both.
+READING_MODULES = frozenset({"httpx._transports.default", "httpx2._transports.default"})
+
+# By response and by its transport's stream. An attribute would break the pickling of a response.
 _calls: WeakKeyDictionary[Any, OpenCall] = WeakKeyDictionary()
 
 
@@ -44,20 +46,20 @@ def _handle_request(original: Method, transport: Any, /, request: Any, *args: An
     except BaseException as exc:
         report_end(call, exc)
         raise
-    report_answer(call, response, partial(_follow_body, request))
+    report_answer(call, response, _follow_body)
     return response
 
 
 async def _handle_async_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
     call = _begin_request(request)
-    return await await_response(call, original(transport, request, *args, **kwargs), partial(_follow_body, request))
+    return await await_response(call, original(transport, request, *args, **kwargs), _follow_body)
 
 
 @guarded
-def _follow_body(request: Any, call: OpenCall, response: Any) -> bool:
+def _follow_body(call: OpenCall, response: Any) -> bool:
     if response.is_closed:
         return False
-    _calls[request] = _calls[response] = call
+    _calls[response.stream] = _calls[response] = call
     return True
 
 
@@ -78,15 +80,12 @@ async def _aclose(original: Method, response: Any, /) -> Any:
     return await original(response)
 
 
-def _watch_errors(library: Any) -> None:
-    """httpx gives each error its request. Wrapping the stream to catch the error would add work for each chunk."""
-    original = library.RequestError.request
-
-    def set_request(error: BaseException, request: Any) -> None:
-        original.fset(error, request)
-        _end_body(request, error)
-
-    library.TransportError.request = original.setter(set_request)
+def _init_error(original: Method, error: BaseException, /, *args: Any, **kwargs: Any) -> None:
+    """Wrapping the stream to catch its errors would add work for each chunk, and SDKs replace them further up."""
+    original(error, *args, **kwargs)
+    if (cause := sys.exception()) is not None:
+        for reader in objects_passed(cause, READING_MODULES):
+            _end_body(reader, cause)
 
 
 def install(module: str = "httpx") -> None:
@@ -96,8 +95,8 @@ def install(module: str = "httpx") -> None:
         MethodHook("AsyncHTTPTransport", "handle_async_request", _handle_async_request, ("request",)),
         MethodHook("Response", "close", _close),
         MethodHook("Response", "aclose", _aclose),
+        MethodHook("TransportError", "__init__", _init_error),
     )
-    _watch_errors(sys.modules[module])
 
 
 def install_httpx2() -> None:

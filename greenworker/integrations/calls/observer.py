@@ -15,6 +15,7 @@ from __future__ import annotations
 import itertools
 import logging
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
@@ -197,6 +198,13 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         yield error
         is_group = isinstance(error, BaseExceptionGroup)  # with one error for each address of the host
         error = error.exceptions[0] if is_group else error.__cause__ or error.__context__  # type: ignore[attr-defined]
+
+
+def objects_passed(error: BaseException, modules: frozenset[str]) -> Iterator[Any]:
+    """Yield ``self`` of each method of those modules that the error has passed through."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_globals.get("__name__") in modules:
+            yield frame.f_locals.get("self")
 
 
 def host_name(name: str, port: int | None, scheme: str = "") -> str:

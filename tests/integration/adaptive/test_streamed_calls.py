@@ -7,6 +7,7 @@ import threading
 import time
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.metadata import version
 
 import pytest
 import redis
@@ -102,7 +103,8 @@ class Readers:
             self.server.released.set()
             self.steps.rpush("leave", "")
             error = result.get(60)
-        is_unnoticed = (client, ending) == ("urllib", "cut_sized")
+        ignores_length = client == "urllib" or ("requests" in client and version("urllib3").startswith("1."))
+        is_unnoticed = ignores_length and ending == "cut_sized"
         assert bool(error) == (ending in {*FAILING, "raise"} and not is_unnoticed), error
 
     def check_endings(self, client, body="read"):

@@ -27,7 +27,6 @@ def install(monkeypatch, transport):
         HTTPTransport=transport,
         AsyncHTTPTransport=AsyncTransport,
         Response=type("Response", (httpx.Response,), {}),
-        RequestError=httpx.RequestError,
         TransportError=type("TransportError", (httpx.RequestError,), {}),
     )
     monkeypatch.setitem(sys.modules, "httpx", library)
