@@ -99,6 +99,8 @@ class Service:
         return ceiling.state is not OPEN and self.load >= ceiling.limit and now < self.active_at + STALL_TIMEOUT
 
     def on_answer(self, call: Call, account: int, now: float, is_busy: Callable[[float], bool]) -> None:
+        self._refusing_since = math.inf  # a stream may end only minutes later
+        self._in_a_row = 0
         self.accounts.on_answer(account, now)
         self.quota.on_answer(call.load, call.began_at, now)
         self.ceiling.on_success(call.load, call.began_at, now, is_busy)

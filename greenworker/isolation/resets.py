@@ -46,7 +46,7 @@ def _assignments(code: CodeType) -> Iterator[tuple[str, Any]]:
     statements = dict(dis.findlinestarts(code))
     value: Any = ...
     for instruction in dis.get_instructions(code):
-        if instruction.opname == "LOAD_CONST":
+        if instruction.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT"):  # the latter has None since Python 3.15
             value = instruction.argval
         elif instruction.offset in statements or not instruction.opname.startswith(PLUMBING):
             value = ...

@@ -245,3 +245,10 @@ def test_streams_that_break_under_load_lower_the_limit(tmp_path):
     late = traffic.play(45).started_between(20, 40)
     assert sum(bool(call.refusal) for call in late) < 0.1 * len(late)
     assert len(late) > 15 * 20 / 3  # more than half of what the service can take
+
+
+def test_a_service_that_begins_streams_has_no_outage(tmp_path):
+    traffic = Traffic(tmp_path, lambda call: 0.5 if call.at_once < 10 else "HTTP 429", baseline=50)
+    traffic.burst(50, at=0, stream_seconds=60)
+    assert traffic.play(5).refused() == 40
+    assert not traffic.workers[0].policy._service("api:443").outage(traffic.clock.monotonic())
