@@ -227,12 +227,28 @@ def _check_blocking(facts: Facts) -> Issues:
             text = f"{name} kept other tasks from running for {task['longest_block']:.1f}s, at {task['blocks_at']}"
             isolation = AUTO if task["suits"] == UNKNOWN else task["suits"]
             fix = f"set isolation = {isolation} in its options or in [task {name}]"
-            yield WARNING, text, f"{fix}, if you have the memory: each child process takes about as much as the worker"
+            fix += (
+                ", unless it fills a cache in memory for other tasks. A child takes about as much memory as the worker"
+            )
+            if task.get("refreshes"):
+                fix = f"{task['refreshes']}, so keep it in the worker, and split its work into shorter steps"
+            yield WARNING, text, fix
 
 
 def _check_isolation(facts: Facts) -> Issues:
     yield from _check_hangs(facts)
     yield from _check_moved(facts)
+    for name, node in facts.items():
+        setup = node.get("setup", {})  # 0.8.0 has none
+        if (fitting := setup.get("fitting_children")) and fitting < setup["prefork_children"]:
+            text = (
+                f"The memory budget of {name} allows {fitting} of the {setup['prefork_children']} children of prefork"
+            )
+            yield (
+                WARNING,
+                text,
+                "if tasks wait for a child and the machine has the memory, raise [worker] memory_budget",
+            )
     if any(node.get("max_tasks_per_child") == 1 for node in facts.values()):
         text = "With max_tasks_per_child = 1, a child's every run also imports and connects, and so may look CPU-bound"
         yield UNKNOWN, text, "if your tasks can share a child, raise --max-tasks-per-child and ask again"
@@ -291,9 +307,24 @@ def not_run(facts: Facts) -> list[str]:
     return sorted(names - {name for name, task in _tasks(facts) if task["runs"]})
 
 
-def known_to_share(facts: Facts) -> dict[str, Mapping[str, Any]]:
-    """Return the tasks with a firm finding of shared state, which may be from before the workers' start."""
-    return {name: {**task, "suits": PROCESS} for name, task in _tasks(facts) if any(task.get("shares", {}).values())}
+def known_to_share(facts: Facts) -> dict[str, str]:
+    """Return the evidence on each task that needs ``isolation = process``. It may be from before the workers' start."""
+    found = {}
+    for name, task in _tasks(facts):
+        if task["isolation"] == PROCESS and task["has_own_isolation"]:
+            continue
+        if any(task["shares"].values()) or (task["shares"] and task["isolation"] == PROCESS):
+            found[name] = listing(task["shares"])
+        elif task["cause"] in {Cause.SHARES, Cause.SHARING_ERROR}:
+            found[name] = listing(task["shares"]) or task["place_reason"]
+    return found
+
+
+def may_run_green(task: Mapping[str, Any]) -> bool:
+    """Return whether neither the worker's evidence nor the task's own setting keeps it in children."""
+    if task["suits"] == PROCESS or task["shares"] or task["behavior"] == "blocks":
+        return False
+    return not (task.get("has_own_isolation") if task["isolation"] == PROCESS else _has_moved(task))
 
 
 def _profile(on_nodes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -315,7 +346,9 @@ def _safe_isolation(task: Mapping[str, Any]) -> str:
         return PROCESS
     if task["isolation"] == AUTO:  # with green, the worker could no longer move it
         return AUTO
-    if task["shares"]:  # it may refresh a value for the other tasks, and then has to stay with them
+    if task["shares"] or task.get(
+        "refreshes"
+    ):  # it may refresh a value for the other tasks, and then has to stay with them
         return PROCESS if task["isolation"] == PROCESS else UNKNOWN
     is_unwatched = task["isolation"] == PROCESS and task["watched_runs"] == 0
     return UNKNOWN if is_unwatched else str(task["suits"])
@@ -373,7 +406,7 @@ def _auto_would_move(task: Mapping[str, Any]) -> bool:
 def _behavior_in_child(cpu_seconds: float, runtime: float) -> dict[str, str]:
     """Judge by CPU time. A wait in C code looks like any other here, and shows as a block once the task is green."""
     if cpu_seconds < SHORT_RUN:
-        return {"behavior": "short" if runtime < SHORT_RUN else "mostly waits", "suits": GREEN}
+        return {"behavior": "short" if runtime < SHORT_RUN else "mostly waits", "suits": AUTO}
     if cpu_seconds < runtime / 2:
         return {"behavior": "mostly waits", "suits": AUTO}
     return {"behavior": "CPU-bound", "suits": PROCESS}

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import re
 import resource
 import sys
+import time
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from greenworker.adaptive.task_state import TaskState
+from greenworker.app.limits import limits_of
+from greenworker.app.send.routes import find_pattern
+from greenworker.base.resources import cpu_count
 from greenworker.control.node import Node
 from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.integrations.catalog import INTEGRATIONS
@@ -14,10 +23,16 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.modes import has_own_isolation, isolation_modes
 from greenworker.isolation.task_code import process_use
-from greenworker.settings.baseline import baseline_of
+from greenworker.settings.baseline import baseline_of, has_fixed_concurrency, has_one_slot
+from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.named import GREEN
+from greenworker.settings.secrets import MASK, has_password, mask_url
+from greenworker.settings.table import ROWS
+from greenworker.settings.worker import WorkerSettings
 
 MAX_TASKS = 500
+LOCK_LIMIT = 2  # times the baseline; if runs get slower only beyond that, the worker's own limit is good enough
+SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
 
 def facts(node: Node) -> dict[str, Any]:
@@ -34,10 +49,71 @@ def facts(node: Node) -> dict[str, Any]:
         "settings_warnings": [list(warning) for warning in node.settings.warnings],
         "integrations": dict(registry.states),
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
+        "setup": _setup(node),
         "tasks": _tasks(node),
         "costs": node.costs.report(recent=False)["tasks"],
         "failures": [{**group, "traceback": None} for group in node.history.failures()[:MAX_TASKS]],
     }
+
+
+def _setup(node: Node) -> dict[str, Any]:
+    """Describe how the worker was started. It ``may_grow`` unless its flags ask for what green threads cannot give."""
+    worker, baseline = node.settings.worker, baseline_of(node.settings)
+    needs_process = has_one_slot(node.settings) or worker.max_tasks_per_child == 1
+    is_below_auto = baseline.concurrency * (worker.processes or 1) < WorkerSettings().concurrency
+    default_file = os.environ.get(CONFIG_VARIABLE) or node.app.config_file
+    return {
+        "arguments": list(mask_arguments(sys.argv[1:])),
+        "variables": [row.variable for row in ROWS if row.variable in os.environ],
+        "default_files": [str(default_file)] if default_file else [],
+        "name": node.settings.worker_name,
+        "baseline": baseline.concurrency,
+        "is_prefork": baseline.is_prefork,
+        "is_fixed": has_fixed_concurrency(node.settings) and worker.autoscale is None and is_below_auto,
+        "may_grow": worker.pool in GREEN_POOLS and not needs_process,
+        "processes": worker.processes,
+        "cores": cpu_count(),
+        "has_limit_store": node.vitals.has_limit_store,
+        "prefork_children": baseline.processes,
+        "fitting_children": node.worker.info()["pool"]["isolation"]["fitting_children"],
+    }
+
+
+def mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the words of a command line without its secrets."""
+    secret_flags = {flag for row in ROWS if row.secret and not row.key.endswith("url") for flag in row.flags}
+    for last, word in pairwise(["", *arguments]):
+        flag, equals, value = word.partition("=") if word.startswith("--") and "=" in word else (last, "", word)
+        if flag in secret_flags or SECRET_FLAG.fullmatch(flag):
+            value = MASK
+        elif has_password(value):
+            value = mask_url(value)
+        yield f"{flag}={value}" if equals else value
+
+
+def _limits(node: Node, name: str) -> dict[str, Any]:
+    """Describe the limits that a name has and has met, and how its runs have gone."""
+    settings, stats = node.settings, node.scheduler.statistics.by_name.get(name)
+    own = limits_of(node.app.tasks[name]).max_running if stats else None
+    return {
+        "sections": {"task": find_pattern(settings.tasks, name), "limit": find_pattern(settings.limits, name)},
+        "max_running": own and {"count": own.count, "has_key": own.key.kind != "task"},
+        "met_limit": stats and _met_limit(node, stats.task),
+        "tally": stats and stats.tally.describe(),
+    }
+
+
+def _met_limit(node: Node, task: TaskState) -> dict[str, Any] | None:
+    if task.limit is None or task.mail_server is not None:  # max_running would lift the limit for mail
+        return None
+    for each in task.services:
+        if each.ceiling.learned and not each.refused_account:
+            return {"limit": int(each.ceiling.learned / len(each.users)), "reason": f"{each.host} has refused calls"}
+    statistics = node.scheduler.statistics
+    limit, cause, reason = statistics.policy.explain(task, time.monotonic())
+    return (
+        {"limit": limit, "reason": reason} if cause == "slower" and limit <= LOCK_LIMIT * statistics.baseline else None
+    )
 
 
 def _blocking_drivers(pool: str) -> list[str]:
@@ -81,6 +157,7 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
     may_be_watched = node.settings.celery_pool is not None and set(modes.values()) != {GREEN}
     return {
         task.name: {
+            **_limits(node, task.name),
             "acks_late": bool(task.acks_late),
             "time_limit": task.time_limit,
             "isolation": modes[task.name],
@@ -94,6 +171,8 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "uses_gevent": task.name in children["use_gevent"],
             "cpu_seconds": children["cpu_seconds"].get(task.name),
             "wait_seconds": children["wait_seconds"].get(task.name),
+            "typical_run": children["typical_runs"].get(task.name),
+            "refreshes": children["refreshes"].get(task.name),
             "child_runs": children["child_runs"].get(task.name),
             "runs": runs.get(task.name, 0),
             "watched_runs": children["watched_runs"].get(task.name, 0) if may_be_watched else None,

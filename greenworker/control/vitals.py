@@ -187,11 +187,11 @@ class Vitals:
             "shared_state": children["shared_state"][:MAX_TASKS],
             "swallowed": node.scheduler.statistics.policy.swallowed(now),
             "outages": self._outages(now),
-            "has_limit_store": self._has_limit_store,
+            "has_limit_store": self.has_limit_store,
         }
 
     @cached_property
-    def _has_limit_store(self) -> bool:
+    def has_limit_store(self) -> bool:
         store = limit_store(self._node.settings)
         if store is not None:
             store.close()

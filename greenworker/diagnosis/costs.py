@@ -8,6 +8,7 @@ from greenworker.diagnosis.model import Row
 from greenworker.protocol.costs import PARTS, REST
 
 MIN_RUNS = 5  # a first run also imports and connects
+BUSY_RUNS = 10
 MIN_RUN_TIME = 0.005  # seconds; in a shorter run, the worker's own overhead matters more than any part
 MIN_SHARE = 0.4  # of the run time; no smaller part is called the limit
 MANY_QUERIES = 20  # in one run
@@ -53,6 +54,16 @@ def computes(task: Row) -> bool:
     """Return whether a task would mostly compute if it had a core and the event loop to itself."""
     cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
     return bool(task["runs"] >= MIN_RUNS and cpu > (task["seconds"] - loop - core) / 2)
+
+
+def runs_per_core(task: Row, typical: Sequence[float] | None) -> int | None:
+    """Return how many runs at once would fill a core, or None unless the name is busy and mostly waits.
+
+    ``typical`` is the CPU time and the wait of a warm run in a child. The totals also have imports and examinations.
+    """
+    cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
+    cpu, waited = typical or (cpu, task["seconds"] - cpu - loop - core)
+    return round(1 + waited / cpu) if task["runs"] >= BUSY_RUNS and 0 < cpu < waited else None
 
 
 def _describe_queries(task: Row) -> str:

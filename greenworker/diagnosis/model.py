@@ -14,6 +14,7 @@ MAX_NAMES = 3
 RECENT = 10 * MINUTE  # for which a killed process, an eviction or a retry storm is reported
 
 Row = Mapping[str, Any]
+Sections = Mapping[str, Row]  # of an INI file: header -> key -> value
 
 
 @record
@@ -21,7 +22,7 @@ class Finding:
     """The result of one check. ``fix`` says what to do about a warning or a problem.
 
     ``kind`` and ``subject`` (a task, queue or node) label it on the dashboard and in the metrics. ``action`` is a
-    button there: its name and its arguments.
+    button there: its name and its arguments. ``sections`` are the settings in ``fix`` that ``doctor --write`` takes.
     """
 
     level: str
@@ -31,6 +32,7 @@ class Finding:
     kind: str = ""
     subject: str = ""
     action: Sequence[Any] = ()
+    sections: Sections = field(default_factory=dict)
 
 
 @record
@@ -77,6 +79,17 @@ def listing(names: Iterable[str]) -> str:
     """Join the first few names."""
     unique = sorted(set(names))
     return ", ".join(unique[:MAX_NAMES]) + (f" and {len(unique) - MAX_NAMES} more" if unique[MAX_NAMES:] else "")
+
+
+def max_running(count: int) -> Row:
+    return {"max_running": max(1, count), "running_scope": "cluster"}
+
+
+def format_sections(sections: Sections) -> str:
+    lines = []
+    for header, values in sections.items():
+        lines += [f"[{header}]", *(f"{key} = {value}" for key, value in values.items())]
+    return "\n".join(lines)
 
 
 def span(seconds: float) -> str:

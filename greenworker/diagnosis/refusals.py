@@ -5,10 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from greenworker.diagnosis.model import WARNING, Deployment, Finding, Row, listing
+from greenworker.diagnosis.model import (
+    WARNING,
+    Deployment,
+    Finding,
+    Row,
+    Sections,
+    format_sections,
+    listing,
+    max_running,
+)
 
 HEADROOM = 0.8  # of what the service has accepted
 MAX_TASKS = 5  # for which a section is printed
+RETRY = "have the task retry a refused call"
 NEEDS_STORE = "# This also needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
 
 
@@ -66,25 +76,25 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
             f"({rows[0]['refusal']}), so their work may be lost"
         )
         tasks = [task for task, _ in runs.most_common(MAX_TASKS)]
-        yield Finding(WARNING, "refusals", text, _fix(found, tasks, rows), "refused_calls", host)
+        fix, sections = _fix(found, tasks, rows)
+        yield Finding(WARNING, "refusals", text, f"{RETRY}{fix}", "refused_calls", host, sections=sections)
 
 
-def _fix(found: Deployment, tasks: Sequence[str], rows: Sequence[Row]) -> str:
-    """Return the advice, with sections that divide what the service has accepted among the tasks."""
+def _fix(found: Deployment, tasks: Sequence[str], rows: Sequence[Row]) -> tuple[str, Sections]:
+    """Return the rest of the advice, and sections that divide what the service has accepted among the tasks."""
     if all(row.get("is_one_of_many") for row in rows):
-        return "have the task retry a refused call. Most runs call other hosts, so do not limit the whole task"
+        return ". Most runs call other hosts, so do not limit the whole task", {}
     share = HEADROOM / len(tasks)
     at_once = sum(row["at_once"] for row in rows)
     per_minute = sum(row["per_minute"] or 0 for row in rows)
     if per_minute >= 1:
-        keys = f"rate_limit = {max(1, int(share * per_minute))}/m\nrate_scope = cluster"
+        keys: Row = {"rate_limit": f"{max(1, int(share * per_minute))}/m", "rate_scope": "cluster"}
     elif at_once:
-        keys = f"max_running = {max(1, int(share * at_once))}\nrunning_scope = cluster"
+        keys = max_running(int(share * at_once))
     else:
-        return (
-            "have the task retry a refused call. No limit would help: the service also refuses with few calls at once"
-        )
-    sections = "\n".join(f"[limit {task}]\n{keys}" for task in tasks)
+        return ". No limit would help: the service also refuses with few calls at once", {}
+    sections = {f"limit {task}": keys for task in tasks}
+    text = format_sections(sections)
     if per_minute < 1:  # without a store, workers divide a rate among them
-        sections = _with_store(found, sections)
-    return f"have the task retry a refused call, or stay within what the service has accepted:\n{sections}"
+        text = _with_store(found, text)
+    return f", or stay within what the service has accepted:\n{text}", sections

@@ -43,6 +43,11 @@ class ChildAllowance:
         return max(self._least, min(self._most, self._trusted, self._fitting))
 
     @property
+    def fitting(self) -> int | None:
+        """How many the budget has room for at their present size, or None if all."""
+        return max(self._least, self._fitting) if self._fitting < self._most else None
+
+    @property
     def is_exceeded(self) -> bool:
         """Whether a child should exit when its task ends."""
         return self._used_bytes > self._budget_bytes and self._count() > max(self._least, self._fitting)

@@ -78,8 +78,7 @@ class Handoff:
 def handoff_failure(request: Request, exc: Exception) -> Outcome:
     """Log that a task's job or report cannot be pickled or unpickled, and return the task's outcome."""
     problem = (
-        f"its message or outcome cannot be passed between processes: {type(exc).__name__}: {exc}. Use plain values, or "
-        "isolation = green"
+        f"its message or outcome cannot be passed between processes: {type(exc).__name__}: {exc}. Use plain values"
     )
     logger.error("Task %s failed: %s", request, problem)
     return Failed(EncodeError(problem), "")

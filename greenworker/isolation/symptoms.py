@@ -52,7 +52,7 @@ def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:
     if isinstance(outcome, Failed | Retried | TimedOut):
         kind = type(outcome.error).__name__
         return _sign_of(outcome.error) or Symptom(kind, is_contained="TimeLimit" in kind)
-    return None if observed is None else _swallowed_symptom(observed)
+    return None if observed is None else swallowed_symptom(observed)
 
 
 def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
@@ -62,7 +62,7 @@ def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
     return not (has_cause or has_swallowed)
 
 
-def _swallowed_symptom(observed: Observed) -> Symptom | None:
+def swallowed_symptom(observed: Observed) -> Symptom | None:
     if observed.caught:
         return _sign_in(observed.caught) or Symptom(f"{observed.caught}, which the task caught")
     if observed.has_logged_error or observed.has_retried:

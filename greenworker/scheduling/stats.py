@@ -16,8 +16,11 @@ from greenworker.base.observations import Observation, ResultAwaited
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
+from greenworker.isolation.failures import Symptom
+from greenworker.isolation.symptoms import symptom_of
 from greenworker.pool.slots import JobRun
 from greenworker.scheduling.memory_watch import MemoryWatch
+from greenworker.scheduling.tally import RunTally
 from greenworker.scheduling.waits import RATE, Wait
 
 BATCH_TIME = 0.02  # seconds of CPU time that a batch of starts should take: see scheduling/pacer
@@ -50,6 +53,7 @@ class TaskStats:
         self.queue = ""  # the queue of its latest request
         self.received = 0  # requests, in total
         self.ended = 0  # runs, in total
+        self.tally = RunTally()
         self.waiting = 0
         self.asking = 0  # requests that are suspended briefly, with a claim to a slot
         self.starting = 0  # requests in the batch that is being put together
@@ -107,6 +111,8 @@ class TaskRun(JobRun):
         "database_since",
         "database_time",
         "database_uses",
+        "in_child",
+        "is_above_baseline",
         "number",
         "observed",
         "pool_waits",
@@ -114,6 +120,7 @@ class TaskRun(JobRun):
         "running_at_start",
         "statistics",
         "stats",
+        "symptom",
         "verdict",
     )
 
@@ -122,6 +129,9 @@ class TaskRun(JobRun):
     statistics: Statistics
     running_at_start: int  # how many tasks of its name were running, including this one
     number: int  # its position among the runs of its name
+    in_child: bool  # set by the child gate
+    is_above_baseline: bool  # at its start, counting the tasks of all names
+    symptom: Symptom | None
     verdict: Verdict
     observed: Observed | None
     pool_waits: int
@@ -157,6 +167,8 @@ class Statistics(Middleware):
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
         self.is_prefetch_full = False  # tasks may be waiting on the broker for a limit: see Scheduler.capacity
         self.hub_thread = threading.get_native_id() if is_green else None
+        self.baseline = slots  # the tasks at once that are known to be safe; set by the worker
+        self._running = 0
         self._max_running = math.ceil(slots * NAME_SHARE)
         self._now = clock.monotonic
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
@@ -196,6 +208,10 @@ class Statistics(Middleware):
         run.stats = stats
         run.statistics = self
         run.running_at_start = task.running
+        self._running += 1
+        run.is_above_baseline = self._running > self.baseline
+        run.in_child = False
+        run.symptom = None
         run.verdict = SUCCESS
         run.observed = None
         run.pool_waits = 0
@@ -249,6 +265,7 @@ class Statistics(Middleware):
         is_unexpected_failure = isinstance(outcome, Failed) and not outcome.expected
         if is_unexpected_failure or isinstance(outcome, Retried | TimedOut):
             request.run.verdict = Verdict.FAILURE
+            request.run.symptom = symptom_of(request, outcome)
         elif isinstance(outcome, Rejected | Requeued | Revoked):
             request.run.verdict = Verdict.NEITHER
 
@@ -266,6 +283,13 @@ class Statistics(Middleware):
         now = self._now()
         if request.started_at:
             stats.ended += 1
+            is_above = run.is_above_baseline or self._running > self.baseline
+            stats.tally.runs[run.in_child][is_above] += 1
+            seen = run.observed if run.verdict is SUCCESS else None
+            if run.symptom is not None:
+                stats.tally.add_bad(run.symptom, in_child=run.in_child, is_above=is_above)
+            elif seen and (seen.caught or seen.has_logged_error or seen.refused_by or seen.has_server_error):
+                stats.tally.add_if_caught(seen, in_child=run.in_child, is_above=is_above)
             if task.limit is not None or run.observed is not None:
                 self._tell_policy(run, request.started_at, now)
             if stats.uses_database:
@@ -281,6 +305,7 @@ class Statistics(Middleware):
         elif run.observed is not None:  # its middleware has made calls
             self.policy.close_calls(task, run.observed, Verdict.NEITHER, now)
         task.running -= 1
+        self._running -= 1
 
     def _tell_policy(self, run: TaskRun, started_at: float, now: float) -> None:
         task = run.stats.task

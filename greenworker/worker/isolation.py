@@ -92,6 +92,7 @@ class Isolation:
         self._ledger = ledger
         self._restart = restart
         self._gate: ChildGate | None = None
+        self._refreshes: dict[str, str] | None = None  # by the task that writes; see ``advice``
         self.project = ProjectCode(getattr(task, "celery", task).__module__ for task in app.tasks.values())
         self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next two
         self._table: VerdictTable | None = None
@@ -314,11 +315,16 @@ class Isolation:
         known = {name: each for name, each in self._profiles.items() if each.starts or each.verdict.cause not in UNSEEN}
         in_children = {name: each.in_children for name, each in known.items() if not each.is_green}
         examined = Counter({name: each.examination.passed for name, each in known.items()})
+        allowance = self._gate and self._gate.placement.limits.allowance
+        typical = {name: each.in_children if each.in_children.recent else each.verdict for name, each in known.items()}
         return (no_children if self._gate is None else self._gate.info()) | {
             "verdicts": {name: each.verdict.describe() for name, each in known.items()},
             "tasks": {name: known[name].verdict.reason for name in in_children},
             "cpu_seconds": {name: round(runs.cpu, 4) for name, runs in in_children.items() if runs.cpu},
             "wait_seconds": {name: round(runs.waited, 4) for name, runs in in_children.items() if runs.cpu},
+            "typical_runs": {name: [run.cpu, run.waited] for name, run in typical.items() if run.cpu},
+            "fitting_children": allowance and allowance.fitting,
+            "refreshes": self._refreshes or {},
             "child_runs": {name: runs.started for name, runs in in_children.items()},
             "hangs": {name: each.hang.line for name, each in known.items() if each.hang is not None},
             "use_gevent": [name for name, each in known.items() if each.verdict.cause is Cause.USES_GEVENT],
@@ -341,7 +347,17 @@ class Isolation:
             return ". It stays in the worker because it uses gevent or eventlet; isolation = process overrules that"
         if self.modes.get(task) != GREEN:
             return ""
-        return ". To run it in a child process, set isolation = process (or auto) in its options or in [task PATTERN]"
+        if self._refreshes is None:  # only now, because it reads the code of all tasks
+            from greenworker.isolation.refreshes import find_refreshes
+
+            found = find_refreshes({each.name: each for each in self._app.tasks.values()}, self.project)
+            self._refreshes = {each.writer: each.text for each in found}
+        if task in self._refreshes:
+            return f". {self._refreshes[task]}, so keep it in the worker, and split its work into shorter steps"
+        return (
+            ". Unless it fills a cache in memory for other tasks, run it in a child process: set isolation = process "
+            "(or auto) in its options or in [task PATTERN]"
+        )
 
     def describe(self) -> str | None:
         """Describe the children for the startup banner, if there can be any."""

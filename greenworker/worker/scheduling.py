@@ -53,7 +53,9 @@ def make_statistics(worker: WorkController, has_max_running: Callable[[str], boo
     # A worker with a budget of its own may share its cgroup, whose files in tmpfs are then not all its own.
     cgroup = None if settings.memory_budget else limited_cgroup_statistics()
     memory = TreeMemory(os.getppid() if settings.processes else os.getpid(), cgroup)
-    return Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green)
+    statistics = Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green)
+    statistics.baseline = baseline if is_adaptive else settings.slots.maximum
+    return statistics
 
 
 def make_pacer(worker: WorkController, pending_acks: Callable[[], int], start_batch: StartBatch) -> Pacer:

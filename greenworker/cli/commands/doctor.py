@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import argparse
 import heapq
+import re
+import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
 from greenworker.app.app import App
@@ -18,22 +21,26 @@ from greenworker.beat.report import schedule_report
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
-from greenworker.cli import deployment, findings
+from greenworker.cli import deployment, findings, next_step
 from greenworker.cli.findings import Facts
 from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import verdict_table
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
-from greenworker.diagnosis.costs import computes, explain
+from greenworker.control.checkup import mask_arguments
+from greenworker.diagnosis.costs import computes, explain, runs_per_core
 from greenworker.diagnosis.errors import check_room
+from greenworker.diagnosis.losses import Losses, check_losses
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.diagnosis.rules import check_deployment
-from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
+from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError, UsageError
 from greenworker.protocol.costs import describe_tasks, sum_by_name
-from greenworker.settings.named import AUTO, PROCESS
+from greenworker.settings.command_line import config_files
+from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.secrets import mask, mask_url
+from greenworker.settings.table import ROWS
 from greenworker.settings.urls import broker_of
 
 SUMMARY = "Check the broker, the result backend and the workers, and suggest fixes."
@@ -49,12 +56,13 @@ ALL_CLEAR = {
     "retries": "No task keeps retrying without success",
     "memory": "No worker's memory keeps growing",
 }
+ADVISED_COMMAND = re.compile(r"(?<!No )\bgreenworker (beat|control|dead|doctor|inspect|migrate|queues|task|top)\b")
 ON_SCHEDULE = {"schedule": "No periodic task is overdue"}
 
 DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
 list which tasks mostly wait, block or share state, the isolation that suits each, and where their time goes. This
-changes nothing."""
+changes nothing in the deployment. With --write, it proposes the settings for the next step in a new file."""
 
 EPILOG = """\
 exit codes:
@@ -66,11 +74,14 @@ exit codes:
 
 examples:
   greenworker doctor -A shop.tasks
+  greenworker doctor -A shop.tasks --write greenworker.ini
   greenworker doctor -C shop.ini --json
 """
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
+    write_help = "write the proposed settings to a new INI file, and print the worker's command line with it"
+    parser.add_argument("--write", metavar="FILE", type=lambda name: Path(name).absolute(), help=write_help)
     deployment.add_flags(parser)
 
 
@@ -89,17 +100,71 @@ def run(namespace: argparse.Namespace) -> int:
         results, code = [Finding(PROBLEM, "broker", str(exc), fix)], EXIT_UNAVAILABLE
     results += _check_backend(app, namespace.timeout)
     results += _check_settings(app, facts)
+    results += check_losses(facts, {section for each in results for section in each.sections})
+    flags = _own_flags(namespace)
+    results = [replace(each, text=_with_flags(each.text, flags), fix=_with_flags(each.fix, flags)) for each in results]
     results.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = findings.task_profiles(facts)
     _add_costs(tasks, facts)
+    _add_losses(tasks, facts)
     not_run = findings.not_run(facts)
+    commands = _write(namespace.write, facts, tasks, results) if namespace.write and code is None else []
     if namespace.json:
-        print_json({"findings": [asdict(finding) for finding in results], "tasks": tasks, "not_run": not_run})
+        rows = [asdict(finding) for finding in results]
+        print_json({"findings": rows, "tasks": tasks, "not_run": not_run, "commands": commands})
     else:
+        _print_gain(tasks, flags, has_written=bool(commands))
         _print_tasks(tasks, not_run)
-        _print_sections({**findings.known_to_share(facts), **tasks})
-        _print(results, tasks)
+        _print(results, tasks, flags)
+        if commands:
+            print(f"\nWrote {namespace.write}. Review it, and restart the worker in its usual directory with:")
+            print("\n".join(map(one_line, commands)))
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
+
+
+def _own_flags(namespace: argparse.Namespace) -> str:
+    """Return the flags with which another command reaches the same deployment, each after a space."""
+    given = [
+        (row.flags[0], getattr(namespace, f"{row.section}.{row.key}", None)) for row in ROWS if row.key != "queues"
+    ]
+    given += [("-C", file) for file in config_files(namespace)]
+    given += [("--workdir", namespace.workdir), ("--loader", namespace.loader)]
+    words = [word for flag, value in given if value is not None for word in (flag, value)]
+    return "".join(f" {shlex.quote(word)}" for word in mask_arguments(words))
+
+
+def _with_flags(text: str, flags: str) -> str:
+    return ADVISED_COMMAND.sub(lambda command: command[0] + flags, text)
+
+
+def _write(path: Path, facts: Facts, tasks: Mapping[str, Mapping[str, Any]], results: Sequence[Finding]) -> list[str]:
+    """Create the file, and return the workers' new command lines."""
+    if not facts or not all("setup" in node for node in facts.values()):
+        got = "an older one's: upgrade it" if facts else "none: start a worker, or raise --timeout"
+        raise UsageError(f"--write: expected replies from workers of this version, got {got}")
+    proposals = next_step.propose(facts, tasks, results)
+    text = next_step.as_ini(proposals, facts)
+    try:
+        with path.open("x", encoding="utf-8") as file:
+            file.write(text)
+    except OSError as exc:
+        raise UsageError(f"--write: expected a new file, got {path}: {exc.strerror}. Choose another name") from None
+    return sorted({next_step.command_line(node["setup"], proposals, str(path)) for node in facts.values()})
+
+
+def _add_losses(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
+    """Give each task its ``caught`` errors and, if it would gain, its runs ``per_core``. Bad runs are no evidence."""
+    for name, task in tasks.items():
+        losses = Losses(name, facts)
+        task["caught"] = losses.caught
+        good_runs = task["runs"] - losses.bad["all"]
+        task["watched_runs"] = task["watched_runs"] and min(task["watched_runs"], good_runs)
+        if losses.sign:
+            task.update(behavior="fails when green", suits=PROCESS)
+        elif not good_runs and task["suits"] == GREEN:
+            task["suits"] = UNKNOWN
+        may_gain = task["costs"] and findings.may_run_green(task) and good_runs and not losses.meets_lock
+        task["per_core"] = runs_per_core(task["costs"], task.get("typical_run")) if may_gain else None
 
 
 def _add_costs(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
@@ -205,18 +270,37 @@ def _check_backend(app: App, timeout: float) -> list[Finding]:
     return [*findings.check_server("backend", url, health), *check_room("backend", asdict(health), time.time())]
 
 
+def _print_gain(tasks: Mapping[str, Mapping[str, Any]], flags: str, *, has_written: bool) -> None:
+    console = Console()
+    waiting = [f"{name}: about {task['per_core']:,}" for name, task in tasks.items() if task["per_core"]]
+    if waiting:
+        console.print(
+            f"{len(waiting)} busy task name(s) mostly wait. If their services allow it, one core runs at once:"
+        )
+        console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
+        if not has_written:
+            console.print(f"For the settings, run: greenworker doctor{flags} --write next.ini", soft_wrap=True)
+        console.print()
+    elif tasks:
+        console.print("No gain is in sight so far: no busy task name mostly waits and can run in green threads.", "")
+
+
 def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str]) -> None:
     console = Console()
     shown = dict(list(tasks.items())[:MAX_TASKS])
     if tasks:
-        table = Table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
-        table.columns[1].justify = table.columns[2].justify = "right"
+        table = Table("Task", "Runs", "Failed", "Retried", "Caught", "Average", "Behavior", "Isolation", "Suits")
+        for column in table.columns[1:6]:
+            column.justify = "right"
         for name, task in shown.items():
             costs = task["costs"]  # unlike ``runtime``, they include the runs that have failed
             seconds = costs["seconds"] / costs["runs"] if costs else task["runtime"]
             average = "" if seconds is None else f"{seconds:.3f}s"
             suits = task["suits"] + _describe_watch(task)
-            table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], suits)
+            counts = task["runs"], costs and costs["failed"], costs and costs["retried"], task.get("caught")
+            table.add_row(
+                name, *(f"{count or 0:,}" for count in counts), average, task["behavior"], task["isolation"], suits
+            )
         console.print(table)
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has all")
@@ -228,12 +312,6 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         console.print(f"Not run yet, and so not watched: {', '.join(not_run[:MAX_NOT_RUN])}{more}", "")
 
 
-def _print_sections(tasks: Mapping[str, Mapping[str, Any]]) -> None:
-    sections = [_section(name, task) for name, task in tasks.items() if _needs_section(task)]
-    if sections:
-        Console().print(multiline("\n".join(["# Sections for your INI file", *sorted(sections)])), soft_wrap=True)
-
-
 def _describe_watch(task: Mapping[str, Any]) -> str:
     runs = task["watched_runs"]
     if task["shares"]:
@@ -243,35 +321,24 @@ def _describe_watch(task: Mapping[str, Any]) -> str:
     return f" (nothing found in {runs:,} run{'s' * (runs > 1)})" if runs else " (not watched)"
 
 
-def _section(name: str, task: Mapping[str, Any]) -> str:
-    text = f"[task {one_line(name)}]\nisolation = {task['suits']}\n"
-    if task["shares"]:
-        text += (
-            f"# If it refreshes {one_line(listing(task['shares']))} for other tasks, they need the same isolation.\n"
-        )
-    return text
-
-
-def _needs_section(task: Mapping[str, Any]) -> bool:
-    """A task that shares state needs one even in children, for the day when the default becomes ``auto``."""
-    if task["suits"] == UNKNOWN or task["suits"] == task["isolation"] == AUTO or task.get("has_own_isolation"):
-        return False
-    return bool(task["shares"] or (task["watched_runs"] and task["isolation"] == PROCESS != task["suits"]))
-
-
-def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -> None:
+def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]], flags: str) -> None:
     console = Console()
     explained = [name for name, task in tasks.items() if task["limited_by"]]
     if explained:
-        console.print("Where the most time goes (see greenworker top):")
+        console.print(f"Where the most time goes (see greenworker top{flags}):", soft_wrap=True)
         for name in heapq.nlargest(MAX_EXPLAINED, explained, key=lambda name: tasks[name]["costs"]["seconds"]):
             line = Text(name, "bold") + Text(f": {tasks[name]['limited_by']}")
             console.print(Group(line, indent=2))
         console.print()
-    grid = Table("", "", "", gap=2)
-    grid.columns[0].no_wrap = grid.columns[1].no_wrap = True
+    level_width = max(len(each.level) for each in results)
+    check_width = max(len(each.check) for each in results)
     for each in results:
-        text = Group(each.text, multiline(f"Fix: {each.fix}")) if each.fix else each.text
-        grid.add_row(Text(each.level, STYLES[each.level]), each.check, text)
+        grid = Table("", "", "", gap=2)
+        grid.columns[0].no_wrap = grid.columns[1].no_wrap = True
+        grid.add_row(Text(each.level.ljust(level_width), STYLES[each.level]), each.check.ljust(check_width), each.text)
+        console.print(grid, soft_wrap=bool(ADVISED_COMMAND.search(each.text)))  # a command must stay on one line
+        if each.fix:
+            fix = Group(multiline(f"Fix: {each.fix}"), indent=level_width + check_width + 2 * grid.gap)
+            console.print(fix, soft_wrap=bool(ADVISED_COMMAND.search(each.fix)))
     counts = Counter(each.level for each in results)
-    console.print(grid, "", f"{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")
+    console.print("", f"{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")

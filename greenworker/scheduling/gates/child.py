@@ -29,7 +29,7 @@ from greenworker.isolation.sizes import WARM_UP_DELAY, describe_holding
 from greenworker.isolation.verdicts import SENT_BACK, Cause
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
-from greenworker.scheduling.stats import Statistics, TaskStats
+from greenworker.scheduling.stats import Statistics, TaskRun, TaskStats
 from greenworker.scheduling.waits import CHILD, SPARE_CORE, Wait
 
 logger = logging.getLogger(__name__)
@@ -265,6 +265,8 @@ class ChildGate(Gate, Middleware):
             self._loads.pop(request, None)
             return not self._needs_child(profile)
         request.child = child
+        if isinstance(request.run, TaskRun):
+            request.run.in_child = True
         child.examines = candidates.is_examined_in(profile, child)
         if child.examines and profile.is_green:  # its next task will not wait for this child
             self._pool.spared = child

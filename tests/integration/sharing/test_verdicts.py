@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import configparser
 import json
 import re
 import sys
@@ -39,6 +40,13 @@ def doctor(scene: Scene, *flags: str) -> str:
         return run_in_process(scene.folder, "doctor", "-b", scene.url, "--timeout", "5", *flags)[1]
 
 
+def proposal(scene: Scene) -> str:
+    file = scene.folder / "proposal.ini"
+    file.unlink(missing_ok=True)
+    doctor(scene, "--write", str(file))
+    return file.read_text()
+
+
 def wait_at(gate: Path) -> None:
     reached = Path(f"{gate}-reached")
     wait_until(reached.exists, 30.0)
@@ -66,21 +74,26 @@ def test_doctor_recommends_green_only_for_what_was_examined_without_a_finding(op
         for _ in range(15):
             scene.run("search.fetch")
         report = doctor(scene)
-    assert re.search(r"search.fetch .* process +green \(nothing found in 5 runs\)", report)
+        proposed = proposal(scene)
+    assert re.search(r"search.fetch .* process +auto \(nothing found in 5 runs\)", report)
     assert re.search(r"search.build .* process +process \(shares state\)", report)
     assert re.search(r"search.bill .* process +unknown", report)
     assert re.search(r"warning +shared state +search.build saves and restores index.name", report)
-    assert "# If it refreshes index.name for other tasks" in report
+    assert "index.name. If it refreshes that for other tasks" in proposed
     assert "not watched: search.borrow, search.export, search.refresh, search.reindex, search.render" in report
-    sections = re.findall(r"^\[(task .*)\]\nisolation = (\w+)$", report, re.M)
-    assert sections == [("task search.build", "process"), ("task search.fetch", "green")]
+    parser = configparser.ConfigParser()
+    parser.read_string(proposed)
+    pasted = {name: dict(parser[name]) for name in parser if name.startswith("task ")}
+    assert pasted == {
+        "task search.build": {"isolation": "process"},
+        "task search.fetch": {"isolation": "auto", "begins_green": "yes"},
+    }
 
-    pasted = {name: {"isolation": isolation} for name, isolation in sections}
     with scene.worker(arguments=["-c", "2", "--isolation", "process"], **pasted) as worker:
         assert scene.run("search.fetch") == worker.pid != scene.run("search.build")
         report = doctor(scene)
+        assert "[task search." not in proposal(scene)
     assert re.search(r"ok +shared state +search.build saves", report)
-    assert "[task search." not in report
     assert ("Green runs are not watched" in worker.output) == (sys.version_info < (3, 12))
 
 
@@ -103,7 +116,8 @@ def test_verdict_outlasts_a_deploy_until_its_function_changes(open_scene: OpenSc
 
     (scene.folder / "search.py").write_text(deployed := "\n\n" + SEARCH.replace('"draft"', '"preview"'))
     with scene.worker("second") as worker:
-        assert "[task search.export]\nisolation = process" in doctor(scene), "although it has not run since"
+        section = r"\[task search.export\]\n(#.*\n)+isolation = process"
+        assert re.search(section, proposal(scene)), "although it has not run since"
         assert scene.run("search.export", "eu") != worker.pid
         (finding,) = scene.client.control.inspect(limit=1, timeout=20).isolation().popitem()[1]["shared_state"]
     line = deployed.splitlines().index('    os.environ["REGION"] = name') + 1

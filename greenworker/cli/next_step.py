@@ -1,0 +1,131 @@
+"""The settings and the command line that ``greenworker doctor --write`` proposes.
+
+Rule: the file is added to the worker's present settings, and removes no protection. It never has ``isolation = green``,
+and a section that would hide or loosen one of the user's is only a comment.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fnmatch
+import math
+import shlex
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from greenworker.cli.findings import Facts, known_to_share, may_run_green
+from greenworker.cli.output import one_line
+from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
+from greenworker.diagnosis.model import Finding, Row, max_running
+from greenworker.isolation.profiles import EXAMINED_RUNS
+from greenworker.isolation.verdicts import Cause
+from greenworker.settings.named import AUTO, PROCESS
+from greenworker.settings.table import ROW_BY_NAME
+
+WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
+HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and ask the doctor again after the restart."
+
+
+class Proposal(NamedTuple):
+    section: str
+    values: Mapping[str, object]
+    seen: str
+
+
+def propose(facts: Facts, tasks: Mapping[str, Row], results: Sequence[Finding]) -> list[Proposal]:
+    """Return the next step. Of several proposals for one task name's section, the first wins."""
+    cures = [Proposal(*pair, each.text) for each in results for pair in each.sections.items()]
+    chosen: list[Proposal] = []
+    for each in *cures, *_for_tasks(facts, tasks):
+        if not any(fnmatch.fnmatchcase(each.section, earlier.section) for earlier in chosen):
+            chosen.append(each)
+    return [*_for_worker(facts, tasks), *sorted(chosen, key=lambda each: each.section)]
+
+
+def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
+    setup, *others = (node["setup"] for node in facts.values())
+    baseline = setup["baseline"] * (setup["processes"] or 1)
+    if setup["name"] or any(
+        each[key] != setup[key] for each in others for key in ("baseline", "may_grow", "processes")
+    ):
+        yield Proposal("worker", {}, "The workers differ, so turn each one's concurrency into min_concurrency yourself")
+        return
+    waiting = [task for task in tasks.values() if task["per_core"]]
+    if not (waiting and setup["may_grow"]):
+        seen = "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that" if waiting else "no busy task waits"
+        yield Proposal("worker", {}, f"The concurrency stays as it is, because {seen}")
+        return
+    if setup["is_fixed"]:
+        seen = f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well"
+        yield Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
+    cpu = sum(task["costs"]["seconds"] / task["per_core"] for task in waiting)
+    fit = sum(task["costs"]["seconds"] for task in waiting) / cpu
+    processes = min(setup["cores"], baseline, math.ceil(WANTED_GAIN * baseline / fit))
+    if processes > 1 and setup["processes"] is None:
+        seen = f"About {fit:.0f} of the waiting tasks at once fill a core, and the worker has {setup['cores']} cores"
+        yield Proposal("worker", {"processes": processes}, seen)
+
+
+def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
+    for name, seen in known_to_share(facts).items():
+        advice = "If it refreshes that for other tasks, they need the same isolation"
+        yield Proposal(f"task {name}", {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
+    may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
+    for name, task in tasks.items():
+        if may_go_green and _has_earned_green(task) and Losses(name, facts).share("all") < NOTABLE_SHARE:
+            seen = f"It mostly waits or is short, and no shared state was found in {task['watched_runs']:,} of its runs"
+            mode = {} if task["isolation"] == AUTO else {"isolation": AUTO}
+            yield Proposal(f"task {name}", {**mode, "begins_green": "yes"}, seen)
+        limits = [
+            node["tasks"][name]["met_limit"] for node in facts.values() if node["tasks"].get(name, {}).get("tally")
+        ]
+        if limits and all(limits) and not task["max_running"]:
+            count = sum(each["limit"] for each in limits)
+            yield Proposal(f"limit {name}", max_running(count), f"It has met a limit: {limits[0]['reason']}")
+
+
+def _has_earned_green(task: Row) -> bool:
+    if not may_run_green(task) or (task["watched_runs"] or 0) < EXAMINED_RUNS:
+        return False
+    return bool(task["cause"] == Cause.EXAMINED or (task["isolation"] == PROCESS and task["suits"] == AUTO))
+
+
+def as_ini(proposals: Sequence[Proposal], facts: Facts) -> str:
+    lines = [HEADER]
+    for each in proposals:
+        obstacle = next(_obstacles(each, facts), "")
+        mark = "# " if obstacle else ""
+        header = f"{mark}[{one_line(each.section)}]"
+        if header not in lines:
+            lines += ["", header]
+        lines += [f"# {line}" for line in textwrap.wrap(one_line(f"{each.seen}. {obstacle}"), 110)]
+        lines += [f"{mark}{key} = {value}" for key, value in each.values.items()]
+    return "\n".join(lines) + "\n"
+
+
+def _obstacles(proposal: Proposal, facts: Facts) -> Iterator[str]:
+    kind, _, pattern = proposal.section.partition(" ")
+    for node in facts.values():
+        if "max_running" in proposal.values and not node["setup"]["has_limit_store"]:
+            yield "NOT SET: it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
+        for name in fnmatch.filter(node["tasks"], pattern):
+            task = node["tasks"][name]
+            if task["sections"][kind] not in {None, pattern}:
+                yield f"NOT SET: only one section applies, so merge it with [{kind} {task['sections'][kind]}]."
+            own, count = task["max_running"], proposal.values.get("max_running")
+            if own and count and (own["has_key"] or own["count"] < count):
+                yield "NOT SET: it would replace the task's present max_running."
+
+
+def command_line(setup: Row, proposals: Sequence[Proposal], path: str) -> str:
+    """Return a worker's command with the file, and without the flags and variables that would override it."""
+    rows = [ROW_BY_NAME["worker", key] for each in proposals if each.section == "worker" for key in each.values]
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for row in rows:
+        parser.add_argument(*row.flags)
+    parser.add_argument("-C", "--config", action="append")
+    given, kept = parser.parse_known_args(setup["arguments"])
+    files = [word for file in (*(given.config or setup["default_files"]), path) for word in ("-C", file)]
+    unset = [word for row in rows if row.variable in setup["variables"] for word in ("env", "-u", row.variable)]
+    return shlex.join([*unset, "greenworker", *kept, *files])

@@ -1,0 +1,118 @@
+"""Finds the task names whose runs have gone wrong since the workers started, and what those runs have in common.
+
+Rule: a retry and a caught error count like a failure, because the project may drop the one and ignore the other.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from os.path import commonprefix
+
+from greenworker.diagnosis.model import WARNING, Finding, Row, Sections, format_sections, max_running
+
+NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
+MORE_OFTEN = 2  # times
+MIN_EXPECTED = 2  # the bad runs that the other side would have had at the same rate, for a comparison to count
+CONDITIONS = {
+    "all": "since the start",
+    "above": "above the baseline",
+    "within": "within the baseline",
+    "green": "in green threads",
+    "children": "in children",
+}
+
+
+class Losses:
+    """The sum of one name's tallies (``scheduling/tally``) on all nodes."""
+
+    def __init__(self, name: str, facts: Mapping[str, Row]) -> None:
+        self.name = name
+        self.runs: Counter[str] = Counter()
+        self.bad: Counter[str] = Counter()
+        self.errors: Counter[str] = Counter()
+        self.caught = self.baseline = 0
+        self.sign = ""
+        for node in facts.values():
+            if tally := node["tasks"].get(name, {}).get("tally"):  # 0.8.0 has none
+                self.runs.update(tally["runs"])
+                self.bad.update(tally["bad"])
+                self.errors.update(tally["errors"])
+                self.caught += tally["caught"]
+                self.baseline += node["setup"]["baseline"]
+                self.sign = self.sign or tally["sign"]
+
+    def share(self, condition: str) -> float:
+        return self.bad[condition] / max(1, self.runs[condition])
+
+    def is_worse(self, condition: str, other: str) -> bool:
+        return self.share(condition) > MORE_OFTEN * self.share(other)
+
+    def is_clearly_worse(self, condition: str, other: str) -> bool:
+        expected = self.share(condition) * self.runs[other]
+        return self.is_worse(condition, other) and min(expected, self.bad[condition]) >= MIN_EXPECTED
+
+    @property
+    def meets_lock(self) -> bool:
+        """Whether it fails with redis-py's LockError, or another library's LockTimeout or the like."""
+        return sum(count for kind, count in self.errors.items() if "Lock" in kind) > NOTABLE_SHARE * self.runs["all"]
+
+    def describe(self, *conditions: str) -> str:
+        counts = " and ".join(
+            f"{self.bad[each]:,} of {self.runs[each]:,} runs {CONDITIONS[each]}" for each in conditions
+        )
+        return f"{self.name} has failed, retried or caught an error in {counts} ({self.errors.most_common(1)[0][0]})"
+
+
+def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator[Finding]:
+    """``facts`` are the replies of ``control/checkup``. Other findings already advise the sections ``limited``."""
+    names = sorted({name for node in facts.values() for name in node["tasks"]})
+    locked = defaultdict(list)  # by module
+    for name in names:
+        task = Losses(name, facts)
+        if task.sign:
+            text = f'{task.describe("green")}. "{task.sign}" is a sign that its runs share a client'
+            yield _finding(text, "give each run its own client, or set", {f"task {name}": {"isolation": "process"}})
+        elif task.meets_lock:
+            locked[name.rpartition(".")[0]].append(task)
+        elif f"limit {name}" not in limited:
+            yield from _compare(task)
+    for group in locked.values():
+        text = ". ".join(task.describe("above", "within") for task in group)
+        fix = "let the runs wait in the worker instead of at the lock. With a lock for each key, add per argument NAME"
+        yield _finding(text, fix, _one_at_a_time([task.name for task in group], names))
+
+
+def _compare(task: Losses) -> list[Finding]:
+    found = []
+    limit = {f"limit {task.name}": max_running(task.baseline)}
+    if task.is_clearly_worse("above", "within"):
+        found.append(_finding(task.describe("above", "within"), "keep it within the baseline", limit))
+    if task.is_clearly_worse("green", "children"):
+        fix = f"unless an outage or the load explains that, set isolation = process in [task {task.name}]"
+        found.append(Finding(WARNING, "losses", task.describe("green", "children"), fix))
+    if task.is_clearly_worse("children", "green"):
+        fix = "unless an outage explains that, look for a cache or connection that only the worker's own process has"
+        found.append(Finding(WARNING, "losses", task.describe("children", "green"), fix))
+    if found or task.share("all") < NOTABLE_SHARE:
+        return found
+    if task.is_worse("above", "within"):
+        fix = (
+            f"these are too few runs to blame the concurrency, but if the error is new, try:\n{format_sections(limit)}"
+        )
+        return [Finding(WARNING, "losses", task.describe("above", "within"), fix)]
+    return [Finding(WARNING, "losses", task.describe("all"), "fix the cause, and check whether their work was done")]
+
+
+def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
+    """The names of one module probably take the same lock. They share a limit if a pattern matches only them."""
+    suffix = commonprefix([name[::-1] for name in group])[::-1]  # noqa: RUF071 - these are not paths
+    pattern = f"{commonprefix(group)}*{suffix}"  # noqa: RUF071
+    if fnmatch.filter(names, pattern) == group:
+        return {f"limit {pattern}": {"shared": "yes", **max_running(1)}}
+    return {f"limit {name}": max_running(1) for name in group}
+
+
+def _finding(text: str, fix: str, sections: Sections) -> Finding:
+    return Finding(WARNING, "losses", text, f"{fix}:\n{format_sections(sections)}", sections=sections)

@@ -1,0 +1,49 @@
+"""Counts how the runs of a task name have gone since the worker's start, for ``diagnosis/losses``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from greenworker.adaptive.policy import Observed
+from greenworker.isolation.failures import MAX_KINDS, REFUSAL, Symptom
+from greenworker.isolation.symptoms import swallowed_symptom
+
+
+class RunTally:
+    """The indexes of ``runs`` and ``bad`` are whether a run was in a child, and whether it was above the baseline.
+
+    A *bad* run has failed, has been retried because of an error, or has caught one.
+    """
+
+    def __init__(self) -> None:
+        self.runs = [[0, 0], [0, 0]]  # Statistics adds to it directly, which saves each run a call
+        self._bad = [[0, 0], [0, 0]]
+        self._caught = 0
+        self._errors: Counter[str] = Counter()
+        self._sign = ""  # of sharing
+
+    def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool) -> None:
+        self._bad[in_child][is_above] += 1
+        if symptom.kind in self._errors or len(self._errors) < MAX_KINDS:
+            self._errors[symptom.kind] += 1
+        if symptom.is_sign and not in_child:
+            self._sign = symptom.kind
+
+    def add_if_caught(self, observed: Observed, *, in_child: bool, is_above: bool) -> None:
+        """Count a successful run as bad, unless it has only repeated a refused call until that was accepted."""
+        is_refused = observed.has_server_error or any(observed.last_refused.values())
+        symptom = REFUSAL if is_refused else swallowed_symptom(observed)
+        if symptom is not None:
+            self._caught += 1
+            self.add_bad(symptom, in_child=in_child, is_above=is_above)
+
+    def describe(self) -> dict[str, Any]:
+        counts = {"runs": _by_condition(self.runs), "bad": _by_condition(self._bad)}
+        return {**counts, "caught": self._caught, "errors": dict(self._errors), "sign": self._sign}
+
+
+def _by_condition(counts: list[list[int]]) -> dict[str, int]:
+    green, children = map(sum, counts)
+    within, above = map(sum, zip(*counts, strict=True))
+    return {"all": green + children, "green": green, "children": children, "within": within, "above": above}

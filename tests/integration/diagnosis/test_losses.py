@@ -1,0 +1,137 @@
+"""``doctor`` reports each kind of lost work, and the file and the command of ``--write`` cure it."""
+
+import configparser
+import json
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks.services import Service
+from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.servers.redis_server import RedisServer
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def shop(redis_url, tmp_path_factory, open_scene):
+    with RedisServer(tmp_path_factory.mktemp("redis")) as server:
+        shop = Shop(open_scene("redis", url=server.url()), "celery")
+        (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/losses"))
+        yield shop
+        shop.scene.close()
+
+
+def start(shop, *arguments, **sections):
+    options = {"app": "shop:app", "environ": shop.environ, "arguments": ["-n", NODE, *arguments]}
+    return shop.scene.start("worker", **options, **sections)[0]
+
+
+def ended(shop):
+    costs = shop.scene.client.control.inspect(NODE, 20.0).deployment_facts()["costs"]
+    return sum(each["runs"] for each in costs.values())
+
+
+def run_all(shop, *calls):
+    before = ended(shop)
+    for call in calls:
+        shop.send(*call)
+    wait_until(lambda: ended(shop) >= before + len(calls), 90.0)
+
+
+def doctor(shop, *flags):
+    return json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s", *flags).stdout)
+
+
+def warnings(report, check="losses"):
+    found = (each for each in report["findings"] if (each["level"], each["check"]) == ("warning", check))
+    return "\n".join(f"{each['text']}: {each['fix']}" for each in found)
+
+
+def written(shop):
+    parser = configparser.ConfigParser()
+    parser.read(shop.scene.folder / "next.ini")
+    return {name: dict(parser[name]) for name in parser.sections()}
+
+
+def test_one_restart_with_the_written_file_ends_the_losses(shop):
+    service = Service(seconds=0.2, capacity=3)
+    with service.running() as host:
+        traffic = [("purge",)] * 12 + [("reindex",), ("unindex",)] * 8 + [("deliver", host)] * 12
+        worker = start(shop, "-c", "6", "-P", "gevent")
+        run_all(shop, *traffic)
+        report = doctor(shop, "--write", "next.ini")
+        assert "LockError" in warnings(report)
+        assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
+        sections = written(shop)
+        assert sections["worker"]["min_concurrency"] == "6"
+        assert sections["limit shop.*index"] == {"shared": "yes", "max_running": "1", "running_scope": "cluster"}
+
+        again = shop.run("doctor", "--timeout", "3s", "--write", "worker.ini")
+        assert (again.returncode, "expected a new file" in again.stderr) == (64, True)
+        assert "doctor" not in (shop.scene.folder / "worker.ini").read_text()
+
+        worker.stop()
+        (command,) = map(shlex.split, report["commands"])
+        assert command[:2] == ["greenworker", "worker"]
+        assert "-c" not in command
+        start(shop, *command[2:])
+        service.refused = 0
+        run_all(shop, *traffic)
+        report = doctor(shop)
+    assert (service.refused, warnings(report), warnings(report, "refusals")) == (0, "", "")
+
+
+@pytest.mark.parametrize(("isolation", "place"), [("green", "green"), ("process", "children")])
+def test_failed_and_caught_errors_are_counted_and_advised_commands_run(shop, isolation, place):
+    start(shop, "-c", "2", "--isolation", isolation)
+    run_all(shop, *[("divide", 0), ("divide", 1), ("catches",), ("polls",), ("expects",)] * 2)
+    report = doctor(shop)
+    assert re.findall(r"(shop.\w+) .* in (\d of \d) runs since the start", warnings(report)) == [
+        ("shop.catches", "2 of 2"),
+        ("shop.divide", "2 of 4"),
+    ]
+    assert report["tasks"]["shop.divide"]["tally"]["bad"][place] == 2
+    assert report["tasks"]["shop.catches"]["suits"] == "unknown"
+
+    shop.environ["COLUMNS"] = "100"
+    text = shop.run_with_workers("doctor", "-C", "worker.ini").stdout
+    for row in "divide +4 +2 +0 +0", "polls +2 +0 +2 +0", "catches +2 +0 +0 +2":
+        assert re.search(row, text)
+    commands = re.findall(r"(greenworker task -A shop:app -C worker.ini \S+) has the details", text)
+    command = [sys.executable, "-m", *shlex.split(commands[0])]
+    done = subprocess.run(command, capture_output=True, timeout=60, check=False, **shop.process_options)
+    assert "FAILURE" in done.stdout
+
+
+def test_failures_above_the_baseline_get_a_limit(shop):
+    start(shop, "--min-concurrency", "2", "-P", "gevent")
+    for _ in range(15):
+        run_all(shop, ("crowds",), ("crowds",))
+    run_all(shop, *[("crowds",)] * 20)
+    found = warnings(doctor(shop, "--write", "next.ini"))
+    assert re.search(r"runs above the baseline and 0 of \d+ runs within the baseline \(OverflowError\)", found)
+    assert written(shop)["limit shop.crowds"]["max_running"] == "2"
+
+
+def test_a_gevent_project_hears_of_sharing_and_keeps_its_cache_in_the_worker(shop):
+    worker = start(shop, "-c", "4", "-P", "gevent", **{"task shop.*": {"time_limit": "1m"}})
+    run_all(shop, *[("reads",)] * 4)
+    run_all(shop, ("load_prices",))
+    worker.wait_for_line("changes shop.prices, which shop.quote uses, so keep it in the worker")
+    report = doctor(shop, "--write", "next.ini")
+    assert "keep it in the worker" in warnings(report, "blocking")
+    assert re.search(r"ConcurrentObjectUseError.*\n\[task shop.reads\]\nisolation = process", warnings(report))
+    assert "task shop.reads" not in written(shop), "it would hide the time limit"
+    assert "NOT SET" in (shop.scene.folder / "next.ini").read_text()
+
+
+def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):
+    start(shop, "-c", "8", worker={"memory_budget": "64MiB"})
+    run_all(shop, *[("purge",)] * 9)
+    assert "allows 1 of the 8 children" in wait_for_value(lambda: warnings(doctor(shop), "isolation"))

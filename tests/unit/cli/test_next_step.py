@@ -1,0 +1,94 @@
+"""The rare cases of what ``doctor`` concludes from bad runs, and of what ``--write`` proposes."""
+
+import pytest
+
+from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
+from greenworker.control.checkup import mask_arguments
+from greenworker.diagnosis.losses import check_losses
+from greenworker.isolation.failures import Symptom
+from greenworker.scheduling.tally import RunTally
+
+SETUP = {
+    **{"name": "", "baseline": 8, "processes": None, "cores": 4, "variables": [], "default_files": []},
+    **dict.fromkeys(("is_prefork", "is_fixed", "may_grow", "has_limit_store"), True),
+}
+GROW = {"concurrency": "auto", "min_concurrency": 8}
+
+
+@pytest.mark.parametrize(
+    ("green", "children", "expected"),
+    [
+        ((10, 20), (0, 20), ["10 of 20 runs in green threads and 0 of 20 runs in children"]),
+        ((0, 20), (10, 20), ["10 of 20 runs in children and 0 of 20 runs in green threads"]),
+        ((10, 20), (8, 20), ["18 of 40 runs since the start"]),
+        ((50, 1000), (0, 5), ["50 of 1,005 runs since the start"]),
+        ((3, 1000), (0, 5), []),
+    ],
+)
+def test_a_place_is_blamed_only_with_enough_runs_in_the_other(green, children, expected):
+    tally = RunTally()
+    for in_child, (bad, runs) in (False, green), (True, children):
+        tally.runs[in_child][False] = runs
+        for _ in range(bad):
+            tally.add_bad(Symptom("OSError"), in_child=in_child, is_above=False)
+    found = check_losses({"node": {"setup": SETUP, "tasks": {"a": {"tally": tally.describe()}}}}, ())
+    assert [each.text.partition("an error in ")[2].removesuffix(" (OSError)") for each in found] == expected
+
+
+@pytest.mark.parametrize(
+    ("setups", "per_core", "expected"),
+    [
+        ([{}], 100, GROW),
+        ([{}, {}], 12, {**GROW, "processes": 3}),
+        ([{}], 3, {**GROW, "processes": 4}),
+        ([{"baseline": 4, "processes": 2}], 3, GROW),
+        ([{}], None, {}),
+        ([{"may_grow": False}], 3, {}),
+        ([{}, {"baseline": 2}], 3, {}),
+        ([{"name": "mail"}], 3, {}),
+    ],
+)
+def test_the_worker_section(setups, per_core, expected):
+    facts = {str(number): {"setup": SETUP | each, "tasks": {}} for number, each in enumerate(setups)}
+    proposals = propose(facts, {"a": {"per_core": per_core, "costs": {"seconds": 9}, "suits": "process"}}, [])
+    assert {key: value for each in proposals for key, value in each.values.items()} == expected
+
+
+@pytest.mark.parametrize(
+    ("task", "has_store", "is_set"),
+    [
+        ({}, True, True),
+        ({}, False, False),
+        ({"sections": {"limit": "*"}}, True, False),
+        ({"sections": {"limit": "a"}, "max_running": {"count": 9, "has_key": False}}, True, True),
+        ({"max_running": {"count": 1, "has_key": False}}, True, False),
+        ({"max_running": {"count": 9, "has_key": True}}, True, False),
+    ],
+)
+def test_a_limit_that_would_remove_another_or_stop_the_worker_is_only_a_comment(task, has_store, is_set):
+    tasks = {"a": {"sections": {"limit": None}, "max_running": None} | task}
+    facts = {"node": {"setup": {"has_limit_store": has_store}, "tasks": tasks}}
+    text = as_ini([Proposal("limit a", {"max_running": 2}, "An error said\n[worker]")], facts)
+    active = [line for line in text.splitlines() if line and not line.startswith("#")]
+    assert active == (["[limit a]", "max_running = 2"] if is_set else [])
+
+
+@pytest.mark.parametrize(
+    ("old", "setup", "new"),
+    [
+        ("-A proj worker -c8 -l info", {}, "greenworker -A proj worker -l info"),
+        ("worker --concurrency=8 --isolation process", {}, "greenworker worker --isolation process"),
+        ("worker -C a.ini -c 8", {"default_files": ["b.ini"]}, "greenworker worker -C a.ini"),
+        ("worker", {"default_files": ["b.ini"]}, "greenworker worker -C b.ini"),
+        (
+            "worker",
+            {"variables": ["GREENWORKER_WORKER_CONCURRENCY"]},
+            "env -u GREENWORKER_WORKER_CONCURRENCY greenworker worker",
+        ),
+        ("worker -b redis://:pw@host/0", {}, "greenworker worker -b 'redis://:***@host/0'"),
+        ("worker --http-token=x --own-secret y", {}, "greenworker worker '--http-token=***' --own-secret '***'"),
+    ],
+)
+def test_the_command_line(old, setup, new):
+    setup = {**SETUP, **setup, "arguments": list(mask_arguments(old.split()))}
+    assert command_line(setup, [Proposal("worker", GROW, "")], "next.ini") == f"{new} -C next.ini"
