@@ -1,7 +1,7 @@
 """The settings and the command line that ``greenworker doctor --write`` proposes.
 
 Rule: the file is added to the worker's present settings, and removes no protection. It never has ``isolation = green``,
-and a section that would hide or loosen one of the user's is only a comment.
+and because only one section applies to a task, a new section repeats the values of the one that it hides.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
     may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
     for name, task in tasks.items():
         if may_go_green and _has_earned_green(task) and Losses(name, facts).share("all") < NOTABLE_SHARE:
-            seen = f"It mostly waits or is short, and no shared state was found in {task['watched_runs']:,} of its runs"
+            seen = f"It computes little, and no shared state was found in {task['watched_runs']:,} of its runs"
             mode = {} if task["isolation"] == AUTO else {"isolation": AUTO}
             yield Proposal(f"task {name}", {**mode, "begins_green": "yes"}, seen)
         limits = [
@@ -92,30 +92,44 @@ def _has_earned_green(task: Row) -> bool:
 
 
 def as_ini(proposals: Sequence[Proposal], facts: Facts) -> str:
+    """Return the file, without what is set already. What cannot safely be set is a comment."""
     lines = [HEADER]
     for each in proposals:
-        obstacle = next(_obstacles(each, facts), "")
+        present, obstacle = _present_values(each, facts)
+        values = {key: str(value) for key, value in each.values.items()}
+        if values and values.items() <= present.items() and not obstacle:
+            continue
         mark = "# " if obstacle else ""
         header = f"{mark}[{one_line(each.section)}]"
         if header not in lines:
             lines += ["", header]
-        lines += [f"# {line}" for line in textwrap.wrap(one_line(f"{each.seen}. {obstacle}"), 110)]
-        lines += [f"{mark}{key} = {value}" for key, value in each.values.items()]
+        comment = f"{each.seen}. NOT SET, because {obstacle}." if obstacle else f"{each.seen}."
+        lines += [f"# {line}" for line in textwrap.wrap(one_line(comment), 110)]
+        lines += [f"{mark}{key} = {value}" for key, value in values.items()]
+        if kept := [f"{mark}{key} = {value}" for key, value in present.items() if key not in values]:
+            lines += ["# From the section that has applied so far:", *kept]
     return "\n".join(lines) + "\n"
 
 
-def _obstacles(proposal: Proposal, facts: Facts) -> Iterator[str]:
+def _present_values(proposal: Proposal, facts: Facts) -> tuple[dict[str, str], str]:
+    """Return the section that applies to a proposal's tasks at present, and any reason against replacing it."""
     kind, _, pattern = proposal.section.partition(" ")
+    count = proposal.values.get("max_running")
+    present = None
     for node in facts.values():
-        if "max_running" in proposal.values and not node["setup"]["has_limit_store"]:
-            yield "NOT SET: it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
+        if count and not node["setup"]["has_limit_store"]:
+            return {}, "it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server"
+        given = [(*name.rsplit(".", 1), value) for name, value in node["setup"]["task_settings"].items()]
         for name in fnmatch.filter(node["tasks"], pattern):
-            task = node["tasks"][name]
-            if task["sections"][kind] not in {None, pattern}:
-                yield f"NOT SET: only one section applies, so merge it with [{kind} {task['sections'][kind]}]."
-            own, count = task["max_running"], proposal.values.get("max_running")
+            own = node["tasks"][name]["max_running"]
             if own and count and (own["has_key"] or own["count"] < count):
-                yield "NOT SET: it would replace the task's present max_running."
+                return {}, "it would replace the task's present max_running"
+            header = f"{kind} {node['tasks'][name]['sections'][kind]}"
+            values = {key: value for section, key, value in given if section == header}
+            if present not in (None, values) or (values.get("shared") == "yes" and header != proposal.section):
+                return {}, "only one section applies to a task: merge it with those that you have"
+            present = values
+    return present or {}, ""
 
 
 def command_line(setup: Row, proposals: Sequence[Proposal], path: str) -> str:

@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from greenworker.adaptive.fixed_limits import FIXED_SHARE
 from greenworker.adaptive.task_state import TaskState
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
@@ -26,12 +27,12 @@ from greenworker.isolation.task_code import process_use
 from greenworker.settings.baseline import baseline_of, has_fixed_concurrency, has_one_slot
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.named import GREEN
+from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import MASK, has_password, mask_url
 from greenworker.settings.table import ROWS
 from greenworker.settings.worker import WorkerSettings
 
 MAX_TASKS = 500
-LOCK_LIMIT = 2  # times the baseline; if runs get slower only beyond that, the worker's own limit is good enough
 SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
 
@@ -61,11 +62,13 @@ def _setup(node: Node) -> dict[str, Any]:
     worker, baseline = node.settings.worker, baseline_of(node.settings)
     needs_process = has_one_slot(node.settings) or worker.max_tasks_per_child == 1
     is_below_auto = baseline.concurrency * (worker.processes or 1) < WorkerSettings().concurrency
+    given = shown_values(node.settings, with_defaults=False)
     default_file = os.environ.get(CONFIG_VARIABLE) or node.app.config_file
     return {
         "arguments": list(mask_arguments(sys.argv[1:])),
         "variables": [row.variable for row in ROWS if row.variable in os.environ],
         "default_files": [str(default_file)] if default_file else [],
+        "task_settings": {key: value for key, value in given.items() if key.startswith(("task ", "limit "))},
         "name": node.settings.worker_name,
         "baseline": baseline.concurrency,
         "is_prefork": baseline.is_prefork,
@@ -99,21 +102,21 @@ def _limits(node: Node, name: str) -> dict[str, Any]:
         "sections": {"task": find_pattern(settings.tasks, name), "limit": find_pattern(settings.limits, name)},
         "max_running": own and {"count": own.count, "has_key": own.key.kind != "task"},
         "met_limit": stats and _met_limit(node, stats.task),
+        "locks": stats and sorted(stats.task.locks),
+        "is_mostly_locked": stats and stats.task.fixed_seconds > FIXED_SHARE * stats.task.seconds,
         "tally": stats and stats.tally.describe(),
     }
 
 
 def _met_limit(node: Node, task: TaskState) -> dict[str, Any] | None:
-    if task.limit is None or task.mail_server is not None:  # max_running would lift the limit for mail
+    if task.limit is None or task.fixed_service is not None:  # max_running would lift the limit for mail and SSH
         return None
     for each in task.services:
         if each.ceiling.learned and not each.refused_account:
             return {"limit": int(each.ceiling.learned / len(each.users)), "reason": f"{each.host} has refused calls"}
-    statistics = node.scheduler.statistics
-    limit, cause, reason = statistics.policy.explain(task, time.monotonic())
-    return (
-        {"limit": limit, "reason": reason} if cause == "slower" and limit <= LOCK_LIMIT * statistics.baseline else None
-    )
+    limit, cause, reason = node.scheduler.statistics.policy.explain(task, time.monotonic())
+    has_failed = task.limit.failed_at > node.started_at  # without that, "slower" may be a passing state
+    return {"limit": limit, "reason": reason} if cause == "slower" and has_failed else None
 
 
 def _blocking_drivers(pool: str) -> list[str]:

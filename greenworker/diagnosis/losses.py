@@ -10,7 +10,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from os.path import commonprefix
 
-from greenworker.diagnosis.model import WARNING, Finding, Row, Sections, format_sections, max_running
+from greenworker.diagnosis.costs import BUSY_RUNS
+from greenworker.diagnosis.model import OK, WARNING, Finding, Row, Sections, format_sections, listing, max_running
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
@@ -34,6 +35,8 @@ class Losses:
         self.errors: Counter[str] = Counter()
         self.caught = self.baseline = 0
         self.sign = ""
+        self.locks: set[str] = set()
+        self.is_mostly_locked = False
         for node in facts.values():
             if tally := node["tasks"].get(name, {}).get("tally"):  # 0.8.0 has none
                 self.runs.update(tally["runs"])
@@ -41,6 +44,8 @@ class Losses:
                 self.errors.update(tally["errors"])
                 self.caught += tally["caught"]
                 self.baseline += node["setup"]["baseline"]
+                self.locks.update(node["tasks"][name]["locks"])
+                self.is_mostly_locked |= node["tasks"][name]["is_mostly_locked"]
                 self.sign = self.sign or tally["sign"]
 
     def share(self, condition: str) -> float:
@@ -54,9 +59,15 @@ class Losses:
         return self.is_worse(condition, other) and min(expected, self.bad[condition]) >= MIN_EXPECTED
 
     @property
-    def meets_lock(self) -> bool:
+    def gives_up_at_lock(self) -> bool:
         """Whether it fails with redis-py's LockError, or another library's LockTimeout or the like."""
         return sum(count for kind, count in self.errors.items() if "Lock" in kind) > NOTABLE_SHARE * self.runs["all"]
+
+    @property
+    def lock(self) -> str | None:
+        """The one lock at which its runs queue, if any. Its module stands for a lock that only errors show."""
+        is_queued = self.gives_up_at_lock or (self.locks and self.is_mostly_locked)
+        return min(self.locks, default=self.name.rpartition(".")[0]) if is_queued and len(self.locks) < 2 else None
 
     def describe(self, *conditions: str) -> str:
         counts = " and ".join(
@@ -68,26 +79,30 @@ class Losses:
 def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator[Finding]:
     """``facts`` are the replies of ``control/checkup``. Other findings already advise the sections ``limited``."""
     names = sorted({name for node in facts.values() for name in node["tasks"]})
-    locked = defaultdict(list)  # by module
+    locked = defaultdict(list)
     for name in names:
         task = Losses(name, facts)
         if task.sign:
             text = f'{task.describe("green")}. "{task.sign}" is a sign that its runs share a client'
             yield _finding(text, "give each run its own client, or set", {f"task {name}": {"isolation": "process"}})
-        elif task.meets_lock:
-            locked[name.rpartition(".")[0]].append(task)
-        elif f"limit {name}" not in limited:
+        elif f"limit {name}" not in limited and not (task.lock and task.gives_up_at_lock):
             yield from _compare(task)
+        if task.lock:
+            locked[task.lock].append(task)
     for group in locked.values():
-        text = ". ".join(task.describe("above", "within") for task in group)
-        fix = "let the runs wait in the worker instead of at the lock. With a lock for each key, add per argument NAME"
-        yield _finding(text, fix, _one_at_a_time([task.name for task in group], names))
+        members = [task.name for task in group]
+        sections = _one_at_a_time(members, names)
+        if text := ". ".join(task.describe("all") for task in group if task.gives_up_at_lock):
+            yield _finding(text, "if all runs take the same lock, let them wait in the worker instead", sections)
+        elif (runs := sum(task.runs["all"] for task in group)) >= BUSY_RUNS:
+            text = f"{runs:,} runs of {listing(members)} have worked under one Redis lock, so more at once would queue"
+            yield Finding(OK, "locks", text, sections=sections)
 
 
 def _compare(task: Losses) -> list[Finding]:
     found = []
     limit = {f"limit {task.name}": max_running(task.baseline)}
-    if task.is_clearly_worse("above", "within"):
+    if task.is_clearly_worse("above", "within") and not task.lock:
         found.append(_finding(task.describe("above", "within"), "keep it within the baseline", limit))
     if task.is_clearly_worse("green", "children"):
         fix = f"unless an outage or the load explains that, set isolation = process in [task {task.name}]"
@@ -97,7 +112,7 @@ def _compare(task: Losses) -> list[Finding]:
         found.append(Finding(WARNING, "losses", task.describe("children", "green"), fix))
     if found or task.share("all") < NOTABLE_SHARE:
         return found
-    if task.is_worse("above", "within"):
+    if task.is_worse("above", "within") and not task.lock:
         fix = (
             f"these are too few runs to blame the concurrency, but if the error is new, try:\n{format_sections(limit)}"
         )
@@ -106,7 +121,7 @@ def _compare(task: Losses) -> list[Finding]:
 
 
 def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
-    """The names of one module probably take the same lock. They share a limit if a pattern matches only them."""
+    """The names share a limit if a pattern matches only them."""
     suffix = commonprefix([name[::-1] for name in group])[::-1]  # noqa: RUF071 - these are not paths
     pattern = f"{commonprefix(group)}*{suffix}"  # noqa: RUF071
     if fnmatch.filter(names, pattern) == group:

@@ -163,7 +163,7 @@ def _add_losses(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
             task.update(behavior="fails when green", suits=PROCESS)
         elif not good_runs and task["suits"] == GREEN:
             task["suits"] = UNKNOWN
-        may_gain = task["costs"] and findings.may_run_green(task) and good_runs and not losses.meets_lock
+        may_gain = task["costs"] and findings.may_run_green(task) and good_runs and not losses.lock
         task["per_core"] = runs_per_core(task["costs"], task.get("typical_run")) if may_gain else None
 
 
@@ -274,9 +274,7 @@ def _print_gain(tasks: Mapping[str, Mapping[str, Any]], flags: str, *, has_writt
     console = Console()
     waiting = [f"{name}: about {task['per_core']:,}" for name, task in tasks.items() if task["per_core"]]
     if waiting:
-        console.print(
-            f"{len(waiting)} busy task name(s) mostly wait. If their services allow it, one core runs at once:"
-        )
+        console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
         if not has_written:
             console.print(f"For the settings, run: greenworker doctor{flags} --write next.ini", soft_wrap=True)

@@ -17,6 +17,8 @@ from tests.support.servers.redis_server import RedisServer
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
+ONE_AT_A_TIME = {"shared": "yes", "max_running": "1", "running_scope": "cluster", "rate_limit": "0/s"}
+
 
 @pytest.fixture
 def shop(redis_url, tmp_path_factory, open_scene):
@@ -70,7 +72,7 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
         assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
         sections = written(shop)
         assert sections["worker"]["min_concurrency"] == "6"
-        assert sections["limit shop.*index"] == {"shared": "yes", "max_running": "1", "running_scope": "cluster"}
+        assert sections["limit shop.*index"] == ONE_AT_A_TIME
 
         again = shop.run("doctor", "--timeout", "3s", "--write", "worker.ini")
         assert (again.returncode, "expected a new file" in again.stderr) == (64, True)
@@ -127,8 +129,18 @@ def test_a_gevent_project_hears_of_sharing_and_keeps_its_cache_in_the_worker(sho
     report = doctor(shop, "--write", "next.ini")
     assert "keep it in the worker" in warnings(report, "blocking")
     assert re.search(r"ConcurrentObjectUseError.*\n\[task shop.reads\]\nisolation = process", warnings(report))
-    assert "task shop.reads" not in written(shop), "it would hide the time limit"
-    assert "NOT SET" in (shop.scene.folder / "next.ini").read_text()
+    assert written(shop)["task shop.reads"] == {"isolation": "process", "time_limit": "1m"}
+
+
+def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
+    start(shop, "-c", "2")
+    for name in ["reindex", "unindex"] * 8:
+        run_all(shop, (name,))
+    run_all(shop, *[("purge",)] * 30)
+    report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
+    assert re.match(r"1 busy task name.*\n  shop.purge: about \d", report)
+    assert written(shop)["limit shop.*index"] == ONE_AT_A_TIME
+    assert written(shop)["task shop.purge"] == {"begins_green": "yes"}
 
 
 def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):

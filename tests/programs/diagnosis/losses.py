@@ -10,6 +10,7 @@ import requests
 from celery import Celery
 
 app = Celery("shop", broker=os.environ["BROKER"])
+app.conf.worker_disable_rate_limits = True  # which makes a section [limit *]
 store = redis.Redis.from_url(os.environ["BROKER"])
 logger = logging.getLogger(__name__)
 connection, _silent_peer = socket.socketpair()

@@ -9,7 +9,12 @@ from greenworker.isolation.failures import Symptom
 from greenworker.scheduling.tally import RunTally
 
 SETUP = {
-    **{"name": "", "baseline": 8, "processes": None, "cores": 4, "variables": [], "default_files": []},
+    "name": "",
+    "baseline": 8,
+    "processes": None,
+    "cores": 4,
+    "variables": [],
+    "default_files": [],
     **dict.fromkeys(("is_prefork", "is_fixed", "may_grow", "has_limit_store"), True),
 }
 GROW = {"concurrency": "auto", "min_concurrency": 8}
@@ -31,7 +36,10 @@ def test_a_place_is_blamed_only_with_enough_runs_in_the_other(green, children, e
         tally.runs[in_child][False] = runs
         for _ in range(bad):
             tally.add_bad(Symptom("OSError"), in_child=in_child, is_above=False)
-    found = check_losses({"node": {"setup": SETUP, "tasks": {"a": {"tally": tally.describe()}}}}, ())
+    found = check_losses(
+        {"node": {"setup": SETUP, "tasks": {"a": {"tally": tally.describe(), "locks": [], "is_mostly_locked": False}}}},
+        (),
+    )
     assert [each.text.partition("an error in ")[2].removesuffix(" (OSError)") for each in found] == expected
 
 
@@ -67,7 +75,9 @@ def test_the_worker_section(setups, per_core, expected):
 )
 def test_a_limit_that_would_remove_another_or_stop_the_worker_is_only_a_comment(task, has_store, is_set):
     tasks = {"a": {"sections": {"limit": None}, "max_running": None} | task}
-    facts = {"node": {"setup": {"has_limit_store": has_store}, "tasks": tasks}}
+    facts = {
+        "node": {"setup": {"has_limit_store": has_store, "task_settings": {"limit *.shared": "yes"}}, "tasks": tasks}
+    }
     text = as_ini([Proposal("limit a", {"max_running": 2}, "An error said\n[worker]")], facts)
     active = [line for line in text.splitlines() if line and not line.startswith("#")]
     assert active == (["[limit a]", "max_running = 2"] if is_set else [])
