@@ -104,7 +104,7 @@ def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
     assert "pool_size" in problems["connections"]
     assert "set isolation = auto in its options or in [task shop.spin]" in warnings["blocking"]
     assert "shop.echo (1h)" in warnings["time limits"]
-    assert "greenworker control resume celery" in warnings["queues"]
+    assert "greenworker control -A shop:app resume celery" in warnings["queues"]
 
 
 def test_tasks_waiting_for_max_running_count_as_delayed(open_scene: OpenScene) -> None:
