@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.adaptive.fixed_limits import FIXED_SHARE
-from greenworker.adaptive.task_state import TaskState
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.resources import cpu_count
@@ -24,6 +23,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.modes import has_own_isolation, isolation_modes
 from greenworker.isolation.task_code import process_use
+from greenworker.scheduling.stats import TaskStats
 from greenworker.settings.baseline import baseline_of, has_fixed_concurrency, has_one_slot
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.named import GREEN
@@ -101,21 +101,22 @@ def _limits(node: Node, name: str) -> dict[str, Any]:
     return {
         "sections": {"task": find_pattern(settings.tasks, name), "limit": find_pattern(settings.limits, name)},
         "max_running": own and {"count": own.count, "has_key": own.key.kind != "task"},
-        "met_limit": stats and _met_limit(node, stats.task),
+        "met_limit": stats and _met_limit(node, stats),
         "locks": stats and sorted(stats.task.locks),
         "is_mostly_locked": stats and stats.task.fixed_seconds > FIXED_SHARE * stats.task.seconds,
         "tally": stats and stats.tally.describe(),
     }
 
 
-def _met_limit(node: Node, task: TaskState) -> dict[str, Any] | None:
+def _met_limit(node: Node, stats: TaskStats) -> dict[str, Any] | None:
+    task = stats.task
     if task.limit is None or task.fixed_service is not None:  # max_running would lift the limit for mail and SSH
         return None
     for each in task.services:
         if each.ceiling.learned and not each.refused_account:
             return {"limit": int(each.ceiling.learned / len(each.users)), "reason": f"{each.host} has refused calls"}
     limit, cause, reason = node.scheduler.statistics.policy.explain(task, time.monotonic())
-    has_failed = task.limit.failed_at > node.started_at  # without that, "slower" may be a passing state
+    has_failed = stats.tally.describe()["bad"]["above"] > 0  # without that, "slower" may be a passing state
     return {"limit": limit, "reason": reason} if cause == "slower" and has_failed else None
 
 
