@@ -39,6 +39,7 @@ MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
 MAX_RUN_HOSTS = 100  # that are remembered of one run
 MAX_OPEN_CALLS = 1_000  # of one run, which may abandon any number
+LONG_LOCK_WAIT = 0.15  # of the timeout. Waiters are served at random, so others then wait several times as long
 RUN_WEIGHT = 0.1  # of one run, in a name's averages
 CALLING_SHARE = 0.1  # if more of a name's runs make calls, the others have skipped the work
 SKIPPED_TIME = 0.25  # unless they take this share of the time of a run with calls
@@ -162,7 +163,7 @@ class ConcurrencyPolicy:
         elif isinstance(seen, SshLogin):
             self._on_ssh_login(task, run, seen.host)
         elif isinstance(seen, LockTime):
-            self._on_lock_time(task, run, seen, now - started_at)
+            self._on_lock_time(task, run, seen, started_at, now)
         elif isinstance(seen, Caught):
             run.caught = seen.kind
         elif isinstance(seen, Swallowed):
@@ -231,13 +232,15 @@ class ConcurrencyPolicy:
             self._add_fixed_time(task, run, host, math.inf, 0.0)
         task.ssh_host = host
 
-    def _on_lock_time(self, task: TaskState, run: Observed, seen: LockTime, age: float) -> None:
+    def _on_lock_time(self, task: TaskState, run: Observed, seen: LockTime, started_at: float, now: float) -> None:
         """A name that has a lock for each customer or order does gain from more runs at once."""
+        if task.limit is not None and seen.waited > LONG_LOCK_WAIT * seen.timeout:
+            task.limit.on_long_lock_wait(started_at, now, task.running)
         if len(task.locks) < 2:
             task.locks.add(seen.lock)
         if len(task.locks) == 1:
             run.lock_wait += seen.waited
-            self._add_fixed_time(task, run, seen.lock, seen.held, age)
+            self._add_fixed_time(task, run, seen.lock, seen.held, now - started_at)
         else:
             self._set_fixed_service(task, task.fixed_service)
 
@@ -277,7 +280,8 @@ class ConcurrencyPolicy:
             task.refusals.on_ended(started_at)
             self.close_calls(task, run, verdict, now)
             is_proof = self._count_hosts(task, run, now - started_at, now) and not run.has_streamed
-            self._count_fixed_time(task, run, now - started_at - run.lock_wait)
+            if run.fixed_seconds or not run.lock_wait:  # otherwise it has given up, and shows nothing of its work
+                self._count_fixed_time(task, run, now - started_at - run.lock_wait)
             verdict = self._judge(task, run, verdict)
         limit = task.limit
         if limit is None:

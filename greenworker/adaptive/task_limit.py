@@ -30,6 +30,7 @@ OVERDUE = 2.0  # times the longest recent success
 RUN_TIME_DECAY = 0.9  # of the longest recent success, in each period that has another
 COMPUTING_SAMPLES = 3  # in a row; any program is CPU-bound for a moment while it starts
 MEASURE_DIVISOR = 4  # the growth overshoots by up to three times, so a quarter as many runs drain the queue
+LOCK_PAUSE = 600.0  # seconds without growth after a long wait for a lock
 CAREFUL_GROWTH = 0.25  # for each run after a measurement, up to twice the limit at which runs were slow
 
 
@@ -67,6 +68,8 @@ class TaskLimit:
         self._fitted = 0.0  # as much of that as this process has seen to fit into its memory
         self._useful = 0  # there is no need to earn more than this
         self._careful_below = 0
+        self._lock_cap = math.inf
+        self._lock_wait_at = -math.inf
         self._forced = 0  # the limit until a run ends, if none has for long
         self._times = RunTimes()
         self._computing = deque([0.0], maxlen=COMPUTING_SAMPLES)
@@ -91,8 +94,9 @@ class TaskLimit:
             return cause, self.failures.reason
         if min(self._computing) >= self._floor:
             return "subprocesses", "the programs that its tasks have started keep all cores busy"
-        if self.phase is not GROWING or self._times.serial_streak >= 2 * SERIAL_STREAK:
-            return "slower", self._times.explain()
+        has_met_lock = self._lock_cap <= self.limit
+        if has_met_lock or self.phase is not GROWING or self._times.serial_streak >= 2 * SERIAL_STREAK:
+            return "slower", "its runs have waited long for a Redis lock" if has_met_lock else self._times.explain()
         if self.limit == self._maximum:
             return "maximum", "the most for one task name, which leaves slots for the others"
         cause = "unrelated_failures" if self.failures.fails_at_random else "backlog"
@@ -175,6 +179,14 @@ class TaskLimit:
             self._lower(load // 2, now)
             self._times.usual = min(self._times.usual, self._times.last / MEASURE_DIVISOR)  # it included the queue
 
+    def on_long_lock_wait(self, started_at: float, now: float, running: int) -> None:
+        """Halve the limit before runs give up. Probing it, as after failures, would cost runs each time."""
+        if started_at >= self._lock_wait_at:
+            self._lock_wait_at = now
+            self._lock_cap = max(self._floor, min(self._lock_cap, running) // 2)
+            self._lower(self._lock_cap, now)
+            self._update()
+
     def _grow(self, load: int, now: float) -> None:
         if 2 * load >= self._proven:
             self._proof_used_at = now
@@ -248,6 +260,8 @@ class TaskLimit:
         if peaks.seconds:
             self._longest = max(peaks.seconds, RUN_TIME_DECAY * self._longest)
         period = max(MIN_PERIOD, self._longest)
+        if now > self._lock_wait_at + LOCK_PAUSE:
+            self._lock_cap = math.inf
         if now > self._proof_used_at + PROOF_LIFETIME:
             self._proven = self._fitted = 0
         if now > max(self._reached_at, self.waited_at) + period:
@@ -265,7 +279,7 @@ class TaskLimit:
         self.on_memory_measured()
 
     def _update(self) -> None:
-        allowed = min(self._earned, self.failures.limit)
+        allowed = min(self._earned, self.failures.limit, self._lock_cap)
         if self.phase is MEASURING:
             allowed = max(self._floor, allowed // MEASURE_DIVISOR)
         self.limit = int(min(max(allowed, self._forced), self.memory_cap, self._maximum))

@@ -71,6 +71,7 @@ class LockTime(NamedTuple):
     lock: str
     waited: float
     held: float
+    timeout: float  # of the wait
 
 
 class Swallowed(NamedTuple):

@@ -58,6 +58,8 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
         return
     if setup["is_fixed"]:
         seen = f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well"
+        if not setup["is_prefork"]:
+            seen += ". Its green tasks are not examined, so check first that they keep no run's data in a global"
         yield Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
     cpu = sum(task["costs"]["seconds"] / task["per_core"] for task in waiting)
     fit = sum(task["costs"]["seconds"] for task in waiting) / cpu
@@ -74,7 +76,7 @@ def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
     may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
     for name, task in tasks.items():
         if may_go_green and _has_earned_green(task) and Losses(name, facts).share("all") < NOTABLE_SHARE:
-            seen = f"It computes little, and no shared state was found in {task['watched_runs']:,} of its runs"
+            seen = "It computes little, and no shared state was found in the runs that were examined"
             mode = {} if task["isolation"] == AUTO else {"isolation": AUTO}
             yield Proposal(f"task {name}", {**mode, "begins_green": "yes"}, seen)
         limits = [

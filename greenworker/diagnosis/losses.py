@@ -16,6 +16,7 @@ from greenworker.diagnosis.model import OK, WARNING, Finding, Row, Sections, for
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
 MIN_EXPECTED = 2  # the bad runs that the other side would have had at the same rate, for a comparison to count
+ONE_LOCK = "If each customer has a lock, and only one was busy, add per argument NAME to max_running"
 CONDITIONS = {
     "all": "since the start",
     "above": "above the baseline",
@@ -33,7 +34,7 @@ class Losses:
         self.runs: Counter[str] = Counter()
         self.bad: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
-        self.caught = self.baseline = 0
+        self.caught = self.for_customer = self.baseline = self.met_limit = 0
         self.sign = ""
         self.locks: set[str] = set()
         self.is_mostly_locked = False
@@ -43,6 +44,9 @@ class Losses:
                 self.bad.update(tally["bad"])
                 self.errors.update(tally["errors"])
                 self.caught += tally["caught"]
+                self.for_customer += tally["for_customer"]
+                if met := node["tasks"][name].get("met_limit"):
+                    self.met_limit += met["limit"]
                 self.baseline += node["setup"]["baseline"]
                 self.locks.update(node["tasks"][name]["locks"])
                 self.is_mostly_locked |= node["tasks"][name]["is_mostly_locked"]
@@ -65,9 +69,8 @@ class Losses:
 
     @property
     def lock(self) -> str | None:
-        """The one lock at which its runs queue, if any. Its module stands for a lock that only errors show."""
-        is_queued = self.gives_up_at_lock or (self.locks and self.is_mostly_locked)
-        return min(self.locks, default=self.name.rpartition(".")[0]) if is_queued and len(self.locks) < 2 else None
+        """The one Redis lock under which its runs do most of their work, if any. Only then is one at a time no loss."""
+        return min(self.locks) if self.is_mostly_locked and len(self.locks) == 1 else None
 
     def describe(self, *conditions: str) -> str:
         counts = " and ".join(
@@ -87,21 +90,33 @@ def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator
             yield _finding(text, "give each run its own client, or set", {f"task {name}": {"isolation": "process"}})
         elif f"limit {name}" not in limited and not (task.lock and task.gives_up_at_lock):
             yield from _compare(task)
+        if task.for_customer > NOTABLE_SHARE * task.runs["all"]:
+            text = f"{task.for_customer:,} of {task.runs['all']:,} runs of {name} got an error for one account or host"
+            yield Finding(WARNING, "losses", text, "look in the log for a revoked key or a customer's broken address")
         if task.lock:
             locked[task.lock].append(task)
     for group in locked.values():
         members = [task.name for task in group]
         sections = _one_at_a_time(members, names)
         if text := ". ".join(task.describe("all") for task in group if task.gives_up_at_lock):
-            yield _finding(text, "if all runs take the same lock, let them wait in the worker instead", sections)
+            fix = "let them wait in the worker instead, with this in place of their own [limit] sections"
+            yield _finding(f"{text}. {ONE_LOCK}", fix, sections)
         elif (runs := sum(task.runs["all"] for task in group)) >= BUSY_RUNS:
             text = f"{runs:,} runs of {listing(members)} have worked under one Redis lock, so more at once would queue"
-            yield Finding(OK, "locks", text, sections=sections)
+            yield Finding(OK, "locks", f"{text}. {ONE_LOCK}", sections=sections)
 
 
 def _compare(task: Losses) -> list[Finding]:
     found = []
     limit = {f"limit {task.name}": max_running(task.baseline)}
+    if task.gives_up_at_lock:
+        fix = "retry such runs, or give the lock a longer timeout"
+        if task.bad["above"]:
+            return [_finding(task.describe("above", "within"), f"{fix}. Or keep it within the baseline", limit)]
+        return [Finding(WARNING, "losses", task.describe("all"), f"{fix}. Or run fewer at once, with max_running")]
+    if task.met_limit and task.share("all") >= NOTABLE_SHARE:
+        met = {f"limit {task.name}": max_running(task.met_limit)}
+        return [_finding(task.describe("all"), "state the limit that the worker has found by reaching it", met)]
     if task.is_clearly_worse("above", "within") and not task.lock:
         found.append(_finding(task.describe("above", "within"), "keep it within the baseline", limit))
     if task.is_clearly_worse("green", "children"):

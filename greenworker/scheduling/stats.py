@@ -287,7 +287,8 @@ class Statistics(Middleware):
             stats.tally.runs[run.in_child][is_above] += 1
             seen = run.observed if run.verdict is SUCCESS else None
             if run.symptom is not None:
-                stats.tally.add_bad(run.symptom, in_child=run.in_child, is_above=is_above)
+                is_customers = run.observed is not None and run.observed.has_customer_error
+                stats.tally.add_bad(run.symptom, in_child=run.in_child, is_above=is_above, is_customers=is_customers)
             elif seen and (seen.caught or seen.has_logged_error or seen.refused_by or seen.has_server_error):
                 stats.tally.add_if_caught(seen, in_child=run.in_child, is_above=is_above)
             if task.limit is not None or run.observed is not None:

@@ -13,17 +13,22 @@ from greenworker.isolation.symptoms import swallowed_symptom
 class RunTally:
     """The indexes of ``runs`` and ``bad`` are whether a run was in a child, and whether it was above the baseline.
 
-    A *bad* run has failed, has been retried because of an error, or has caught one.
+    A *bad* run has failed, has been retried because of an error, or has caught one. One broken customer says nothing
+    about where or how many tasks should run, so such runs are counted apart.
     """
 
     def __init__(self) -> None:
         self.runs = [[0, 0], [0, 0]]  # Statistics adds to it directly, which saves each run a call
         self._bad = [[0, 0], [0, 0]]
         self._caught = 0
+        self._for_customer = 0
         self._errors: Counter[str] = Counter()
         self._sign = ""  # of sharing
 
-    def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool) -> None:
+    def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool, is_customers: bool = False) -> None:
+        if is_customers and not symptom.is_sign:
+            self._for_customer += 1
+            return
         self._bad[in_child][is_above] += 1
         if symptom.kind in self._errors or len(self._errors) < MAX_KINDS:
             self._errors[symptom.kind] += 1
@@ -36,11 +41,17 @@ class RunTally:
         symptom = REFUSAL if is_refused else swallowed_symptom(observed)
         if symptom is not None:
             self._caught += 1
-            self.add_bad(symptom, in_child=in_child, is_above=is_above)
+            self.add_bad(symptom, in_child=in_child, is_above=is_above, is_customers=observed.has_customer_error)
 
     def describe(self) -> dict[str, Any]:
         counts = {"runs": _by_condition(self.runs), "bad": _by_condition(self._bad)}
-        return {**counts, "caught": self._caught, "errors": dict(self._errors), "sign": self._sign}
+        return {
+            **counts,
+            "caught": self._caught,
+            "for_customer": self._for_customer,
+            "errors": dict(self._errors),
+            "sign": self._sign,
+        }
 
 
 def _by_condition(counts: list[list[int]]) -> dict[str, int]:

@@ -39,7 +39,7 @@ from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsEr
 from greenworker.protocol.costs import describe_tasks, sum_by_name
 from greenworker.settings.command_line import config_files
 from greenworker.settings.named import AUTO, GREEN, PROCESS
-from greenworker.settings.secrets import mask, mask_url
+from greenworker.settings.secrets import MASK, mask, mask_url
 from greenworker.settings.table import ROWS
 from greenworker.settings.urls import broker_of
 
@@ -119,6 +119,8 @@ def run(namespace: argparse.Namespace) -> int:
         if commands:
             print(f"\nWrote {namespace.write}. Review it, and restart the worker in its usual directory with:")
             print("\n".join(map(one_line, commands)))
+            if any(MASK in each for each in commands):
+                print(f"Put your secret in the place of {MASK}.")
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
 
 
@@ -157,7 +159,7 @@ def _add_losses(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
     for name, task in tasks.items():
         losses = Losses(name, facts)
         task["caught"] = losses.caught
-        good_runs = task["runs"] - losses.bad["all"]
+        good_runs = task["runs"] - losses.bad["all"] - losses.for_customer
         task["watched_runs"] = task["watched_runs"] and min(task["watched_runs"], good_runs)
         if losses.sign:
             task.update(behavior="fails when green", suits=PROCESS)
@@ -314,6 +316,8 @@ def _describe_watch(task: Mapping[str, Any]) -> str:
     runs = task["watched_runs"]
     if task["shares"]:
         return " (shares state)"
+    if runs is None and task["suits"] == GREEN:
+        return " (not watched)"
     if runs is None or task["suits"] == PROCESS or task["isolation"] == AUTO:
         return ""
     return f" (nothing found in {runs:,} run{'s' * (runs > 1)})" if runs else " (not watched)"

@@ -5,6 +5,7 @@ Run times do not show this queue. Waiters poll, so a new run often gets the lock
 
 from __future__ import annotations
 
+import math
 import time
 import zlib
 from typing import Any
@@ -17,37 +18,37 @@ ACQUIRED_AT = "_greenworker_acquired_at"  # an attribute of a lock, while it is 
 
 
 @guarded
-def _report_time(lock: Any, *, waited: float = 0.0, held: float = 0.0) -> None:
+def _report_time(lock: Any, *, waited: float = 0.0, held: float = 0.0, timeout: float = math.inf) -> None:
     report = current_report()
     if report is not None:
         checksum = zlib.crc32(repr(lock.name).encode())  # the name may contain a customer's data
-        report(LockTime(f"{LOCK_PREFIX}{checksum:08x}", waited, held))
+        report(LockTime(f"{LOCK_PREFIX}{checksum:08x}", waited, held, timeout))
 
 
 @guarded
-def _may_time_out(
+def _timeout_of(
     lock: Any,
     sleep: object = None,
     blocking: bool | None = None,
     blocking_timeout: object = None,
     *args: Any,
     **kwargs: Any,
-) -> bool:
-    """A task that waits for ever loses nothing, and one that does not wait means to skip its work."""
+) -> float:
     is_blocking = lock.blocking if blocking is None else blocking
     timeout = lock.blocking_timeout if blocking_timeout is None else blocking_timeout
-    return bool(is_blocking and timeout)
+    return float(timeout or 0) if is_blocking else 0.0
 
 
 def _acquire(original: Method, lock: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if not _may_time_out(lock, *args, **kwargs):
+    timeout = _timeout_of(lock, *args, **kwargs)
+    if not timeout:  # a task that waits for ever loses nothing, and one that does not wait means to skip its work
         return original(lock, *args, **kwargs)
     began = time.monotonic()
     is_acquired = original(lock, *args, **kwargs)
     now = time.monotonic()
     if is_acquired:
         setattr(lock, ACQUIRED_AT, now)
-    _report_time(lock, waited=now - began)
+    _report_time(lock, waited=now - began, timeout=timeout)
     return is_acquired
 
 

@@ -172,12 +172,13 @@ class PolledLock:
                 run.verdict = Verdict.FAILURE
                 return False
             yield 0.1
-        waited = run.backlog.now - began
+        if self._name:
+            run.observe(LockTime(LOCK_PREFIX + self._name, run.backlog.now - began, 0.0, 1.0))
         self._is_held = True
         yield self.seconds * run.dice.uniform(0.8, 1.2)
         self._is_held = False
         if self._name:
-            run.observe(LockTime(LOCK_PREFIX + self._name, waited, self.seconds))
+            run.observe(LockTime(LOCK_PREFIX + self._name, 0.0, self.seconds, math.inf))
         return True
 
 

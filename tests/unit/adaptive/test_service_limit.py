@@ -264,8 +264,25 @@ def test_a_run_that_hangs_has_its_lock_to_itself_only_for_a_while():
     assert task.would_wait_for_lock(backlog.run(300).now)
 
 
+@pytest.mark.parametrize(("customers", "seconds", "other_seconds"), [(10, 0.3, 0.02), (1, 0.02, 0.3)])
+def test_long_waits_for_locks_lower_the_limit_before_runs_give_up(customers, seconds, other_seconds):
+    def lost(seed):
+        locks = [PolledLock(seconds, str(number), other_seconds) for number in range(customers)]
+        return Backlog(seed, task=lambda run: run.dice.choice(locks).use(run)).run(60).lost()
+
+    assert mean(map(lost, range(10))) < 1
+
+
+def test_a_limit_grows_again_once_its_lock_has_been_free_for_long():
+    locks = itertools.cycle([PolledLock(0.4, "a"), PolledLock(0.4, "b")])
+    backlog = Backlog(task=lambda run: next(locks).use(run)).run(10)
+    backlog.bodies["task"] = lambda run: PolledLock(0.4, "c").use(run)
+    assert "Redis lock" in backlog.run(500).explain()[2]
+    assert backlog.run(110).running > 100
+
+
 def test_a_lock_for_each_order_or_a_brief_one_limits_nothing():
-    brief = PolledLock(0.001, "counter", other_seconds=1)
+    brief = PolledLock(0.00001, "counter", other_seconds=1)
     for body in brief.use, lambda run: PolledLock(1, str(run.started_at)).use(run):
         assert Backlog(task=body).run(15).running > 100
 

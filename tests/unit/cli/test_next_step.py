@@ -44,6 +44,27 @@ def test_a_place_is_blamed_only_with_enough_runs_in_the_other(green, children, e
 
 
 @pytest.mark.parametrize(
+    ("error", "task", "is_customers", "limit"),
+    [
+        ("LockError", {"locks": ["x"], "is_mostly_locked": True}, False, 1),
+        ("LockError", {"locks": ["x"]}, False, 8),
+        ("LockError", {"locks": ["x", "y"], "is_mostly_locked": True}, False, 8),
+        ("HTTPError", {"met_limit": {"limit": 12}}, False, 12),
+        ("HTTPError", {}, True, None),
+    ],
+)
+def test_the_limit_that_cures_a_loss(error, task, is_customers, limit):
+    tally = RunTally()
+    tally.runs[False] = [100, 100]
+    for _ in range(10):
+        tally.add_bad(Symptom(error), in_child=False, is_above=True, is_customers=is_customers)
+    task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False} | task
+    (found,) = check_losses({"node": {"setup": SETUP, "tasks": {"a": task}}}, ())
+    assert found.level == "warning"
+    assert found.sections.get("limit a", {}).get("max_running") == limit
+
+
+@pytest.mark.parametrize(
     ("setups", "per_core", "expected"),
     [
         ([{}], 100, GROW),
