@@ -84,6 +84,11 @@ class TaskLimit:
     def is_capped_by_memory(self) -> bool:
         return self.memory_cap <= self.limit
 
+    @property
+    def takes_turns(self) -> bool:
+        """Whether its runs have ended one at a time for longer than chance would explain."""
+        return self._times.serial_streak >= 2 * SERIAL_STREAK
+
     def explain(self) -> tuple[str, str]:
         """Return what has set the limit, in a word and in a sentence."""
         if self.is_capped_by_memory:
@@ -95,7 +100,7 @@ class TaskLimit:
         if min(self._computing) >= self._floor:
             return "subprocesses", "the programs that its tasks have started keep all cores busy"
         has_met_lock = self._lock_cap <= self.limit
-        if has_met_lock or self.phase is not GROWING or self._times.serial_streak >= 2 * SERIAL_STREAK:
+        if has_met_lock or self.phase is not GROWING or self.takes_turns:
             return "slower", "its runs have waited long for a Redis lock" if has_met_lock else self._times.explain()
         if self.limit == self._maximum:
             return "maximum", "the most for one task name, which leaves slots for the others"
@@ -145,7 +150,7 @@ class TaskLimit:
                 self.phase = GROWING
                 self._lower(int(self._earned * times.useful_share), now)
         elif times.serial_streak >= SERIAL_STREAK and self.limit >= max(2, self._proven):
-            if times.serial_streak >= 2 * SERIAL_STREAK and self.limit <= self._floor + 2 * SERIAL_STREAK:
+            if self.takes_turns and self.limit <= self._floor + 2 * SERIAL_STREAK:
                 self._lower(self._floor, now)  # take back the first steps, which have not paid
         elif times.slow_streak < SLOW_STREAK:
             self.phase = GROWING

@@ -33,6 +33,7 @@ from greenworker.settings.table import ROWS
 from greenworker.settings.worker import WorkerSettings
 
 MAX_TASKS = 500
+TAKING_TURNS = 2  # runs at once: one has the lock, and the next gets ready
 SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
 
@@ -116,6 +117,8 @@ def _met_limit(node: Node, stats: TaskStats) -> dict[str, Any] | None:
         if each.ceiling.learned and not each.refused_account:
             return {"limit": int(each.ceiling.learned / len(each.users)), "reason": f"{each.host} has refused calls"}
     limit, cause, reason = node.scheduler.statistics.policy.explain(task, time.monotonic())
+    if task.limit.takes_turns:  # then the baseline is too many as well
+        limit = min(limit, TAKING_TURNS)
     has_failed = stats.tally.describe()["bad"]["above"] > 0  # without that, "slower" may be a passing state
     return {"limit": limit, "reason": reason} if cause == "slower" and has_failed else None
 
