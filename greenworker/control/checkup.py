@@ -104,7 +104,8 @@ def _limits(node: Node, name: str) -> dict[str, Any]:
         "max_running": own and {"count": own.count, "has_key": own.key.kind != "task"},
         "met_limit": stats and _met_limit(node, stats),
         "locks": stats and sorted(stats.task.locks),
-        "is_mostly_locked": stats and stats.task.fixed_seconds > FIXED_SHARE * stats.task.seconds,
+        # Both times are 0 if every run has given up.
+        "is_mostly_locked": stats and stats.task.fixed_seconds >= FIXED_SHARE * stats.task.seconds,
         "tally": stats and stats.tally.describe(),
     }
 

@@ -22,7 +22,7 @@ from tests.support.clocks import FakeClock, FakeTimer
 
 
 class Task:
-    child = stopping = None
+    child = run = stopping = None
 
     def __init__(self, name: str, parent: Task | None = None) -> None:
         self.name = name

@@ -129,7 +129,7 @@ def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
     """Return the app's settings, queues, routes and periodic tasks in comparable form."""
     settings = app.settings
     sections = {field.name: getattr(settings, field.name) for field in fields(Settings)}
-    for of_their_own in ("queues", "routes", "limits", "periodic", "origins", "make_kombu"):
+    for of_their_own in ("queues", "routes", "limits", "periodic", "origins", "files", "make_kombu"):
         del sections[of_their_own]
     queues = {name: replace(app.queue_spec(name), entity=None) for name in app.celery.amqp.queues}
     routes = {
