@@ -30,7 +30,7 @@ def _timeout_of(
     lock: Any,
     sleep: object = None,
     blocking: bool | None = None,
-    blocking_timeout: object = None,
+    blocking_timeout: float | None = None,
     *args: Any,
     **kwargs: Any,
 ) -> float:
