@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import atexit
 import contextlib
 import logging
 import os
@@ -53,7 +54,7 @@ from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerI
 from greenworker.service.logs import name_log_lines, use_native_handler_locks
 from greenworker.settings import Settings
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
-from greenworker.settings.early import WORKER_NAME_VARIABLE, is_supervised
+from greenworker.settings.early import FIND_CONFIG_VARIABLE, WORKER_NAME_VARIABLE, is_supervised
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import SettingsWarning
 from greenworker.settings.secrets import mask, mask_url
@@ -104,6 +105,11 @@ def run(namespace: argparse.Namespace) -> int:
     invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
+    if descriptor := os.environ.pop(FIND_CONFIG_VARIABLE, None):
+        file = app_config_file(_load(settings, namespace.extra), namespace)
+        os.pwrite(int(descriptor), os.fsencode(file or ""), 0)
+        atexit._run_exitfuncs()  # they may have to stop child processes
+        os._exit(EXIT_OK)  # without waiting for the app's threads
     if invocation.is_preflight:
         _run_preflight(namespace, _own_settings(settings, namespace))
         return EXIT_OK
@@ -222,6 +228,8 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
         invocation.reexec(node_name.exec_environ())
         return None
     if (file := app_config_file(app, namespace)) is not None:
+        if is_supervised(invocation.environ):
+            logger.warning("The supervisor has not read %s, so it ignores [http] there: name the file with -C", file)
         # The file may set the pool, logging and other things that must be known before the app is imported.
         # It may also make this process a supervisor, which must not hold on to the name of its worker.
         kept_name = node_name.exec_environ() if is_supervised(invocation.environ) else {}
