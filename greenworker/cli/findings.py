@@ -13,6 +13,7 @@ from greenworker.broker.postgresql import schema
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
+from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
@@ -233,6 +234,9 @@ def _check_blocking(facts: Facts) -> Issues:
             if task.get("refreshes"):
                 fix = f"{task['refreshes']}, so keep it in the worker, and split its work into shorter steps"
             yield WARNING, text, fix
+        elif IMPORTING in (task.get("blocks_at") or "") and task["longest_block"] >= LONG_BLOCK:
+            text = f"{name} blocked once for {task['longest_block']:.1f}s, at {task['blocks_at']}"
+            yield WARNING, text, IMPORT_ADVICE
 
 
 def _check_isolation(facts: Facts) -> Issues:
@@ -400,7 +404,8 @@ def _auto_would_move(task: Mapping[str, Any]) -> bool:
         return False
     longest: float = task["longest_block"]
     others = task.get("blocked", longest) - longest  # older workers report only the longest
-    return longest >= LONG_BLOCK or blocks_heavily(others, task["runs"])
+    may_recur = IMPORTING not in (task.get("blocks_at") or "")
+    return (may_recur and longest >= LONG_BLOCK) or blocks_heavily(others, task["runs"])
 
 
 def _behavior_in_child(cpu_seconds: float, runtime: float) -> dict[str, str]:

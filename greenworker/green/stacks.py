@@ -15,7 +15,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, chain, islice, repeat, takewhile
+from itertools import accumulate, chain, islice, pairwise, repeat, takewhile
 from operator import methodcaller
 from types import FrameType
 from typing import Any
@@ -34,6 +34,8 @@ _WRAPPERS = frozenset(
 )
 _LOOP_MODULES = ("asyncio.", "selectors", "greenworker.green.", "gevent.", "eventlet.")
 Location = tuple[str, int, str]  # a frame's file, line and function
+IMPORTING = ", importing "  # in a location, before the name of the module
+IMPORT_ADVICE = "import that module at startup, for example with [worker] include"
 STANDARD_ERROR = 2
 WRITE_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
 
@@ -119,6 +121,9 @@ def blocking_location(stack: Sequence[FrameType], names: Sequence[str] = ()) -> 
     named = [frame for name in names for frame in own if frame.f_code.co_name == name]
     unwrapped = [frame for frame in own if frame.f_code.co_name != "__call__"]  # a Task class's wraps the body
     body = (named or unwrapped or own[-1:])[0]
+    for frame, caller in reversed(list(pairwise(stack))):
+        if frame.f_code.co_name == "<module>" and "importlib" in caller.f_code.co_filename:
+            return f"{format_frame(body)}{IMPORTING}{frame.f_globals.get('__name__')}"
     return format_frame(body) if body is stack[0] else f"{format_frame(body)}, in {format_frame(stack[0])}"
 
 

@@ -37,6 +37,8 @@ from greenworker.execution.request import Request
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import cpu_wait
 from greenworker.green.stacks import (
+    IMPORT_ADVICE,
+    IMPORTING,
     STANDARD_ERROR,
     blocking_hint,
     blocking_location,
@@ -203,12 +205,13 @@ class BlockWatch:
         """Log long blocks that have ended. Call this in a greenlet: the native thread must not take logging's locks."""
         while self._unlogged:
             block = self._unlogged.popleft()
+            advice = blocking_hint(block.location) + self._policy.advice(block.task)
             logger.warning(
-                "Event loop was blocked for %.1f s while %s was at %s: it is CPU-bound, or makes a blocking call%s",
+                "Event loop was blocked for %.1f s while %s was at %s: %s",
                 block.seconds,
                 describe_task(block.task, block.id),
                 block.location,
-                blocking_hint(block.location) + self._policy.advice(block.task),
+                IMPORT_ADVICE if IMPORTING in block.location else f"it is CPU-bound, or makes a blocking call{advice}",
             )
         if self._held:
             self._policy.on_held(self._held.popleft())
