@@ -204,7 +204,7 @@ class Execution:
         self._middleware.refresh()
 
     def activate(self) -> None:
-        """Note the end of the standby."""
+        """Note that the worker is connected, and is not on standby."""
         if self.history_writer is not None:
             self.history_writer.activate()
 
@@ -218,6 +218,8 @@ class Execution:
         """Prepare for a new connection, just before the consumer loop runs on it."""
         self.early_acks.record_session()
         self.recover()
+        if not self._worker.handover.is_standby:
+            self.activate()
 
     def blame(self, task_id: str) -> None:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""

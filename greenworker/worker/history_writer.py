@@ -75,7 +75,7 @@ class HistoryWriter(Middleware):
             memory.on_never_run = self._add_never_run
         self._hostname = hostname
         self._process = os.urandom(4).hex()
-        self._started_at = None if handover.is_standby else time.time()
+        self._started_at: float | None = None
         # A supervisor that counts no generations may be an older one, which reloads without a standby.
         is_recycled = bool(handover.generation and handover.name) and not handover.is_standby
         self._is_replacement = is_recycled or handover.follows_crash
@@ -94,7 +94,7 @@ class HistoryWriter(Middleware):
             self._thread.start()
 
     def activate(self) -> None:
-        """Note the end of the standby. No period is stored before it, so a reload that fails is no deploy."""
+        """Note that the worker takes tasks. No period is stored before, so a failed start or reload is no deploy."""
         self._started_at = self._started_at or time.time()
         self._thread.notify()
 

@@ -52,6 +52,7 @@ def test_minutes_of_an_outage_are_charted_once(tmp_path, monkeypatch, caplog, *,
     app = App("shop", set_as_current=False)
     writer = history_writer.HistoryWriter(app, TaskHistory(), SimpleNamespace(totals=totals), "a", Handover({}))
     with store_at(f"sqlite:///{tmp_path}/broker.db") as store:
+        writer.activate()
         writer.start()
         try:
             for _ in range(3):
