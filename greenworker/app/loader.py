@@ -120,7 +120,7 @@ def _describe_import_error(exc: BaseException, module_name: str, name: str) -> s
         return "\n".join(lines)
     frames = [frame for frame in traceback.extract_tb(exc.__traceback__) if not _is_internal_frame(frame.filename)]
     lines += [f"  {frame.filename}:{frame.lineno}, in {frame.name}: {frame.line}" for frame in frames[-SHOWN_FRAMES:]]
-    if "DJANGO_SETTINGS_MODULE" in str(exc):
+    if "DJANGO_SETTINGS_MODULE" in str(exc) or type(exc).__name__ == "AppRegistryNotReady":
         lines.append("For Django's tasks, leave out -A in the folder of manage.py, or name the settings module with it")
     return "\n".join(lines)
 

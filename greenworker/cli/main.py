@@ -92,7 +92,7 @@ def _unknown_command(name: str, arguments: Sequence[str]) -> str:
         return f"{name!r} is a command of Celery; keep running it as: celery -A APP {name}"
     if name == "multi":
         return _multi_advice(arguments)
-    matches = close_matches(name, COMMANDS)
+    matches = ["worker"] if name in {"start", "run"} else close_matches(name, COMMANDS)
     hint = f"did you mean {matches[0]!r}?" if matches else f"the commands are: {', '.join(COMMANDS)}"
     return f"unknown command {name!r}; {hint}"
 

@@ -116,8 +116,15 @@ def project_settings(command: str, namespace: argparse.Namespace) -> Settings:
         try:
             return import_project(settings, namespace).settings
         except AppError as exc:  # the worker may have an environment in which it loads
+            _refuse_invalid_tasks(exc)
             warn(command, f"{exc}\nWhat Django's settings add is therefore left out.")
     return settings
+
+
+def _refuse_invalid_tasks(error: AppError) -> None:
+    """Raise SettingsError if the backend has refused Django's ``TASKS``, with which no worker starts either."""
+    if str(error.__cause__).startswith(("TASKS:", "TASKS[")):
+        raise SettingsError([str(error.__cause__)]) from error
 
 
 def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
@@ -224,6 +231,8 @@ def client_app(command: str, namespace: argparse.Namespace, *, always_import: bo
         except AppError as exc:
             if settings.origin("worker", "app").kind == "override":
                 raise
+            if needs_broker:
+                _refuse_invalid_tasks(exc)
             lacking = "broker, so the embedded broker is used" if needs_broker else "queues and result backend"
             warn(command, f"{exc}\nCannot determine the app's {lacking}.")
     app.use_settings(settings)

@@ -10,6 +10,10 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.send.routes import find_pattern
+from greenworker.base.introspection import signature_of
+from greenworker.beat.timetable import TYPO_SIMILARITY
+from greenworker.cli.django_project import uses_django_tasks
+from greenworker.cli.project import find_app_name
 
 INHERITED = ("fair",)  # the keys that a more specific section does not hide
 
@@ -22,6 +26,25 @@ def section_warnings(app: App) -> Iterator[str]:
     for name, entry in app.settings.periodic.items():
         if entry.task is not None and entry.task not in app.tasks:
             yield f"{app.settings.origin(f'beat {name}', 'task')}: [beat {name}] task: {app.tasks.unknown(entry.task)}"
+        elif entry.task is not None:
+            yield from _wrong_arguments(app, name, app.tasks[entry.task])
+        elif name not in app.tasks and (similar := difflib.get_close_matches(name, app.tasks, 1, TYPO_SIMILARITY)):
+            yield f"[beat {name}] turns off no task's schedule; did you mean {similar[0]}?"
+    if uses_django_tasks(find_app_name(app.settings)) and app.settings.origin("worker", "queues").is_default:
+        for pattern, route in app.settings.routes.items():
+            if route.queue not in (None, *app.settings.worker.queues):
+                yield f"{_located(app, f'route {pattern}', route)} queue: {route.queue} is not in the QUEUES of TASKS"
+
+
+def _wrong_arguments(app: App, name: str, task: Any) -> Iterator[str]:
+    entry = app.settings.periodic[name]
+    definition = getattr(task, "definition", None)  # of one of Django's tasks
+    context = [None] if definition and definition.takes_context else []
+    try:
+        if definition or task.typing:
+            signature_of(definition.func if definition else task.run).bind(*context, *entry.args, **entry.kwargs)
+    except TypeError as exc:
+        yield f"{_located(app, f'beat {name}', entry)} args and kwargs do not suit {entry.task}: {exc}"
 
 
 def _unmatched(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:

@@ -17,6 +17,7 @@ ADVICE = {
     "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
     "database": "It spends {share} in the database: {queries}",
     "calls": "It spends {share} in calls{whom}. If it waits for slots and the service has room, run more at once.",
+    "failing": "It spends {share} in calls{whom}, and most of its runs fail or are retried. Look at their errors.",
     "connection": (
         "It spends {share} getting a connection. If it waits for a pool and the server has room, enlarge the pool; if "
         "it connects for each run, reuse the connection."
@@ -42,7 +43,8 @@ def explain(task: Row, green_tasks: Sequence[Row]) -> str | None:
         return None  # the rest may well be calls
     heaviest = max([task, *green_tasks], key=lambda each: each["parts"]["cpu"] or 0.0)
     host, host_seconds = next(iter(task["hosts"].items()), ("", 0.0))
-    return ADVICE[part].format(
+    is_failing = part == "calls" and task["failed"] + task["retried"] > task["runs"] / 2
+    return ADVICE["failing" if is_failing else part].format(
         share=f"{100 * min(1.0, seconds / task['seconds']):.0f} % of its time",
         heaviest=heaviest["name"],
         whom=f", mostly to {host}" if host_seconds > seconds / 2 else "",

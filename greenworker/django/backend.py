@@ -52,10 +52,14 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Return an error for Django's system checks for each mistake in the settings. This opens no connection."""
+        keys = [key for key in our_aliases().get(self.alias, ()) if key.lower() in OPTIONS]
+        texts = [f'TASKS["{self.alias}"]["{key}"] has no effect: put "{key.lower()}" in its OPTIONS' for key in keys]
+        warnings = [checks.Warning(text, id="greenworker.W001") for text in texts]
         if self.alias != next(iter(our_aliases()), self.alias):  # they all have the same settings
-            return []
+            return warnings
         where = f'TASKS["{self.alias}"]["OPTIONS"]'
-        return [checks.Error(problem, obj=where, id="greenworker.E001") for problem in self.app.settings_problems()]
+        errors = [checks.Error(problem, obj=where, id="greenworker.E001") for problem in self.app.settings_problems()]
+        return errors + warnings
 
     def validate_task(self, task: Any) -> None:
         """Validate and register a task. Django calls this whenever one is defined."""

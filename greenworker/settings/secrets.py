@@ -27,7 +27,7 @@ def mask_url(url: str) -> str:
     a non-numeric port (``amqp://user:password``, where the host was forgotten). Text that is not a URL is hidden
     completely. Passwords may contain any unescaped character, so the user part is assumed to end at the *last* ``@``: a
     malformed URL may be masked too much, but never too little. If a ``?`` precedes that ``@``, the ``@`` could be part
-    of a secret in the query, so only the scheme is shown.
+    of a secret in the query, so only the scheme is shown. The alias of Django's database is no secret.
     """
     scheme = _SCHEME.match(url)
     if scheme is None:
@@ -88,7 +88,7 @@ def _mask_authority(authority: str) -> str:
 
 def _mask_query(query: str) -> str:
     return "&".join(
-        f"{name}={MASK}" if equals else MASK
-        for name, equals, _ in (part.partition("=") for part in query.split("&"))
+        f"{name}={value if name == 'django_database' and value.isidentifier() else MASK}" if equals else MASK
+        for name, equals, value in (part.partition("=") for part in query.split("&"))
         if name or equals
     )

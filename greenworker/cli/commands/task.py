@@ -376,10 +376,11 @@ def _child_text(entry: Mapping[str, Any]) -> str:
 def _progress_text(reported: Progress | None) -> str | None:
     if reported is None:
         return None
+    state = "" if reported["state"] == "PROGRESS" else f"{reported['state']} "
     if reported["fraction"] is None:
-        return f"{reported['state']} {reported['text']}"
+        return f"{state}{reported['text']}"
     done = "#" * int(reported["fraction"] * BAR_WIDTH)
-    return f"{reported['state']} [{done.ljust(BAR_WIDTH, '-')}] {reported['text']}"
+    return f"{state}[{done.ljust(BAR_WIDTH, '-')}] {reported['text']}"
 
 
 def _why_parked(task: Mapping[str, Any]) -> str | None:

@@ -50,6 +50,6 @@ def test_progress_is_shown_only_with_the_token(
         wait_until(lambda route=route: shown(route, {"X-Greenworker-Token": TOKEN}) == expected)
         wait_until(lambda route=route: shown(route, {}) == [None])
     printed = run(scene.folder, "task", "-C", "worker.ini", "-A", module, result.id)
-    assert f"Progress     PROGRESS [#####---------------] {TEXT}\n" in printed.stdout, printed
+    assert f"Progress     [#####---------------] {TEXT}\n" in printed.stdout, printed
     (scene.folder / "gate").touch()
     assert worker.stop() == 0

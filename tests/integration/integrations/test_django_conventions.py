@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -69,6 +69,7 @@ def test_config_commands_show_the_sites_broker(site: Site) -> None:
     add_settings(site, *POSTGRESQL)
     assert "broker   postgresql://" in run(site.folder, "check-config").stdout
     shown = run(site.folder, "print-config").stdout
+    assert "django_database=default" in shown
     assert re.search(r"\[broker\]\n# TASKS in Django's settings.*\n#?url = postgresql://", shown)
 
 
@@ -149,6 +150,8 @@ def test_the_sites_ini_file_may_ask_for_a_supervisor(site: Site) -> None:
 
 def test_naming_the_tasks_module_gets_a_hint(site: Site) -> None:
     assert "For Django's tasks, leave out -A" in run(site.folder, "worker", "-A", "shop.tasks").stderr
+    add_settings(site, INSTALLED)
+    assert "leave out -A" in manage(site, "greenworker", "status", "-A", "shop.tasks").stderr
 
 
 def test_beat_finds_the_site_in_its_workdir(site: Site) -> None:
@@ -194,3 +197,66 @@ def test_dashboard_and_doctor_report_misspelled_names(site: Site, broker: str, r
         wait_until(lambda: expected <= on_dashboard(), timeout=40)
         report = json.loads(run(site.folder, "doctor", "--json").stdout)
     assert expected <= {each["text"] for each in report["findings"]}
+
+
+@pytest.mark.parametrize("flags", ["--processes 1", "--http-listen 127.0.0.1:0", "--processes 1 -A own"])
+def test_a_supervisor_from_a_flag_reads_the_apps_ini_file(site: Site, flags: str) -> None:
+    (site.folder / "own.py").write_text("from greenworker import App\napp = App('own', config='worker.ini')\n")
+    token = "0123456789abcdef" * 3
+    launcher = ["sh", "-c", f'exec "$0" -m greenworker worker {flags}']
+    with Worker(site.folder, launcher=launcher, ini={"http": {"listen": "127.0.0.1:0", "token": token}}) as worker:
+        url = re.findall(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at", timeout=5))[0]
+        with urlopen(Request(f"{url}/status", headers={"Authorization": f"Bearer {token}"}), timeout=30) as answer:
+            assert json.load(answer)["detailed"]
+        assert "has not read" not in worker.output
+
+
+def test_invalid_options_stop_a_command_but_a_failed_import_does_not(site: Site) -> None:
+    add_settings(site, "_OURS['OPTIONS']['database'] = 'defualt'")
+    for command in "queues", "check-config":
+        done = run(site.folder, command)
+        assert done.returncode == EXIT_CONFIG
+        assert "defualt" in done.stderr
+    add_settings(site, "import only_in_production")
+    assert "so the embedded broker is used" in run(site.folder, "queues").stderr
+
+
+def test_a_misplaced_option_gets_a_warning(site: Site) -> None:
+    add_settings(site, INSTALLED, "TASKS['default']['database'] = 'default'")
+    assert "greenworker.W001" in manage(site, "check").stderr
+
+
+def test_import_checks_schedules_and_routes(site: Site) -> None:
+    with (site.folder / "shop/tasks.py").open("a") as file:
+        file.write("@tasks.task(takes_context=True)\ndef double(context, x): ...\n")
+    ini = {
+        "beat shop.tasks.ecko": {"task": "", "schedule": ""},
+        "beat shop.tasks.echo": {"task": "", "schedule": ""},
+        "beat wrong": {"task": "shop.tasks.double", "schedule": "every 1h"},
+        "beat right": {"task": "shop.tasks.double", "schedule": "every 1h", "args": "[1]"},
+        "route shop.tasks.echo": {"queue": "mial"},
+        "route shop.tasks.double": {"queue": "mail"},
+    }
+    write_ini(site.folder / "worker.ini", ini)
+    misspelled, arguments, queue = run(site.folder, "check-config", "--import").stderr.splitlines()
+    assert "did you mean shop.tasks.echo" in misspelled
+    assert re.search(r"beat wrong.*missing a required argument: 'x'", arguments)
+    assert "mial is not in the QUEUES" in queue
+
+
+def test_a_slow_import_is_named_with_its_cure(site: Site) -> None:
+    (site.folder / "heavy.py").write_text("import time\nend = time.time() + 3\nwhile time.time() < end: pass\n")
+    with (site.folder / "shop/tasks.py").open("a") as file:
+        file.write("@tasks.task\ndef lazy():\n    import heavy\n")
+    with site.worker() as worker:
+        run(site.folder, "call", "shop.tasks.lazy", "--wait")
+        assert "importing heavy: import that module at startup" in worker.wait_for_line("loop was blocked.*lazy")
+        report = run(site.folder, "doctor", "--json", "-t", "3").stdout
+    assert "import that module at startup" in report
+    assert "set isolation" not in report
+
+
+def test_a_refused_worker_is_no_deploy(site: Site) -> None:
+    with site.worker("-n", "a@t", task={"history": "1h"}):
+        assert "already running" in run(site.folder, "worker", "-n", "a@t").stderr
+        assert len(json.loads(run(site.folder, "top", "--since", "1h", "--json").stdout)["deploys"]) == 1

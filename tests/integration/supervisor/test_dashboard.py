@@ -403,6 +403,19 @@ def test_tasks_that_wait_for_a_limit_are_not_called_due_later(browser: Browser, 
     browser.wait_for(f"{text_of('delayed')}.includes('limited')")
 
 
+def test_periodic_ids_and_chosen_children_are_readable(browser: Browser, stub_server: StubServer) -> None:
+    answers = quiet_answers(browser)
+    verdict = {"name": "shop.tick", "place": "barred", "cause": "setting", "reason": "isolation = process"}
+    answers["status"]["isolation"]["verdicts"] = [verdict]
+    answers["status"]["detailed"] = True
+    task = {"id": "shop.tick:2031-01-31T14:00:00Z", "name": "shop.tick", "state": "SUCCESS", "at": 1}
+    stub_server({**answers, "search": {"tasks": [task]}, "running": {"total": 0, "running": [], "silent": []}})
+    go(browser, "tasks")
+    browser.wait_for(f"{text_of('found')}.includes('14:00:00')")
+    go(browser, "worker")
+    browser.wait_for(f"{text_of('isolated')}.includes('children')")
+
+
 def test_unreachable_worker_is_reported(browser: Browser, worker: Worker) -> None:
     assert browser.errors == [], "a request or script failed in an earlier test"
     worker.kill()

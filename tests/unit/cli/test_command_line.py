@@ -101,6 +101,7 @@ def test_settings_hidden_from_help_are_accepted(command: str, capsys: pytest.Cap
     [
         ([], "usage: greenworker COMMAND"),
         (["wroker"], "unknown command 'wroker'; did you mean 'worker'?"),
+        (["start"], "unknown command 'start'; did you mean 'worker'?"),
         (["qqqq"], "unknown command 'qqqq'; the commands are: worker, call, status"),
         (["-c", "5", "worker"], "the command comes first: greenworker COMMAND"),
         (["check-config", "-c"], "expected one argument"),

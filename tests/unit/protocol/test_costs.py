@@ -57,6 +57,8 @@ def test_waiting_since_holds_for_one_attempt():
         ({"database": 8, "queries": 4000}, "400.0 queries a run, of 2.0 ms each. Fewer"),
         ({"database": 8, "queries": 10}, "missing indexes"),
         ({"calls": 8, "host:{x}:443": 7, "host:b:80": 1}, "in calls, mostly to {x}:443."),
+        ({"calls": 8, "failed": 3, "retried": 3}, "most of its runs fail"),
+        ({"calls": 8, "failed": 1}, "run more at once"),
         ({"connection": 6, "database": 2}, "enlarge the pool"),
         ({"loop": 7, "cpu": 1}, "on which hog uses the most CPU time"),
         ({"cpu": 1, "calls": 0}, "not measured"),
