@@ -39,10 +39,9 @@ def main() -> int:
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)  # or what tasks print would reach a pipe only at exit
         raise_gc_threshold()
-        from greenworker.settings.early import FIND_CONFIG_VARIABLE, is_supervised, wants_supervisor
+        from greenworker.settings.early import is_supervised, wants_supervisor
 
-        is_spawned = is_supervised(os.environ) or FIND_CONFIG_VARIABLE in os.environ
-        if is_spawned or not wants_supervisor(arguments[1:], os.environ):
+        if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
             findings = _patch(arguments[1:], agents)
     try:
         from greenworker.cli.main import run

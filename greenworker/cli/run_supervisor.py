@@ -5,15 +5,11 @@ from __future__ import annotations
 import argparse
 import contextlib
 import fcntl
-import importlib.util
 import logging
 import os
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from urllib.parse import quote
 
 import greenworker
@@ -27,20 +23,16 @@ from greenworker.green.backends import get_backend
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.settings.command_line import (
-    config_files,
     make_config_files_absolute,
     refuse_flags_for_several_workers,
     settings_from,
 )
-from greenworker.settings.early import FIND_CONFIG_VARIABLE
-from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose, create_files
 from greenworker.supervisor.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)
 
-IMPORT_TIMEOUT = 45.0  # half of what systemd allows for a start, since the workers import the app again
 LOCK_FILE = Purpose("supervisor lock", "[worker] state_directory")
 
 
@@ -52,10 +44,6 @@ def run(namespace: argparse.Namespace) -> int:
         return EXIT_OK
     make_config_files_absolute(namespace)  # a reload reads them after --workdir
     prepare(namespace)
-    has_file = config_files(namespace) or os.environ.get(CONFIG_VARIABLE)
-    if not has_file and (file := _find_app_config(settings.worker.app, invocation, namespace.workdir)):
-        os.environ[CONFIG_VARIABLE] = invocation.environ[CONFIG_VARIABLE] = file
-        settings = _read_settings(namespace)
     name = node_name(settings.worker.name, socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
@@ -81,34 +69,6 @@ def run(namespace: argparse.Namespace) -> int:
             detached_output(invocation, settings.log.file, name),
         ):
             return supervisor.run()
-
-
-def _find_app_config(app: str | None, invocation: Invocation, workdir: str | None) -> str | None:
-    """Import the app in a copy of this process, and return its INI file. The workers report an import that fails."""
-    if app is not None and _seems_celery(app.partition(":")[0].split(".")):
-        return None
-    with os.fdopen(os.memfd_create("config")) as answer:
-        with contextlib.suppress(subprocess.TimeoutExpired):  # the workers then warn that the file was missed
-            subprocess.run(
-                invocation.command,
-                cwd=invocation.cwd,
-                env={**invocation.environ, FIND_CONFIG_VARIABLE: str(answer.fileno())},
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                pass_fds=[answer.fileno()],
-                timeout=IMPORT_TIMEOUT,
-                check=False,
-            )
-        file = answer.read().removeprefix(f"{Path.cwd()}/")  # a reload must follow a symlink such as ``current``
-    return str(Path(invocation.cwd, workdir or "", file)) if file else None
-
-
-def _seems_celery(module: list[str]) -> bool:
-    """Guess without an import. A Celery project names no file, and should not take twice as long to start."""
-    if "settings" in module or importlib.util.find_spec("celery") is None:
-        return False
-    files = [Path(folder, "/".join(module) + end) for folder in (".", *sys.path) for end in (".py", "/__init__.py")]
-    return not any(os.access(file, os.R_OK) and b"greenworker" in file.read_bytes() for file in files)
 
 
 def _read_settings(namespace: argparse.Namespace) -> Settings:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import atexit
 import contextlib
 import logging
 import os
@@ -54,7 +53,7 @@ from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerI
 from greenworker.service.logs import name_log_lines, use_native_handler_locks
 from greenworker.settings import Settings
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
-from greenworker.settings.early import FIND_CONFIG_VARIABLE, WORKER_NAME_VARIABLE, is_supervised
+from greenworker.settings.early import WORKER_NAME_VARIABLE, is_supervised
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import SettingsWarning
 from greenworker.settings.secrets import mask, mask_url
@@ -105,11 +104,6 @@ def run(namespace: argparse.Namespace) -> int:
     invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
-    if descriptor := os.environ.pop(FIND_CONFIG_VARIABLE, None):
-        file = app_config_file(_load(settings, namespace.extra), namespace)
-        os.pwrite(int(descriptor), os.fsencode(file or ""), 0)
-        atexit._run_exitfuncs()  # they may have to stop child processes
-        os._exit(EXIT_OK)  # without waiting for the app's threads
     if invocation.is_preflight:
         _run_preflight(namespace, _own_settings(settings, namespace))
         return EXIT_OK

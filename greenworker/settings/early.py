@@ -18,7 +18,6 @@ from greenworker.settings.worker import PROCESS_POOLS
 
 WORKER_IDENTITY_VARIABLE = "_GREENWORKER_PLACE"  # set for a supervised worker: index, count, file descriptor
 WORKER_NAME_VARIABLE = "_GREENWORKER_WORKER"  # set for a supervised worker: its section's NAME, or ""
-FIND_CONFIG_VARIABLE = "_GREENWORKER_FIND_CONFIG"  # the descriptor for the answer: see cli/run_supervisor.py
 _POOL = ROW_BY_NAME["worker", "pool"]
 _PROCESSES = ROW_BY_NAME["worker", "processes"]
 _DISABLED_INTEGRATIONS = ROW_BY_NAME["worker", "disabled_integrations"]

@@ -199,16 +199,21 @@ def test_dashboard_and_doctor_report_misspelled_names(site: Site, broker: str, r
     assert expected <= {each["text"] for each in report["findings"]}
 
 
-@pytest.mark.parametrize("flags", ["--processes 1", "--http-listen 127.0.0.1:0", "--processes 1 -A own"])
+@pytest.mark.parametrize("flags", ["--processes 1", "--http-listen 127.0.0.1:0"])
 def test_a_supervisor_from_a_flag_reads_the_apps_ini_file(site: Site, flags: str) -> None:
-    (site.folder / "own.py").write_text("from greenworker import App\napp = App('own', config='worker.ini')\n")
+    add_settings(site, INSTALLED)
     token = "0123456789abcdef" * 3
-    launcher = ["sh", "-c", f'exec "$0" -m greenworker worker {flags}']
+    launcher = ["sh", "-c", f'exec "$0" manage.py greenworker worker {flags}']
     with Worker(site.folder, launcher=launcher, ini={"http": {"listen": "127.0.0.1:0", "token": token}}) as worker:
         url = re.findall(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at", timeout=5))[0]
         with urlopen(Request(f"{url}/status", headers={"Authorization": f"Bearer {token}"}), timeout=30) as answer:
             assert json.load(answer)["detailed"]
         assert "has not read" not in worker.output
+
+
+def test_without_manage_py_the_log_says_that_the_supervisor_needs_the_file(site: Site) -> None:
+    with Worker(site.folder, launcher=["sh", "-c", 'exec "$0" -m greenworker worker --processes 1']) as worker:
+        worker.wait_for_line("has not read .*worker.ini.* name the file with -C")
 
 
 def test_invalid_options_stop_a_command_but_a_failed_import_does_not(site: Site) -> None:

@@ -12,6 +12,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from greenworker.base.platforms import IS_LINUX
+from greenworker.django.backend import our_aliases
+from greenworker.settings.ini import CONFIG_VARIABLE
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -26,6 +28,9 @@ class Command(BaseCommand):  # type: ignore[misc]
         # The project's folders precede the standard library, whose first entry is an archive.
         folders = itertools.takewhile(lambda entry: not entry.endswith(f"{sys.version_info.minor}.zip"), sys.path)
         environ = {**os.environ, "PYTHONPATH": os.pathsep.join(folders)}
+        for backend in our_aliases().values():
+            if file := backend.get("OPTIONS", {}).get("config"):
+                environ.setdefault(CONFIG_VARIABLE, str(file))  # a supervisor does not import the project
         sys.stdout.flush()
         if not IS_LINUX:  # exec on Windows does not wait
             sys.exit(subprocess.call(command, env=environ))
