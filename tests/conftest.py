@@ -44,7 +44,7 @@ NOT_FAST = (
     *("cli/commands/test_config", "cli/test_output", "execution/test_coroutines", "green/", "pool/test_slots"),
     *("pool/test_throws", "scripts/", "settings/test_reference", "supervisor/test_supervisor", "testing/", "watchdog/"),
     "worker/process/test_signals",
-    *("app/test_types", "integrations/test_catalog", "test_public_api"),  # these need more than the extra test-fast
+    *("app/test_types", "integrations/test_catalog", "test_public_api"),  # these need more than the group test-fast
 )
 
 QUICK_ON_POSTGRESQL = ("_contract", "_store", "_stores")  # how the names of these files end
@@ -238,7 +238,7 @@ def redis_module_url(request: pytest.FixtureRequest, redis_session: RedisServer 
 @pytest.fixture(scope="session")
 def postgresql_session(request: pytest.FixtureRequest) -> Iterator[Postgres]:
     """A private PostgreSQL for the whole run, started on first use."""
-    from tests.support.servers import postgres  # needs more than the extra test-fast
+    from tests.support.servers import postgres  # needs more than the group test-fast
 
     skip_or_fail(request, postgres.missing())
     with postgres.Postgres(connections=300) as server:

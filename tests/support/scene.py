@@ -336,7 +336,7 @@ def waiting_on(url: str, queue: str = QUEUE) -> int:
 
 def _count_rows(url: str, condition: str) -> int:
     if is_postgresql(url):
-        from tests.support.servers.postgres import query  # needs more than the extra test-fast
+        from tests.support.servers.postgres import query  # needs more than the group test-fast
 
         return len(query(url, f"SELECT 1 FROM messages WHERE {condition}"))
     with closing(sqlite3.connect(database_path(url), timeout=5.0)) as connection:

@@ -50,6 +50,11 @@ def test_manual_links_point_to_installed_files() -> None:
                 assert Path(os.path.normpath(place.parent / link)) in places, f"{source}: {link}"
 
 
+def test_description_has_no_relative_links_which_pypi_cannot_resolve() -> None:
+    [name] = re.findall(r"^long_description = file: (.+)", (REPOSITORY / "setup.cfg").read_text(), re.MULTILINE)
+    assert re.findall(r"\]\((?!https://)[^)]*", (REPOSITORY / name).read_text()) == []
+
+
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

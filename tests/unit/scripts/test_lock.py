@@ -20,17 +20,18 @@ def for_python(version, lines):
 
 
 @pytest.mark.parametrize("python", re.findall(r"Python :: (3\.\d+)", SETUP))
-def test_each_requirement_is_locked_at_a_version_that_it_allows(python, monkeypatch):
-    monkeypatch.chdir(REPOSITORY)
+def test_each_requirement_is_locked_at_a_version_that_it_allows(python):
     _, *lines = (REPOSITORY / "constraints.txt").read_text().splitlines()
     locked = {each.name: str(each.specifier).removeprefix("==") for each in for_python(python, lines)}
     for each in for_python(python, requirements()):
         assert each.specifier.contains(locked[canonicalize_name(each.name)], prereleases=True), each
 
 
-@pytest.mark.parametrize(("line", "code"), [("# a comment", 0), ("six>=1.17", 1)])
+@pytest.mark.parametrize(("line", "code"), [("# a comment", 0), ('"six>=1.17",', 1)])
 def test_check_fails_if_the_requirements_have_changed(tmp_path, line, code):
     shutil.copytree(REPOSITORY / "scripts", tmp_path / "scripts")
     shutil.copy(REPOSITORY / "constraints.txt", tmp_path)
-    (tmp_path / "setup.cfg").write_text(SETUP.replace("\ntest =\n", f"\ntest =\n    {line}\n"))
+    shutil.copy(REPOSITORY / "setup.cfg", tmp_path)
+    groups = (REPOSITORY / "pyproject.toml").read_text()
+    (tmp_path / "pyproject.toml").write_text(groups.replace("\ntest = [\n", f"\ntest = [\n    {line}\n"))
     assert subprocess.run([tmp_path / "scripts" / "lock", "--check"], timeout=60, check=False).returncode == code
