@@ -31,17 +31,18 @@ from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured
 from benchmarks.tables import number
+from benchmarks.trial import Figures
 from benchmarks.waiting import P50, P99
 from tests.support.worker import REPOSITORY
 
 PAGE = "docs/explanation/performance.md"
 PLOT = "docs/explanation/performance.svg"
-DRAWN = "django-https"
+DRAWN = {"django-webhook": "Django webhooks over HTTP", "django-https": "The same over HTTPS"}
 PEERS = ("celery", "dramatiq")
 MIN_ROUNDS = 3  # of a published row
 
-WIDTH, MARGIN, LABELS, BAR = 800, 20, 250, 14
-HEADINGS = {TASKS: "tasks a second (more is better)", CPU: "CPU time of a task in µs (less is better)"}
+WIDTH, MARGIN, LABELS, BAR, LINE = 800, 20, 320, 14, 22
+HEADINGS = {TASKS: "tasks a second (more is better)", PSS: "memory in MB (less is better)"}
 STYLE = """
   .surface { fill: #ffffff; stroke: #d0d7de } .text { fill: #1f2328 } .faint { fill: #59636e }
   .ours { fill: #1a7f37 } .other { fill: #8c959f }
@@ -66,7 +67,7 @@ uses its defaults, so one process. The figures are tasks per second, and the mem
 
 {django}
 
-![{drawn}](performance.svg)
+![The rate and the memory of each worker, for webhooks over HTTP and over HTTPS](performance.svg)
 
 "Times Celery's best" is for one process, and for `--processes auto`. The web server and the databases share the two
 cores with the workers.
@@ -186,11 +187,11 @@ POSTGRESQL = """
 def files(cells: Mapping[str, Measured]) -> dict[str, Callable[[], str]]:
     """Every file that is made of the figures, by its name in the repository, with the function that gives its text.
 
-    None before the cell that is drawn was measured.
+    There are none until the cells that are drawn have been measured.
     """
-    if DRAWN not in cells:
+    if not DRAWN.keys() <= cells.keys():
         return {}
-    return {PAGE: partial(_page, cells), PLOT: partial(_bars, cells[DRAWN])}
+    return {PAGE: partial(_page, cells), PLOT: partial(_bars, cells)}
 
 
 def write() -> None:
@@ -234,7 +235,6 @@ def _page(cells: Mapping[str, Measured]) -> str:
         most_children=_most_children(django),
         kept=KEPT.format(rows="\n".join(_kept_rows(kept))) if kept else "",
         overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
-        drawn=CELLS[DRAWN].title,
         table="\n".join(_rows(others)),
         least=MIN_ROUNDS,
         places=_places(measured),
@@ -246,10 +246,13 @@ def _has_enough_rounds(cell: Measured) -> bool:
 
 
 def _title(name: str, cell: Measured) -> str:
-    """A row's title, with the version of OpenSSL where that matters."""
+    return CELLS[name].title + _openssl(name, cell)
+
+
+def _openssl(name: str, cell: Measured) -> str:
+    """The version of OpenSSL, to follow a title, where that matters."""
     ran = [each for each in cell.contenders.values() if each.figures]
-    versions = f" (OpenSSL {', '.join(sorted({each.openssl for each in ran}))})" if CELLS[name].tls else ""
-    return CELLS[name].title + versions
+    return f" (OpenSSL {', '.join(sorted({each.openssl for each in ran}))})" if CELLS[name].tls else ""
 
 
 def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
@@ -266,12 +269,16 @@ def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
             continue
         failed = dict.fromkeys(cell.contenders, "failed")
         ran = {who: f"{number(each[TASKS])} ({number(each[PSS])} MB)" for who, each in medians.items()}
-        prefork = max((who for who in medians if "prefork" in who), key=lambda who: medians[who][TASKS], default="")
+        prefork = _best_prefork(medians)
         if prefork:
             ran[prefork] += _pool(prefork).replace("prefork", " at")
         figures = [(failed | ran).get(who, "") for who in (*ours, prefork, *THREADED_POOLS)]
         ratios = [f"{over_best_celery(medians, who):.1f}" for who in ours if who in medians]
         yield f"| {_title(name, cell)} | {' | '.join(figures)} | {' and '.join(ratios)} | `{name}` |"
+
+
+def _best_prefork(medians: Mapping[str, Figures]) -> str:
+    return max((who for who in medians if "prefork" in who), key=lambda who: medians[who][TASKS], default="")
 
 
 def _most_children(measured: Mapping[str, Measured]) -> int:
@@ -377,34 +384,45 @@ def _places(measured: Mapping[str, Measured]) -> str:
 # -- the plot
 
 
-def _bars(cell: Measured) -> str:
-    """A row for each contender, with a bar for each figure, as plain SVG in the reader's light or dark scheme.
+def _bars(cells: Mapping[str, Measured]) -> str:
+    """A row for each drawn cell and worker, with a bar for each figure, as SVG in the reader's light or dark scheme.
 
     Written by hand and not by a plotting library: as a generated file, it has to be the same text on every machine.
     """
-    medians = cell.medians()
+    drawn = {title + _openssl(name, cells[name]): _drawn_workers(cells[name]) for name, title in DRAWN.items()}
+    width = (WIDTH - 2 * MARGIN - LABELS) / len(HEADINGS)
+    lefts = {figure: MARGIN + LABELS + column * width for column, figure in enumerate(HEADINGS)}
+    largest = {figure: max(each[figure] for rows in drawn.values() for each in rows.values()) for figure in HEADINGS}
     parts = []
-    for row, name in enumerate(medians):
-        parts.append(_text(MARGIN, _baseline(row), name, "text title" if name.startswith(OURS) else "text"))
-    width = (WIDTH - 2 * MARGIN - LABELS) / 2
-    for column, (figure, heading) in enumerate(HEADINGS.items()):
-        left = MARGIN + LABELS + column * width
-        parts.append(_text(left, 32, heading, "faint"))
-        scale = (width - 80) / max(each[figure] for each in medians.values())
-        for row, (name, figures) in enumerate(medians.items()):
-            length = max(figures[figure] * scale, 1.0)
-            style = "ours" if name.startswith(OURS) else "other"
-            top = _baseline(row) - BAR + 3
-            parts.append(f'<rect class="{style}" x="{left:.1f}" y="{top}" width="{length:.1f}" height="{BAR}" rx="2"/>')
-            parts.append(_text(left + length + 6, _baseline(row), number(figures[figure]), "text"))
-    height = _baseline(len(medians))
+    baseline = 32
+    for title, workers in drawn.items():
+        parts.append(_text(MARGIN, baseline, title, "text title"))
+        parts += [_text(lefts[figure], baseline, heading, "faint") for figure, heading in HEADINGS.items()]
+        for label, figures in workers.items():
+            baseline += LINE
+            parts.append(_text(MARGIN, baseline, label, "text"))
+            for figure, left in lefts.items():
+                length = max(figures[figure] / largest[figure] * (width - 50), 1.0)
+                parts.append(_bar(left, baseline, length, "ours" if label.startswith(OURS) else "other"))
+                parts.append(_text(left + length + 6, baseline, number(figures[figure]), "text"))
+        baseline += 2 * LINE
+    height = baseline - LINE
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}">'
     surface = f'<rect class="surface" x="0.5" y="0.5" width="{WIDTH - 1}" height="{height - 1}" rx="6"/>'
     return "\n".join([head, f"<style>{STYLE}</style>", surface, *parts, "</svg>", ""])
 
 
-def _baseline(row: int) -> int:
-    return 62 + row * 26
+def _drawn_workers(cell: Measured) -> dict[str, Figures]:
+    """The figures by label. Of the prefork pools, only the fastest is drawn."""
+    medians = cell.medians()
+    labels = {DJANGO: OURS, ALL_CORES: f"{OURS} --processes auto"}
+    for pool in _best_prefork(medians), *THREADED_POOLS:
+        labels[pool] = "Celery, " + _pool(pool).replace("`", "")
+    return {label: medians[who] for who, label in labels.items() if who in medians}
+
+
+def _bar(left: float, baseline: int, length: float, style: str) -> str:
+    return f'<rect class="{style}" x="{left:.1f}" y="{baseline - BAR + 3}" width="{length:.1f}" height="{BAR}" rx="2"/>'
 
 
 def _text(x: float, y: float, text: str, style: str) -> str:

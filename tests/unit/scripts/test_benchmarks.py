@@ -90,7 +90,7 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
     record.write(
         {
             "amqp-noop": measured({OURS: [10_000, 12_000, 11_000], **celery}, failing="dramatiq"),
-            page.DRAWN: curve({CELLS[page.DRAWN].contenders[0]: {TASKS: 11_000, CPU: 90, mixed.PSS: 1}}),
+            **{name: curve({CELLS[name].contenders[0]: {TASKS: 11_000, mixed.PSS: 123}}) for name in page.DRAWN},
             "memory": curve({OURS: {"1,000": 9.0, "10,000": 8.9}, "celery": {"1,000": 24.0, "10,000": 23.8}}),
             "mixed": curve(
                 {
@@ -106,7 +106,7 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
     assert "| at 10,000 | 8.9 | 23.8 |  | `memory` |" in texts[page.PAGE]
     assert "\n|  | MB (PSS) | 111 | 888 |  |  |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
-    assert {CELLS[page.DRAWN].contenders[0], "11,000"} <= {text.text for text in drawn}
+    assert {OURS, "11,000", "123"} <= {text.text for text in drawn}
 
 
 @pytest.mark.parametrize("rounds", [2, 3])
@@ -133,7 +133,7 @@ def test_page_names_the_rows_from_another_machine() -> None:
     machine = "a server, Debian"
     cells = {name: Measured("2026-01-02", machine, "", cell.contenders) for name, cell in record.read().items()}
     assert page.files(cells)[page.PAGE]().endswith("\nThe benchmarks ran on a server, Debian, 2026-01-02.\n")
-    cells[page.DRAWN].machine = cells["idle"].machine = "a laptop, Debian"
+    cells["django-https"].machine = cells["idle"].machine = "a laptop, Debian"
     cells["idle"].date = "2026-01-01"
     assert page.files(cells)[page.PAGE]().endswith(
         "\nThe benchmarks ran on a server, Debian, 2026-01-02.\n"
