@@ -151,7 +151,7 @@ def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
         "integrations": (_check_integrations, "No worker reports an active integration"),
         "acks": (_check_acks, "All tasks are acknowledged after they have run"),
         "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
-        "isolation": (_check_isolation, "No task with isolation = auto is barred, or has been sent back to children"),
+        "isolation": (_check_isolation, "No task with isolation = auto has proved unsuitable for green threads"),
     }
     if broker.product == "RabbitMQ":
         checks["time limits"] = (
@@ -254,7 +254,7 @@ def _check_isolation(facts: Facts) -> Issues:
                 "if tasks wait for a child and the machine has the memory, raise [worker] memory_budget",
             )
     if any(node.get("max_tasks_per_child") == 1 for node in facts.values()):
-        text = "With max_tasks_per_child = 1, a child's every run also imports and connects, and so may look CPU-bound"
+        text = "With max_tasks_per_child = 1, each run has to import and connect again, so tasks may look CPU-bound"
         yield UNKNOWN, text, "if your tasks can share a child, raise --max-tasks-per-child and ask again"
 
 

@@ -23,7 +23,7 @@ ADVICE = {
         "it connects for each run, reuse the connection."
     ),
     "loop": (
-        "It waits for the event loop for {share}, on which {heaviest} uses the most CPU time. If there are idle "
+        "It waits for the event loop for {share}, which is busy mostly with {heaviest}. If there are idle "
         "cores, raise --processes."
     ),
     "core": "It waits for a core for {share}. Add cores or raise the CPU limit; more tasks at once cannot help.",

@@ -30,7 +30,7 @@ def check_room(role: str, health: Row, now: float) -> Iterator[Finding]:
         text = f"The {role} has a {alarm} alarm, and may accept nothing new"
         yield Finding(PROBLEM, "alarms", text, fix, "alarm", alarm)
     if holder := health.get("old_snapshot"):
-        text = f"An old snapshot keeps dead rows in the {role}, which slows every claim. It belongs to {holder}"
+        text = f"An old snapshot keeps dead rows in the {role}, which slows the workers. It belongs to {holder}"
         fix = "end that transaction, or drop that slot; idle_in_transaction_session_timeout ends forgotten ones"
         yield Finding(WARNING, "vacuum", text, fix, "old_snapshot")
     is_recent = now - (health.get("evicted_at") or -RECENT) < RECENT

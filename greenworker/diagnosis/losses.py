@@ -16,11 +16,11 @@ from greenworker.diagnosis.model import OK, WARNING, Finding, Row, Sections, for
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
 MIN_EXPECTED = 2  # the bad runs that the other side would have had at the same rate, for a comparison to count
-ONE_LOCK = "If each customer has a lock, and only one was busy, add per argument NAME to max_running"
+ONE_LOCK = "If each customer has a lock of its own, write max_running = 1 per argument NAME, which names the customer"
 CONDITIONS = {
     "all": "since the start",
-    "above": "above the baseline",
-    "within": "within the baseline",
+    "above": "at raised concurrency",
+    "within": "at the baseline concurrency",
     "green": "in green threads",
     "children": "in children",
 }
@@ -99,7 +99,7 @@ def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator
         members = [task.name for task in group]
         sections = _one_at_a_time(members, names)
         if text := ". ".join(task.describe("all") for task in group if task.gives_up_at_lock):
-            fix = "let them wait in the worker instead, with this in place of their own [limit] sections"
+            fix = "run them one at a time, so that they never wait for the lock. Replace their [limit] sections with"
             yield _finding(f"{text}. {ONE_LOCK}", fix, sections)
         elif (runs := sum(task.runs["all"] for task in group)) >= BUSY_RUNS:
             text = f"{runs:,} runs of {listing(members)} have worked under one Redis lock, so more at once would queue"
@@ -112,13 +112,13 @@ def _compare(task: Losses) -> list[Finding]:
     if task.gives_up_at_lock:
         fix = "retry such runs, or give the lock a longer timeout"
         if task.bad["above"]:
-            return [_finding(task.describe("above", "within"), f"{fix}. Or keep it within the baseline", limit)]
+            return [_finding(task.describe("above", "within"), f"{fix}. Or run fewer at once", limit)]
         return [Finding(WARNING, "losses", task.describe("all"), f"{fix}. Or run fewer at once, with max_running")]
     if task.met_limit and task.share("all") >= NOTABLE_SHARE:
         met = {f"limit {task.name}": max_running(task.met_limit)}
-        return [_finding(task.describe("all"), "state the limit that the worker has found by reaching it", met)]
+        return [_finding(task.describe("all"), "set the limit that the worker has found, to stay below it", met)]
     if task.is_clearly_worse("above", "within") and not task.lock:
-        found.append(_finding(task.describe("above", "within"), "keep it within the baseline", limit))
+        found.append(_finding(task.describe("above", "within"), "run fewer at once", limit))
     if task.is_clearly_worse("green", "children"):
         fix = f"unless an outage or the load explains that, set isolation = process in [task {task.name}]"
         found.append(Finding(WARNING, "losses", task.describe("green", "children"), fix))

@@ -30,7 +30,7 @@ History = Sequence[Sequence[float]]  # seconds ago and a depth, latest first
 # The bottleneck and its fix, by what a node says that the tasks wait for
 BOTTLENECKS = {
     "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
-    "rate": ("the rate_limit of {task}", "raise it: greenworker control rate_limit {task} RATE"),
+    "rate": ("the rate_limit of {task}", "set a higher RATE with: greenworker control rate_limit {task} RATE"),
     "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
     "memory": (
         "the memory budget, which has no room for more of {task}",
@@ -43,15 +43,15 @@ BOTTLENECKS = {
     "limit_store": ("the limit store, which does not answer", "restore it; the workers' logs have the error"),
     "pool": (
         "the database pool",
-        "shorten the transactions, or raise [worker] database_connections or the pool's size. After raw SQL, see "
-        "share_database_connections",
+        "shorten the transactions, or raise [worker] database_connections or the pool's size. "
+        "If the tasks run raw SQL, see [worker] share_database_connections",
     ),
     "database": ("a row lock or a slow query", "shorten that transaction or query; more workers will not help"),
     "both": (
         "a row lock or a slow query that fills the database pool",
-        "shorten it; enlarge the pool if it is no lock",
+        "shorten that transaction or query. A larger pool helps with slow queries, but not with a lock",
     ),
-    "loop": ("the event loop, which uses only one core", "set --processes auto, to run one on each core"),
+    "loop": ("the event loop, which uses only one core", "set --processes auto, to run one process on each core"),
     "cpu": ("CPU", "add cores or machines, and use them with --processes or more workers"),
     "children": ("the number of child processes", "raise [worker] children, or add workers"),
     "slots": ("the number of slots", "raise concurrency (-c), or add workers"),
@@ -79,7 +79,7 @@ def check_queues(found: Deployment) -> Iterator[Finding]:
 
 def check_other_queues(names: Sequence[str]) -> Iterator[Finding]:
     if names:
-        text = f"Tasks wait in {listing(names)}, which neither the app nor a worker that replied names"
+        text = f"Tasks wait in {listing(names)}, which the app does not declare and no known worker consumes"
         fix = "unless they are another project's, start a worker for them with -Q, or correct the sender's queue"
         yield Finding(WARNING, "queues", text, fix, "unknown_queue")
 

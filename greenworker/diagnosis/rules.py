@@ -61,7 +61,7 @@ def check_processes(status: Row) -> Iterator[Finding]:
         elif each["idle_because"] and (status["why"] or each["state"] == "ready"):  # not the others in a reload
             yield Finding(PROBLEM, "processes", f"{name} is not consuming: {each['idle_because']}", "", "idle", name)
         if each["last_end"].startswith("by ") and status["time"] - each["started_at"] < RECENT:  # by a signal
-            text = f"The predecessor of {name} was killed {each['last_end']}"
+            text = f"The previous process of {name} was killed {each['last_end']}"
             yield Finding(WARNING, "processes", text, "", "killed", name)
     if status["why"] and not any(each["blocked_for"] or each["idle_because"] for each in processes):
         level = PROBLEM if status["state"] == "ready" else WARNING

@@ -57,7 +57,7 @@ def check_schedule(found: Deployment) -> Iterator[Finding]:
         yield Finding(WARNING, "schedule", text, START_BEAT, "no_beat")
     elif unseen := missed or ([] if is_sent else rows):
         text = f"No greenworker beat sends these, and no worker remembers a recent run: {_names(unseen)}"
-        yield Finding(UNKNOWN, "schedule", text, f"unless Celery's beat does, {START_BEAT}")
+        yield Finding(UNKNOWN, "schedule", text, f"unless celery beat sends them, {START_BEAT}")
 
 
 def _sees_every_run(found: Deployment) -> bool:

@@ -73,8 +73,8 @@ def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], q
             name = max(overdue, key=overdue.__getitem__)
             task, usual = tasks[name], found.usual(name)
             text = (
-                f"{state} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task['running']:,} of {name} "
-                f"have run for {_describe(task, usual)}"
+                f"{state} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task['running']:,} run(s) of "
+                f"{name} have lasted {_describe(task, usual)}"
             )
             fix = f"add a timeout there, or a time_limit; to stop them now: greenworker control terminate_task {name}"
             kind, fix = ("stuck", fix) if level == PROBLEM else ("busy", f"if that is too long, {fix}")

@@ -51,12 +51,12 @@ STOP_TIMEOUT = 2.0
 def describe_keeping(settings: Settings) -> str:
     """Say whether failed tasks are kept, for the startup banner."""
     if failed_store(settings) is None:
-        return "not kept: that needs RabbitMQ, Redis, PostgreSQL or the embedded broker"
+        return "tasks are not kept: that needs RabbitMQ, Redis, PostgreSQL or the embedded broker"
     lifetime = settings.task.keep_failed
     if not (lifetime or any(section.keep_failed for section in settings.tasks.values())):
-        return "not kept ([task] keep_failed)"
+        return "tasks are not kept ([task] keep_failed)"
     extent = f"for {format_duration(lifetime)}" if lifetime else "for some tasks"
-    return f"kept on the broker {extent}, with their arguments ([task] keep_failed)"
+    return f"tasks are kept on the broker {extent}, with their arguments ([task] keep_failed)"
 
 
 class _Pending(NamedTuple):

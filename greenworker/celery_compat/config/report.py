@@ -87,7 +87,8 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield f"No effect on tasks that Celery's delay() or apply_async() sends: {', '.join(sender_keys)}"
     ineffective = [name for name in customized if without_effect(name) and name != "worker_pool"]
     if ineffective:
-        yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
+        names = ", ".join(ineffective)
+        yield f"These Celery settings have no effect: {names} (greenworker check-config --import explains why)"
 
 
 def _sender_keys(settings: Settings) -> Iterator[str]:

@@ -201,7 +201,7 @@ def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> 
         fix = "start a worker, or raise --timeout if the workers are busy"
         yield Finding(PROBLEM, "workers", deployment.no_workers(app, found, timeout), fix)
     if others := [name for name in found.nodes if name not in facts]:
-        text = f"Not checked, being Celery workers, older versions or too busy: {listing(others)}"
+        text = f"Not checked, because they run Celery or an older version, or are too busy: {listing(others)}"
         yield Finding(UNKNOWN, "workers", text)
     yield from findings.check_consumers(found)
     yield Finding(OK, "scope", deployment.describe_scope(found))
@@ -282,7 +282,9 @@ def _print_gain(tasks: Mapping[str, Mapping[str, Any]], flags: str, *, has_writt
             console.print(f"For the settings, run: greenworker doctor{flags} --write next.ini", soft_wrap=True)
         console.print()
     elif tasks:
-        console.print("No gain is in sight so far: no busy task name mostly waits and can run in green threads.", "")
+        console.print(
+            "No gain is in sight so far: no frequent task both mostly waits and can run in green threads.", ""
+        )
 
 
 def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str]) -> None:
@@ -309,7 +311,7 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         console.print(verdict_table((name, task["place"], task["place_reason"]) for name, task in placed.items()), "")
     if not_run:
         more = f" and {len(not_run) - MAX_NOT_RUN} more; --json has all" if len(not_run) > MAX_NOT_RUN else ""
-        console.print(f"Not run yet, and so not watched: {', '.join(not_run[:MAX_NOT_RUN])}{more}", "")
+        console.print(f"Not run yet, so not checked for shared state: {', '.join(not_run[:MAX_NOT_RUN])}{more}", "")
 
 
 def _describe_watch(task: Mapping[str, Any]) -> str:

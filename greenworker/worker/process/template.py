@@ -2,7 +2,7 @@
 
 It stands where the parent of prefork's children does, and there are two kinds. The template of an *import* forks the
 named workers of a service. The template of a *worker* has also sent its startup signals, and forks that worker's
-processes. The supervisor (``supervisor/template``) sends the environment variables and the sockets for each fork.
+processes. The supervisor (``supervisor/launcher``) sends the environment variables and the sockets for each fork.
 
 Rules:
 

@@ -49,7 +49,7 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
     assert "--purge: deleted 1 message(s) from proj_queue" in log
     assert "Tasks are acknowledged when they start" in log
     assert "tasks run at once" not in log
-    assert "No effect here: worker_state_db" in log
+    assert "These Celery settings have no effect: worker_state_db" in log
     assert "only to tasks in child processes" not in log
 
 

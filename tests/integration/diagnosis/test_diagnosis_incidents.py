@@ -67,7 +67,7 @@ def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
         wait_until(lambda: (found := vitals(shop)["tasks"][f"shop.{task}"])["line"] and found["age"] > 1)
         code, found = diagnose(shop, "stuck")
         assert (code, found["level"]) == (1, "problem") and found["text"].startswith(state)
-        assert f"of shop.{task} have run for" in found["text"] and re.search(r"shop.py:\d+ \(wait\)$", found["text"])
+        assert f"of shop.{task} have lasted" in found["text"] and re.search(r"shop.py:\d+ \(wait\)$", found["text"])
         stacks = shop.scene.client.control.inspect(NODE, 20.0).stacks()
         assert any("time.sleep(0.2)" in each["stack"] for each in stacks.values())
     finally:

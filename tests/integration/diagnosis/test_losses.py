@@ -117,7 +117,7 @@ def test_failures_above_the_baseline_get_a_limit(shop):
         run_all(shop, ("crowds",), ("crowds",))
     run_all(shop, *[("crowds",)] * 20)
     found = warnings(doctor(shop, "--write", "next.ini"))
-    assert re.search(r"runs above the baseline and 0 of \d+ runs within the baseline \(OverflowError\)", found)
+    assert re.search(r"at raised concurrency and 0 of \d+ runs at the baseline concurrency \(OverflowError\)", found)
     assert written(shop)["limit shop.crowds"]["max_running"] == "2"
 
 

@@ -164,7 +164,7 @@ class Postgres:
         command += [] if self._is_durable else ["-F"]
         command += ["-c", f"max_connections={self.connections + RESERVED}"]
         command += ["-c", f"superuser_reserved_connections={RESERVED}"]
-        # Cancel a query as soon as its client disconnects: see docs/how-to/connections.md.
+        # Cancel a query as soon as its client disconnects, as the manual advises for time limits.
         command += ["-c", "client_connection_check_interval=100ms"]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(

@@ -74,7 +74,10 @@ def kinds(found):
 def test_stuck_slots_are_a_problem_that_names_the_task_the_count_and_the_line():
     [found] = check_deployment(deployment(node({"fetch": hung()}, rate=0), depth=20))
     assert (found.level, found.kind, found.action) == ("problem", "stuck", ("stack", "1", "n0"))
-    assert "28 task(s) wait. 4 of fetch have run for 90 s (normally up to 200 ms), at shop.py:7 (fetch)" in found.text
+    assert (
+        "28 task(s) wait. 4 run(s) of fetch have lasted 90 s (normally up to 200 ms), at shop.py:7 (fetch)"
+        in found.text
+    )
     assert "time_limit" in found.fix and found.fix.endswith("terminate_task fetch")
 
 

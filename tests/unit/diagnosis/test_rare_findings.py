@@ -86,7 +86,7 @@ def test_a_task_in_children_is_not_blamed_for_the_event_loop():
     costs = {"crop": {"runs": 9, "seconds": 9, "loop": 7, "cpu": 1}, "render": {"runs": 9, "seconds": 9, "cpu": 9}}
     tasks = {"crop": {**TASK, "behavior": "blocks"}, "render": {**TASK, "behavior": "CPU-bound", "in_children": True}}
     _add_costs(tasks, {"node": {"costs": costs}})
-    assert "on which crop uses the most CPU time" in tasks["crop"]["limited_by"]
+    assert "which is busy mostly with crop" in tasks["crop"]["limited_by"]
 
 
 @pytest.mark.parametrize(("failed", "expected"), [(8, "green"), (9, "unknown")])

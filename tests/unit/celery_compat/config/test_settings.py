@@ -320,7 +320,7 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert "-P eventlet" in pool
-    assert idle.startswith("No effect here: worker_state_db (")
+    assert idle.startswith("These Celery settings have no effect: worker_state_db (")
     [vain] = startup_notes(
         merged(project(task_acks_late=True, worker_concurrency=4), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}),
         project(),
