@@ -50,7 +50,7 @@ _ROWS = (
         kind=Kind.WIRED,
         change="Tasks share a pool of database connections.",
         loss="Each running task opens its own connections: keep the concurrency below the database's limit",
-        tested=Versions("django", "4.2", "6.1"),
+        tested=Versions("django", "4.1", "6.1"),
         private_names=(
             "django.db.backends.base.base:BaseDatabaseWrapper._close",
             "django.db.backends.base.base:BaseDatabaseWrapper._set_autocommit",
@@ -63,7 +63,7 @@ _ROWS = (
         installer="django.caches:reuse_cache_connections",
         change="Tasks reuse the connections of `RedisCache`.",
         loss="Each task that uses the cache opens a new connection",
-        tested=Versions("django", "4.2", "6.1"),
+        tested=Versions("django", "4.1", "6.1"),
         optional_names=("django.core.cache.backends.redis:RedisCache._cache",),
         in_children=True,
     ),
@@ -337,7 +337,7 @@ _ROWS = (
         installer="queries:install_django",
         change="Queries, commits and connecting are timed.",
         loss=UNTIMED,
-        tested=Versions("django", "4.2", "6.1"),
+        tested=Versions("django", "4.1", "6.1"),
         in_children=True,
     ),
     Integration(

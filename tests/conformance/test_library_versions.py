@@ -35,8 +35,8 @@ TESTS = {
     "channels-redis": [f"{DRIVERS}::test_channels_redis_closes_only_the_connections_of_its_caller"],
     "django": [
         PARTS,
-        f"{SESSIONS}::test_threads_do_not_deadlock_with_their_task[psycopg]",
-        f"{SESSIONS}::test_a_soft_limit_commits_the_transaction_or_raises[psycopg]",
+        f"{SESSIONS}::test_threads_do_not_deadlock_with_their_task[psycopg2]",
+        f"{SESSIONS}::test_a_soft_limit_commits_the_transaction_or_raises[psycopg2]",  # 4.1 has no psycopg 3
         f"{SESSIONS}::test_tasks_wait_when_the_server_refuses_connections",
         "integration/celery_compat/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
     ],
