@@ -125,7 +125,7 @@ echo "after the block: $(state $pair ActiveState) $(state $pair NRestarts) resta
 kill -KILL "$main"
 until_ is $pair NRestarts 1 && until_ is $pair ActiveState active
 echo "after kill -9: $(state $pair ActiveState) $(state $pair NRestarts) restarts"
-to_pair shop.sleep 5 >/dev/null
+to_pair shop.sleep 10 >/dev/null
 until_ says $pair "sleep has started"
 systemctl stop --no-block $pair
 until_ runs $pair 1

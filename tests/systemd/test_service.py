@@ -65,6 +65,9 @@ url = redis://127.0.0.1:7391/0
 hang_after = 2s
 """
 
+# The pair's last task takes longer, so the worker has to ask systemd for more time.
+SHORT_STOP = "[Service]\nTimeoutStopSec=5\n"
+
 # The project of conf/named-workers.ini, which is used as it is shipped.
 PROJ = """
 import os
@@ -111,6 +114,7 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         container.write("/etc/greenworker/shop.ini", INI % "shop")
         container.write("/etc/greenworker/mail.ini", MAIL)
         container.write("/etc/greenworker/pair.ini", PAIR)
+        container.write("/etc/systemd/system/greenworker@pair.service.d/stop.conf", SHORT_STOP)
         container.write("/etc/greenworker/full.ini", INI % "full")
         container.write("/etc/greenworker/broken.ini", "[worker]\nconcurency = 10\n")
         container.write("/etc/greenworker/proj.ini", (REPOSITORY / "conf" / "named-workers.ini").read_text())
