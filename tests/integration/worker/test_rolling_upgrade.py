@@ -193,9 +193,9 @@ def test_learned_limits_and_isolation_survive_an_upgrade_and_a_rollback(open_sce
         learned = json.loads(saved.read_text())[host]["ceiling"]
 
         for version in ("new", "old"):
-            worker = start(scene, version, "celery")
+            worker = start(scene, version, "celery", begins_green=False)
             assert scene.run("shop.compute") != worker.pid
-            scene.run("shop.notify", host)
+            assert scene.run("shop.notify", host) == worker.pid  # it has run green before the upgrade
             assert limit_of(version, host) == learned
             assert worker.stop() == 0
             assert "Traceback" not in worker.output

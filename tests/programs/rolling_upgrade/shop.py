@@ -38,6 +38,7 @@ for name in ("plain", "paused", "limited", "metered", "debounced"):
 @app.task(name="shop.notify")
 def notify(host):
     urlopen(f"http://{host}/", timeout=20).close()
+    return os.getpid()
 
 
 @app.task(name="shop.compute")
