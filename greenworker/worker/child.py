@@ -44,6 +44,7 @@ from greenworker.green.block_timer import CoreWait, cpu_wait
 from greenworker.green.fork_watch import watch_forks
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.stacks import thread_stack, with_coroutine
+from greenworker.integrations.django.limited_connections import retry_refused_connections
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
@@ -95,6 +96,8 @@ def _run_child(serve: Callable[..., None], worker: WorkController, *arguments: i
     if uses_django():
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
+        if worker.isolation.in_worker and not registry.is_off("django"):
+            retry_refused_connections()
     serve(worker, *arguments)
 
 

@@ -395,7 +395,8 @@ class DatabasePool:
                 if not self._lent(server) and now - self._closed_at.get(server, -math.inf) > CHECK_INTERVAL:
                     return False
                 others = len(self._admitted - {permit.borrower})
-                self._backoff = (now + BACKOFF, max(1, min(others, self._task_limit())))
+                lowered = others * 3 // 4  # the rest is for our children, and for the server's other clients
+                self._backoff = (now + BACKOFF, max(1, min(lowered, self._task_limit())))
         if idle is None:
             self._warn(
                 "The database refused a connection, so tasks wait for those that this worker has. Lower [worker] "

@@ -1,11 +1,13 @@
 """Makes Django's database connections wait for a permit of the worker's pool before they connect.
 
 That is all that ``share_database_connections = no`` leaves. ``connections`` adds the sharing of sessions.
+A child process has no pool, and only waits if the server is full.
 """
 
 from __future__ import annotations
 
 import functools
+import importlib
 import logging
 import re
 import sys
@@ -15,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
-from greenworker.integrations.django.database_pool import DatabasePool, Permit, in_logging_handler
+from greenworker.integrations.django.database_pool import BACKOFF, RETRY_DELAY, DatabasePool, Permit, in_logging_handler
 from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler
 
 if TYPE_CHECKING:
@@ -31,6 +33,30 @@ TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure t
     "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
     re.IGNORECASE,
 )
+
+
+def retry_refused_connections() -> None:
+    """In a child, wait a while for a full server: the worker's pool may have filled it, and will then make room."""
+    base = importlib.import_module("django.db.backends.base.base").BaseDatabaseWrapper
+    original = base.connect
+
+    @functools.wraps(original)
+    def connect(self: Any) -> Any:
+        deadline = time.monotonic() + BACKOFF
+        while True:
+            try:
+                return original(self)
+            except Exception as exc:
+                if not _is_refused(self, exc) or time.monotonic() >= deadline:
+                    raise
+            with TimedConnectionWait():
+                time.sleep(RETRY_DELAY)
+
+    base.connect = connect
+
+
+def _is_refused(connection: Any, error: BaseException) -> bool:
+    return connection.connection is None and bool(TOO_MANY_CONNECTIONS.search(str(error)))
 
 
 class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
@@ -57,7 +83,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
                 self._get_session(server)
                 return
             except BaseException as exc:
-                is_refused = self.connection is None and TOO_MANY_CONNECTIONS.search(str(exc))
+                is_refused = _is_refused(self, exc)
                 self.discard_session()
                 if not (is_refused and time.monotonic() < deadline and pool.back_off(self._permit, server)):
                     raise

@@ -126,6 +126,19 @@ def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, s
 
 
 @pytest.mark.full
+def test_green_tasks_leave_a_small_server_to_a_task_in_a_child(open_scene: OpenScene, server: Postgres) -> None:
+    """Prefork would need only two of these connections."""
+    scene = open_scene("redis", results="redis")
+    server.execute("CREATE ROLE small LOGIN CONNECTION LIMIT 8 IN ROLE shop")
+    with make_worker(scene, server, "--min-concurrency", "2", ini={}, DATABASE_SETTINGS='{"USER": "small"}') as worker:
+        backlog = scene.send("hold_connection", False, 0.5, count=600)
+        worker.wait_for_line("The database refused a connection", 90.0)
+        assert [scene.run("count_in_session", "return") for _ in range(3)] == [1] * 3
+        assert not scene.client.AsyncResult(backlog[-1]).ready()
+    assert "OperationalError" not in worker.output
+
+
+@pytest.mark.full
 def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     endings = ["return", "return", "return", "return", "close", "begin", "return"]

@@ -195,8 +195,8 @@ def leave_transaction_open():
 
 
 @shared_task(name="tests.hold_connection")
-def hold_connection(raw):
+def hold_connection(raw, seconds=0.1):
     with transaction.atomic():
         Order.objects.create()
-        time.sleep(0.1)
+        time.sleep(seconds)
         return run_sql("SELECT 1") if raw else 1
