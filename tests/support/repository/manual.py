@@ -9,7 +9,8 @@ How a block is handled depends on its language, and on whether its first line na
   shown. A worker keeps running until the end of the page, or until the next block that starts one.
 * ``ini``: settings that ``greenworker check-config`` must accept.
 
-To skip a block that cannot be run here, put a hidden comment above it: ``<!-- not run: REASON -->``.
+To skip a block that cannot be run here, put a hidden comment above it: ``<!-- not run: REASON -->``. A block inside
+an HTML comment is run but not shown, which suits setup that another page explains.
 
 When output is compared, ``...`` matches anything, and whitespace, times, ids and the host name may differ. URLs of
 brokers and of ``example.org`` are replaced with those of the test's own servers.
