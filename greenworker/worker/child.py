@@ -96,8 +96,6 @@ def _run_child(serve: Callable[..., None], worker: WorkController, *arguments: i
     if uses_django():
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
-        if worker.isolation.in_worker and not registry.is_off("django"):
-            retry_refused_connections()
     serve(worker, *arguments)
 
 
@@ -143,6 +141,7 @@ class ChildWorker:
         self._pending: list[tuple[int, BaseException]] = []  # job number, and an exception to raise in that job
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._current: ChildRun | None = None
+        self._is_paused = False
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
@@ -154,6 +153,8 @@ class ChildWorker:
         releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
+        if uses_django() and worker.isolation.in_worker and not registry.is_off("django"):
+            retry_refused_connections(self._pause)
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 
@@ -263,17 +264,19 @@ class ChildWorker:
 
     @contextmanager
     def _pause(self) -> Iterator[None]:
-        """Leave a step of the examination out of the run's time limits and figures."""
+        """Leave a step of the examination, or a wait for the database, out of the run's time limits and figures."""
         run = self._current
-        if run is None:
+        if run is None or self._is_paused:
             yield
             return
         began, cpu, core_wait = time.monotonic(), time.process_time(), cpu_wait()
         if run.limits_started_at is not None:
             self.send(ReportKind.PAUSED)
         try:
+            self._is_paused = True
             yield
         finally:
+            self._is_paused = False
             seconds = time.monotonic() - began
             run.subject.started_at += seconds
             self._cpu_at_start += time.process_time() - cpu

@@ -167,7 +167,7 @@ def share_connections(
     """
     db = sys.modules["django.db"]
     limits = database_limits(size, baseline, is_explicit=is_explicit)
-    pool = DatabasePool(backend, lambda: limits.usual(size - children()), limits.overflow, timeout)
+    pool = DatabasePool(backend, lambda: limits.usual(size - children()), limits.overflow, timeout, children)
     log = db.connections.greenworker_touch_log = TouchLog(pool)
     headroom = DjangoHeadroom(pool, limits.ceiling)
     main_thread = threading.get_ident()

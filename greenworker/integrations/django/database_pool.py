@@ -139,10 +139,14 @@ class DatabasePool:
     """Grants permits, and keeps idle sessions. All methods may be called from any thread."""
 
     def __init__(
-        self, backend: Backend, limit: Callable[[], int], overflow: int, timeout: float = WAIT_TIMEOUT
+        self, backend: Backend, limit: Callable[[], int], overflow: int, timeout: float, children: Callable[[], int]
     ) -> None:
-        """``limit`` returns the number of tasks to admit. ``overflow`` more are allowed during a stall."""
+        """``limit`` returns the number of tasks to admit. ``overflow`` more are allowed during a stall.
+
+        ``children`` returns how many connections the worker's children may be holding.
+        """
         self._limit = limit
+        self._children = children
         self._overflow = overflow
         self.timeout = timeout
         self.raised_limit = 0  # written by ``database_servers.Headroom``
@@ -326,7 +330,7 @@ class DatabasePool:
             with self._lock:
                 is_stalled = self._is_stalled(waiter) and not waiter.permit.borrower.permits
                 self._grant()
-            if is_stalled:
+            if is_stalled and self._task_limit() == self.limit:  # after a refusal, this advice would be wrong
                 self._warn(
                     "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
                     "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
@@ -388,26 +392,28 @@ class DatabasePool:
     def back_off(self, permit: Permit, server: Hashable) -> bool:
         """Make room after ``server`` has refused a connection. Return False if waiting for our own would not help."""
         now = time.monotonic()
+        has_children = self._children() > 0
         with self._lock:
             idle = self._idle[server].popleft() if self._idle[server] else None
             if idle is None:
                 # A server takes a moment to notice that a session was closed.
-                if not self._lent(server) and now - self._closed_at.get(server, -math.inf) > CHECK_INTERVAL:
+                has_just_closed = now - self._closed_at.get(server, -math.inf) <= CHECK_INTERVAL
+                if not (self._lent(server) or has_just_closed or has_children):
                     return False
                 others = len(self._admitted - {permit.borrower})
                 lowered = others * 3 // 4  # the rest is for our children, and for the server's other clients
                 self._backoff = (now + BACKOFF, max(1, min(lowered, self._task_limit())))
         if idle is None:
             self._warn(
-                "The database refused a connection, so tasks wait for those that this worker has. Lower [worker] "
-                "database_connections (%d), or raise the server's max_connections",
-                self._limit(),
+                "The database refused a connection, so tasks wait for a free one. Lower [worker] database_connections, "
+                "or raise the server's max_connections or the role's CONNECTION LIMIT"
             )
         else:
             idle.close()
             self.note_closed(server)
         self.release(permit)
-        time.sleep(RETRY_DELAY)
+        with time_limits_paused(None if permit.borrower.permits else permit.borrower.key):
+            time.sleep(RETRY_DELAY)
         return True
 
     # --- sessions

@@ -11,13 +11,21 @@ import importlib
 import logging
 import re
 import sys
+import threading
 import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
-from greenworker.integrations.django.database_pool import BACKOFF, RETRY_DELAY, DatabasePool, Permit, in_logging_handler
+from greenworker.integrations.django.database_pool import (
+    WAIT_TIMEOUT,
+    DatabasePool,
+    Permit,
+    in_logging_handler,
+    warn_from_thread,
+)
 from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler
 
 if TYPE_CHECKING:
@@ -27,6 +35,7 @@ else:
 
 logger = logging.getLogger("greenworker.middleware.django_connections")  # the released name
 
+CHILD_RETRY_DELAY = 0.5  # seconds; the server starts a process for each attempt
 BY_SETTING = "share_database_connections = no"
 POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")
 TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
@@ -35,22 +44,36 @@ TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure t
 )
 
 
-def retry_refused_connections() -> None:
-    """In a child, wait a while for a full server: the worker's pool may have filled it, and will then make room."""
+def retry_refused_connections(pause: Callable[[], AbstractContextManager[object]]) -> None:
+    """In a child, wait for a full server: the worker's pool may have filled it, and will then make room.
+
+    ``pause`` stops the time limits of the task in the main thread.
+    """
     base = importlib.import_module("django.db.backends.base.base").BaseDatabaseWrapper
     original = base.connect
 
+    def attempt(self: Any) -> bool:
+        try:
+            original(self)
+        except Exception as exc:
+            if not _is_refused(self, exc):
+                raise
+            return False
+        return True
+
     @functools.wraps(original)
-    def connect(self: Any) -> Any:
-        deadline = time.monotonic() + BACKOFF
-        while True:
-            try:
-                return original(self)
-            except Exception as exc:
-                if not _is_refused(self, exc) or time.monotonic() >= deadline:
-                    raise
-            with TimedConnectionWait():
-                time.sleep(RETRY_DELAY)
+    def connect(self: Any) -> None:
+        if attempt(self):
+            return
+        if not in_logging_handler():  # which would be called again
+            warn_from_thread("Database %r has no free connection, so a task waits up to %g s", self.alias, WAIT_TIMEOUT)
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        with pause() if threading.current_thread() is threading.main_thread() else nullcontext():
+            while time.monotonic() < deadline:
+                time.sleep(CHILD_RETRY_DELAY)
+                if attempt(self):
+                    return
+        original(self)
 
     base.connect = connect
 

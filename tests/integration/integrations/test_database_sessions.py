@@ -135,7 +135,25 @@ def test_green_tasks_leave_a_small_server_to_a_task_in_a_child(open_scene: OpenS
         worker.wait_for_line("The database refused a connection", 90.0)
         assert [scene.run("count_in_session", "return") for _ in range(3)] == [1] * 3
         assert not scene.client.AsyncResult(backlog[-1]).ready()
-    assert "OperationalError" not in worker.output
+    assert "OperationalError" not in worker.output, worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["green", "child"])
+def test_time_limits_pause_while_the_server_is_full(place: str, open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    server.execute(f"CREATE ROLE {place} LOGIN IN ROLE shop")
+    ini = {"task tests.hold_connection": {"isolation": "green"}} if place == "green" else {}
+    with make_worker(scene, server, ini=ini, DATABASE_SETTINGS=f'{{"USER": "{place}"}}') as worker:
+        scene.run("count_in_session", "return")  # so there is a child
+        server.execute(f"ALTER ROLE {place} CONNECTION LIMIT 0")
+        quick, slow = (scene.send("hold_connection", False, seconds, soft_time_limit=4)[0] for seconds in (0, 60))
+        worker.wait_for_line("has no free connection|refused a connection", 30.0)
+        with pytest.raises(TimeoutError):
+            scene.client.AsyncResult(quick).get(timeout=6)
+        server.execute(f"ALTER ROLE {place} CONNECTION LIMIT 10")
+        assert scene.outcome(quick) == 1
+        worker.wait_for_line(f"{slow}.*SoftTimeLimitExceeded", 30.0)
 
 
 @pytest.mark.full
