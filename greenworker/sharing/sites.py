@@ -7,7 +7,7 @@ import re
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from opcode import opmap
 from types import CodeType
 
@@ -80,6 +80,7 @@ class ParsedFunction:
             sites += [site for site in found if self._is_relevant(site, code)]
             accepted |= {site.expression for site in found if any(ACCEPTED.search(lines[line]) for line in span)}
         self._describe(sites, statements)
+        sites += self._saves_ahead(sites, statements)
         for site in sites:
             if site.expression not in accepted and (site.action != SAVE or _is_restored(site, sites, statements)):
                 self.sites.setdefault(site.line, []).append(site)
@@ -152,6 +153,17 @@ class ParsedFunction:
                     map(ast.unparse, [node.test, *getattr(node.test, "values", ())])
                 ):
                     sites.append(Site(SWITCH, site.target, site.value, node.lineno))
+
+    def _saves_ahead(self, sites: list[Site], statements: list[ast.stmt]) -> list[Site]:
+        """Repeat the SAVE that opens a branch at its ``if``, because only a rare call may take the branch."""
+        branches = {}
+        for node in statements:
+            if isinstance(node, ast.If) and self.is_input(node.test):
+                # After any other assignment, the variables may lead to other objects than at the ``if``.
+                first = next((each for each in node.body if not isinstance(each, ast.Expr)), node)
+                branches[first.lineno] = node.lineno
+        saves = [site for site in sites if site.action == SAVE and site.line in branches]
+        return [replace(site, line=branches[site.line]) for site in saves]
 
     def _checks_state(self, test: ast.expr, changed: set[str]) -> bool:
         match test:

@@ -173,6 +173,29 @@ def swap_that_never_runs(value):
 
 
 @app.task
+def swap_that_never_saves(value, name=None):
+    """saves and restores document.index.name"""
+    document = next(iter([Document]))
+    if name:
+        old_name = document.index.name
+        document.index.name = name
+    wait()
+    if name:
+        document.index.name = old_name
+
+
+@app.task
+def rare_swap_on_an_own_object(value, name=None):
+    index = Document.index
+    if name:
+        index = types.SimpleNamespace(name=value)
+        old_name = index.name
+        index.name = name
+        wait()
+        index.name = old_name
+
+
+@app.task
 def second_user_of_a_helper(value):
     """saves and restores document.index.name"""
     index_objects(Document, value)
