@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -43,6 +44,8 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)  # before the fixtures
 def pytest_runtest_setup() -> None:
     eventlet_warnings.ignore_on_fork()  # pytest applies the project's filters anew for each test
+    # Before 3.12.4, Python 3.12 mistakes SQLite's numbered parameters for named ones.
+    warnings.filterwarnings("ignore", r"binding \d+ \('\?\d+'\)", DeprecationWarning, r"greenworker\.")
 
 
 @pytest.fixture

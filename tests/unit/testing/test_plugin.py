@@ -50,6 +50,13 @@ def run(project: pytest.Pytester, code: str, **outcomes: int) -> str:
     return result.stdout.str()
 
 
+@pytest.mark.skipif(not (3, 12) <= sys.version_info < (3, 12, 4), reason="only these warn of numbered SQL parameters")
+def test_worker_fixture_works_when_warnings_are_errors(project: pytest.Pytester) -> None:
+    project.makeini(f"{INI}filterwarnings = error::DeprecationWarning")
+    code = "from shop.tasks import add\ndef test_it(greenworker_worker): assert add.delay(1, 2).get(timeout=20) == 3"
+    run(project, code, passed=1)
+
+
 def test_project_fixture_can_provide_the_app(project: pytest.Pytester) -> None:
     project.makeini("[pytest]\n")
     project.makeconftest(CONFTEST)
