@@ -425,7 +425,7 @@ def no_limit_store(settings: Settings) -> AppError:
     if results == NO_RESULTS:  # otherwise the project may depend on its backend
         fix = f"[results] url to a Redis server, such as redis://host:6379/0, or {fix}"
     return AppError(
-        "debounce, unique, max_running, pause_after and rates per key need a store that all processes can reach, "
-        "but neither "
+        "debounce, unique, fair, max_running, pause_after and rates per key need a store that all processes can "
+        "reach, but neither "
         f"[broker] url ({broker}) nor [results] url ({results}) provides one: set {fix}"
     )

@@ -400,11 +400,10 @@ def banner(controller: WorkController) -> str:
     settings, app = controller.settings, controller.app
     bounds = settings.worker.autoscale
     slots = f"{bounds.minimum} to {bounds.maximum}" if bounds else str(controller.pool.size)
-    auto = (
-        " at most, used as far as the tasks go well (concurrency = auto)"
-        if settings.worker.has_auto_concurrency
-        else ""
-    )
+    if settings.worker.has_auto_concurrency:
+        auto = f"; more than {controller.baseline.concurrency} are used only while tasks go well (concurrency = auto)"
+    else:
+        auto = ""
     reason = reason_for_no_hub(controller.capabilities.green, settings.broker.url[0])
     loop = (
         f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"

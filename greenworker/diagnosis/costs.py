@@ -27,7 +27,7 @@ ADVICE = {
         "cores, raise --processes."
     ),
     "core": "It waits for a core for {share}. Add cores or raise the CPU limit; more tasks at once cannot help.",
-    REST: "It spends {share} on what is not measured, such as sleeping, locks, Redis, subprocesses or downloads.",
+    REST: "It spends {share} on other waits, such as sleeping, locks, Redis or subprocesses.",
 }
 
 

@@ -92,6 +92,6 @@ def _with_error(finding: Finding, last: Row) -> Finding:
     return replace(
         finding,
         text=": ".join(filter(None, (finding.text, last.get("exception"), last.get("error")))),
-        fix="fix the cause" + (f"; greenworker task {last['ids'][0]} has the details" if last.get("ids") else ""),
+        fix="remove the cause" + (f"; greenworker task {last['ids'][0]} has the details" if last.get("ids") else ""),
         action=("error", last["name"], last["state"], last["exception"]) if last else (),
     )

@@ -74,7 +74,9 @@ class Losses:
 
     def describe(self, *conditions: str) -> str:
         counts = " and ".join(
-            f"{self.bad[each]:,} of {self.runs[each]:,} runs {CONDITIONS[each]}" for each in conditions
+            f"{self.bad[each]:,} of {self.runs[each]:,} runs {CONDITIONS[each]}"
+            for each in conditions
+            if self.runs[each]
         )
         return f"{self.name} has failed, retried or caught an error in {counts} ({self.errors.most_common(1)[0][0]})"
 
@@ -110,7 +112,7 @@ def _compare(task: Losses) -> list[Finding]:
     found = []
     limit = {f"limit {task.name}": max_running(task.baseline)}
     if task.gives_up_at_lock:
-        fix = "retry such runs, or give the lock a longer timeout"
+        fix = "if the task does not retry such runs, add retries or give the lock a longer timeout"
         if task.bad["above"]:
             return [_finding(task.describe("above", "within"), f"{fix}. Or run fewer at once", limit)]
         return [Finding(WARNING, "losses", task.describe("all"), f"{fix}. Or run fewer at once, with max_running")]

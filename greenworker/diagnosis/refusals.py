@@ -47,11 +47,11 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
         text = f"{host} has refused the last {calls:,} calls ({rows[0]['refusal']}) of {listing(tasks)}"
         sections = "\n".join(_breaker_section(task, rows[0]) for task in tasks[:MAX_TASKS])
         fix = (
-            "repair the service. So that an outage does not use up the backlog, add a circuit breaker, which counts "
+            "repair the service. A circuit breaker would pause these tasks during an outage. It counts only "
             "the runs that raise or retry."
         )
         if catching := [task for row in swallowed.get(host, ()) for task in row["runs"] if task in tasks]:
-            fix += f" First change {listing(catching)} to do so, because such runs now succeed."
+            fix += f" First change {listing(catching)} to raise or retry when a call is refused."
         if "per argument NAME" in sections:
             fix += " For NAME, put the argument that names the customer."
         fix += f" If the task has a section already, add the line there:\n{_with_store(found, sections)}"

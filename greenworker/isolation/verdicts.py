@@ -70,7 +70,7 @@ class Rule(NamedTuple):
 
 
 RULES = {
-    Cause.NEW: Rule(Place.CHILDREN, "it has not been busy for long enough to be examined"),
+    Cause.NEW: Rule(Place.CHILDREN, "it has not run often enough to be examined"),
     Cause.COMPUTES: Rule(Place.CHILDREN, "its runs compute too much to gain from green threads"),
     Cause.INCONCLUSIVE: Rule(
         Place.CHILDREN, "too few of its examined runs have ended without an error or an open suspicion"

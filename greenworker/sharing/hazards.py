@@ -74,7 +74,7 @@ class Hazard(NamedTuple):
         clearing = "end the line with the comment # greenworker: shared"
         if not self.path:
             clearing = f"add {self.expression} to [worker] shared_places"
-        return f"{cure}. But if other tasks are meant to read the value, keep it with them: {clearing}"
+        return f"{cure}. If the value is shared on purpose, {clearing}"
 
     def in_current_code(self) -> Hazard | None:
         """Return it with its present file and line, or None if its function has changed."""

@@ -365,8 +365,8 @@ class Isolation:
             return None
         counts = Counter(self.modes.values())
         automatic = "tasks that have not moved to green threads" if self._starts_in_children else "tasks that block"
-        uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: f"{automatic} (isolation = auto)"}
-        tasks = " and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
+        uses = {PROCESS: "tasks with isolation = process", AUTO: f"{automatic} (isolation = auto)"}
+        tasks = ", and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
         most = self._prefork_children or self.info()["max_children"]
         if self._gate is not None and self._gate.placement.limits.keeps_to_baseline and not counts[PROCESS]:
             most = self._baseline.processes

@@ -165,7 +165,8 @@ def _add_losses(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
             task.update(behavior="fails when green", suits=PROCESS)
         elif not good_runs and task["suits"] == GREEN:
             task["suits"] = UNKNOWN
-        may_gain = task["costs"] and findings.may_run_green(task) and good_runs and not losses.lock
+        may_run_green = findings.may_run_green(task) and task["behavior"] != "computes"
+        may_gain = task["costs"] and may_run_green and good_runs and not losses.lock
         task["per_core"] = runs_per_core(task["costs"], task.get("typical_run")) if may_gain else None
 
 
@@ -260,7 +261,7 @@ def _probe_backend(app: App) -> ServerHealth | None:
 
 def _check_backend(app: App, timeout: float) -> list[Finding]:
     if not deployment.has_backend(app):
-        return [Finding(OK, "backend", "No result backend is set that keeps results")]
+        return [Finding(OK, "backend", "Results are not stored, so there is no backend to check")]
     url = mask_url(str(app.settings.results.url))
     try:
         health = deployment.call_backend(lambda: _probe_backend(app), timeout)
@@ -283,7 +284,7 @@ def _print_gain(tasks: Mapping[str, Mapping[str, Any]], flags: str, *, has_writt
         console.print()
     elif tasks:
         console.print(
-            "No gain is in sight so far: no frequent task both mostly waits and can run in green threads.", ""
+            "No gain is in sight so far. That needs a task which runs often, mostly waits and can run green.", ""
         )
 
 

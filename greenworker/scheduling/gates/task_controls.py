@@ -87,7 +87,7 @@ class TaskControls(Gate):
         """Apply the changes from before this worker started, and log them, since the code does not show them."""
         self._apply_pauses()
         for pattern in self._subjects(PAUSE, active=True):
-            logger.warning("Tasks %s are paused until: greenworker control resume_task '%s'", pattern, pattern)
+            logger.warning("Task %s is paused. To resume it: greenworker control resume_task '%s'", pattern, pattern)
         for task, count in self.max_running.items():
             try:
                 self._limits.set_max_running(task, count)

@@ -61,7 +61,7 @@ def test_waiting_since_holds_for_one_attempt():
         ({"calls": 8, "failed": 1}, "run more at once"),
         ({"connection": 6, "database": 2}, "enlarge the pool"),
         ({"loop": 7, "cpu": 1}, "which is busy mostly with hog"),
-        ({"cpu": 1, "calls": 0}, "not measured"),
+        ({"cpu": 1, "calls": 0}, "on other waits"),
         ({"cpu": 1}, None),
         ({"cpu": 3, "calls": 3, "database": 3}, None),
         ({"cpu": 9, "runs": 2}, None),

@@ -49,3 +49,13 @@ def test_a_shortened_table_says_so(capsys, count):
     task = {"isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0, "costs": None}
     doctor._print_tasks(task_profiles({"node": {"tasks": {f"task{number}": task for number in range(count)}}}), [])
     assert (f"the 30 of {count} task names with the most runs" in capsys.readouterr().out) == (count > 30)
+
+
+@pytest.mark.parametrize(("cause", "per_core"), [("new", 3), ("computes", None)])
+def test_no_gain_is_promised_for_a_task_that_the_worker_keeps_in_children(cause, per_core):
+    costs = {"runs": 100, "seconds": 30.0, "parts": {"cpu": 10.0, "loop": 0.0, "core": 0.0}}
+    task = {"isolation": "auto", "in_children": True, "runs": 100, "longest_block": 0.0, "cause": cause, "costs": costs}
+    facts = {"node": {"tasks": {"index": task}}}
+    tasks = task_profiles(facts)
+    doctor._add_losses(tasks, facts)
+    assert tasks["index"]["per_core"] == per_core
