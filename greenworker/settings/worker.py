@@ -311,8 +311,8 @@ class WorkerSettings:
         Integer(1, 10_000),
         "How many tasks may use connections to Django's databases at once. A task borrows a connection for a query or "
         "a transaction, and waits if none is free. If this is not set, it grows on demand to the tasks that Celery "
-        "would run at once with the same flags, as long as the database server has room. See "
-        "docs/how-to/connections.md.",
+        "would run at once with the same flags, as long as the database server has room, and it shrinks to fit a small "
+        "PostgreSQL server. See docs/how-to/connections.md.",
     )
     share_database_connections: bool | str = setting(
         True,

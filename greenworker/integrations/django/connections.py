@@ -158,16 +158,24 @@ def share_connections(
     reuse_max: int = 0,
     baseline: Baseline | None = None,
     is_explicit: bool = False,
+    processes: int = 1,
 ) -> DatabasePool:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
     only the limit applies, and no session is shared. It may also be ALWAYS. ``reuse_max`` is
-    CELERY_DB_REUSE_MAX. The limit can grow to the ``baseline``, unless ``size`` ``is_explicit``.
+    CELERY_DB_REUSE_MAX. Unless ``size`` ``is_explicit``, the limit can grow to the ``baseline``, and shrinks to fit a
+    small server, which the worker's ``processes`` share.
     """
     db = sys.modules["django.db"]
     limits = database_limits(size, baseline, is_explicit=is_explicit)
-    pool = DatabasePool(backend, lambda: limits.usual(size - children()), limits.overflow, timeout, children)
+
+    def limit() -> int:
+        # On a full server, the extra connections that end a deadlock would be refused.
+        fitting = size if is_explicit else min(size, max(pool.usable // processes, limits.ceiling))
+        return limits.usual(fitting - children())
+
+    pool = DatabasePool(backend, limit, limits.overflow, timeout, children)
     log = db.connections.greenworker_touch_log = TouchLog(pool)
     headroom = DjangoHeadroom(pool, limits.ceiling)
     main_thread = threading.get_ident()

@@ -151,6 +151,7 @@ class DatabasePool:
         self.timeout = timeout
         self.raised_limit = 0  # written by ``database_servers.Headroom``
         self.is_pooler: dict[Hashable, bool] = {}  # by server, once it is known; written by the first session there
+        self.usable = sys.maxsize  # three quarters of what the smallest server allows; written likewise
         self._make_poll = backend.original("select", "poll")
         self._local = LocalPermit(backend.green)
         self._warn_at: dict[str, float] = {}  # message -> monotonic time before which it is not repeated
@@ -362,7 +363,8 @@ class DatabasePool:
             return (
                 f"expected a database connection within {self.timeout:g} s, but {len(self._admitted)} other "
                 f"task(s) held theirs and {max(0, self._waiting() - 1)} more are waiting. Tasks hold connections "
-                "during transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections."
+                "during transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections "
+                "if the server has room."
             )
         return None
 

@@ -27,9 +27,9 @@ CHECK_INTERVAL = 1.0  # seconds between questions otherwise
 KEEP_RAISED = 10.0  # seconds after the tasks have stopped needing the higher limit
 CONNECT_TIMEOUT = 5  # seconds
 
-# How many more connections leave a quarter free: of the server's, the role's and the database's. -1 means no limit.
-SPARE_CONNECTIONS = """
-    SELECT min(allowed * 3 / 4 - used) FROM (
+# The server's, the role's and the database's limits, and the connections that count towards each. -1 means no limit.
+LIMITS = """
+    (
         SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
             (SELECT count(*) FROM pg_stat_activity WHERE datid IS NOT NULL)
         UNION ALL SELECT rolconnlimit, (SELECT count(*) FROM pg_stat_activity WHERE usename = session_user)
@@ -38,6 +38,9 @@ SPARE_CONNECTIONS = """
             FROM pg_database WHERE datname = current_database()
     ) AS limits (allowed, used) WHERE allowed >= 0
 """
+# How many connections leave a quarter free: in all, and besides those that are open
+USABLE_CONNECTIONS = f"SELECT min(allowed * 3 / 4) FROM {LIMITS}"
+SPARE_CONNECTIONS = f"SELECT min(allowed * 3 / 4 - used) FROM {LIMITS}"
 
 
 def is_behind_pooler(connection: Any) -> bool:
@@ -52,6 +55,17 @@ def is_behind_pooler(connection: Any) -> bool:
         return False
     connection.commit()  # in case AUTOCOMMIT is off
     return bool(process_id != connection.info.backend_pid)
+
+
+def usable_connections(connection: Any) -> int | None:
+    """Return three quarters of what the server allows, if it tells. Call with a new connection of the driver."""
+    try:
+        usable: int | None = _value_of(connection, USABLE_CONNECTIONS)
+    except connection.DatabaseError as exc:  # it only speaks PostgreSQL's protocol, or hides its catalog
+        logger.debug("Cannot ask the database for its limit of connections: %r", exc)
+        usable = None
+    connection.rollback()  # in case AUTOCOMMIT is off
+    return usable
 
 
 def spare_connections(connection: Any) -> int:

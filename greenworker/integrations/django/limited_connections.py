@@ -26,7 +26,7 @@ from greenworker.integrations.django.database_pool import (
     in_logging_handler,
     warn_from_thread,
 )
-from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler
+from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler, usable_connections
 
 if TYPE_CHECKING:
     DatabaseWrapper = Any
@@ -151,6 +151,8 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         if pool.is_pooler.get(server, True) and hasattr(self.connection, "info"):  # both psycopgs have it
             with pool.connecting(server):
                 pool.is_pooler[server] = is_behind_pooler(self.connection)
+            if not pool.is_pooler[server] and (usable := usable_connections(self.connection)):
+                pool.usable = min(pool.usable, usable)
 
 
 class UnsharedConnection(LimitedConnection):

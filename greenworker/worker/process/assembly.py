@@ -106,6 +106,7 @@ def _share_django_connections(controller: WorkController) -> None:
         reuse_max=controller.engine.connection_reuse(controller.app),
         baseline=controller.baseline,
         is_explicit=not settings.origin("worker", "database_connections").is_default,
+        processes=settings.worker.processes or 1,
     )
     if controller.execution.database_gate is not None:
         controller.execution.database_gate.guard(database)
