@@ -90,7 +90,7 @@ def test_startup_connections_are_hidden_from_tasks_with_warning(project: Project
 
 
 def test_default_concurrency_is_logged(project: Project) -> None:
-    project.worker.wait_for_line(r"(gevent|eventlet), 1000 slots \(concurrency = auto\)")
+    project.worker.wait_for_line(r"(gevent|eventlet), 1000 slots; more than \d+ are used .* \(concurrency = auto\)")
 
 
 def test_caching_and_sequential_writes_are_not_reported_as_overwrites(project: Project) -> None:
