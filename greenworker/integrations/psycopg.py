@@ -186,16 +186,33 @@ def _with_one_watcher(original: Callable[..., Any], threads: Any) -> Callable[..
             awaited = next(gen)
             while True:
                 ready = waits.for_events(fileno, WAKE_INTERVAL, awaited)
-                awaited = gen.send(ready or awaited)  # trying does no harm, and fails on a closed connection
+                awaited = gen.send(ready or awaited)  # trying does no harm
         except StopIteration as end:
             return end.value
 
     return wait
 
 
+def _while_open(gen: Generator[int, int, Any], connection: Any) -> Generator[int, int, Any]:
+    """Pass on the waits of ``gen``, but do not resume it after another thread has closed the connection.
+
+    psycopg's generators in C keep a pointer to libpq's connection, so they would use freed memory.
+    """
+    try:
+        awaited = next(gen)
+        while True:
+            ready = yield awaited
+            if connection.pgconn.pgconn_ptr is None:
+                raise connection.OperationalError("another task or thread has closed the connection during this query")
+            awaited = gen.send(ready)
+    except StopIteration as end:
+        return end.value
+
+
 def _waking_rarely(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def wait(self: Any, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        gen = _while_open(gen, self)
         if args or kwargs:  # ``notifies`` has a timeout
             return original(self, gen, *args, **kwargs)
         try:
