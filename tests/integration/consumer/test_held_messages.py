@@ -16,11 +16,17 @@ LONG_TASKS = {"worker_prefetch_multiplier": 1, "task_acks_late": True}  # Celery
 TWO_CORES = ("--min-concurrency", "2")
 
 
-def unstarted(scene: Scene, sent: int, begun: int) -> int:
-    """Wait until ``begun`` tasks have begun, and return how many of those that were ``sent`` then wait in workers."""
+def taken(scene: Scene, sent: int, begun: int) -> int:
+    """Wait until ``begun`` tasks have begun, and return how many of those that were ``sent`` have left the queue."""
     wait_until(lambda: len(scene.ids("begin")) >= begun, 60, f"{begun} starts", lambda: len(scene.ids("begin")))
     time.sleep(1)  # time enough to take too many
-    return sent - scene.waiting() - len(scene.ids("begin"))
+    return sent - scene.waiting()
+
+
+def assert_holds_none(scene: Scene, sent: int, begun: int) -> None:
+    """Check that each task that was taken begins. Its child may have to start first, but no limit rises so soon."""
+    count = taken(scene, sent, begun)
+    wait_until(lambda: len(scene.ids("begin")) >= count, 10, f"{count} starts", lambda: len(scene.ids("begin")))
 
 
 @pytest.mark.full
@@ -35,7 +41,7 @@ def test_slow_tasks_that_follow_quick_ones_are_shared(open_scene: OpenScene, bro
     wait_until(lambda: scene.ids("begin") and not scene.waiting(), 60, "the first worker to take all")
     start(scene, "second", *TWO_CORES, task_acks_late=is_late)
     wait_until(lambda: lines(scene, "begin", node="second"), 60)
-    assert unstarted(scene, len(slow), 4) <= 40
+    assert taken(scene, len(slow), 4) - len(scene.ids("begin")) <= 40
     (scene.folder / "go").touch()
     wait_until(lambda: len(scene.ids("begin")) >= len(slow), 30)
     assert sorted(scene.ids("begin")) == sorted(slow)
@@ -48,9 +54,9 @@ def test_the_recipe_for_long_tasks_holds_what_may_run(open_scene: OpenScene, bro
     scene.send("wait_for_file", "first", count=6)
     scene.send("wait_for_file", "never", count=94)
     start(scene, "first", *TWO_CORES, **LONG_TASKS)
-    assert unstarted(scene, 100, 2) == 0
+    assert_holds_none(scene, 100, 2)
     (scene.folder / "first").touch()
-    assert unstarted(scene, 100, 6 + 3) == 0  # the limit still grows
+    assert_holds_none(scene, 100, 6 + 3)  # the limit still grows
 
 
 @pytest.mark.full
@@ -59,7 +65,7 @@ def test_the_recipe_for_long_tasks_holds_what_a_new_name_can_run(open_scene: Ope
     scene.send("wait_for_file", ".", count=6)
     scene.send("wait_for_file", "never", count=94)
     start(scene, "first", *TWO_CORES, begins_green=False, **LONG_TASKS)
-    assert unstarted(scene, 100, 6 + 2) == 0
+    assert_holds_none(scene, 100, 6 + 2)
 
 
 @pytest.mark.full
@@ -68,7 +74,7 @@ def test_the_recipe_for_long_tasks_holds_what_the_children_can_run(open_scene: O
     scene.send("wait_in_child", ".", count=6)
     scene.send("wait_in_child", "never", count=94)
     start(scene, "first", *TWO_CORES, **LONG_TASKS)
-    assert unstarted(scene, 100, 6 + 2) == 0
+    assert_holds_none(scene, 100, 6 + 2)
 
 
 @pytest.mark.full

@@ -47,7 +47,8 @@ def test_psycopg2(server: Postgres, pool: str, checks: str) -> None:
 
 @green_pools
 def test_psycopg(server: Postgres, pool: str) -> None:
-    run_patched(pool, load_program("libraries/with_psycopg"), server.url())
+    overwrite_freed_memory = {"MALLOC_PERTURB_": "165"}  # so that using a closed connection always crashes
+    run_patched(pool, load_program("libraries/with_psycopg"), server.url(), env=overwrite_freed_memory)
 
 
 @green_pools
