@@ -31,9 +31,9 @@ from greenworker.errors import WorkerLostError
 from greenworker.execution.links import Link
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
 from greenworker.execution.request import Request
-from greenworker.isolation.channel import Packed, RemoteValue
+from greenworker.isolation.channel import Packed
 from greenworker.isolation.handoff import Handoff, handoff_failure
-from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.display import RemoteValue, bounded_repr
 
 IN_MESSAGE = frozenset({"args", "kwargs", "callbacks", "errbacks", "chain", "chord"})  # the child decodes these itself
 
@@ -51,7 +51,7 @@ class TraceReport(NamedTuple):
     trace: TraceState  # its successors lack their QueueSpecs, which are the worker's to make
     queues: list[tuple[str, Any] | None]  # for each successor: its queue's name, and the kombu Queue if there is one
     calls: list[tuple[str, tuple[Any, ...]]]
-    text: str | None  # the repr of the return value
+    returned: tuple[str, str] | None  # the repr of the return value, and the name of its type
 
 
 class RecordingRequest(BaseRequest):  # type: ignore[misc]
@@ -117,7 +117,7 @@ class CeleryHandoff(Handoff):
                 request.celery.on_success(args)
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)
-        return outcome if state.text is None else Succeeded(RemoteValue(state.text))
+        return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))
 
     def _with_queue(self, link: Link, queue: tuple[str, Any] | None) -> Link:
         if queue is None:
@@ -154,10 +154,12 @@ class CeleryHandoff(Handoff):
             cast(CeleryRequest, request).celery.request_dict.update(state)
 
     def report(self, request: Request, outcome: Outcome) -> tuple[Outcome, TraceReport | None]:
-        request, text = cast(CeleryRequest, request), None
+        request = cast(CeleryRequest, request)
+        returned = None
         if isinstance(outcome, Succeeded) and outcome.value is not None:
             request.trace.result_repr = request.result_repr(outcome.value)
-            outcome, text = Succeeded(None), bounded_repr(outcome.value)
+            returned = bounded_repr(outcome.value), type(outcome.value).__name__
+            outcome = Succeeded(None)
         trace = request.trace
         queues: list[tuple[str, Any] | None] = []
         if links := trace.successors:
@@ -168,7 +170,7 @@ class CeleryHandoff(Handoff):
                 pickle.dumps(trace.successors)
             except Exception as exc:  # the task may have put anything into their headers
                 return handoff_failure(request, exc), None
-        return outcome, TraceReport(trace, queues, request.celery.calls if request.has_celery_request else [], text)
+        return outcome, TraceReport(trace, queues, request.celery.calls if request.has_celery_request else [], returned)
 
 
 def _has_own_request(request: CeleryRequest) -> bool:

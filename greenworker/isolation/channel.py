@@ -18,11 +18,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
 from operator import attrgetter
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 from greenworker.base.stopwatch import Breakdown
 from greenworker.execution.outcome import Outcome
-from greenworker.protocol.display import bounded_repr, safe_str
+from greenworker.protocol.display import RemoteValue, bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
 from greenworker.sharing.hazards import Hazard
 
@@ -129,19 +129,6 @@ class Receiver:
             buffer += chunk
         self._buffer = buffer[end:]
         return pickle.loads(memoryview(buffer)[LENGTH.size : end])
-
-
-class RemoteValue:
-    """Stands in for a value that stays in the child. It has that value's repr, and no serializer accepts it."""
-
-    def __init__(self, text: str) -> None:
-        self._text = text
-
-    def __repr__(self) -> str:
-        return self._text
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError(f"cannot pickle {self._text}")
 
 
 class Packed:

@@ -25,7 +25,7 @@ from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import failure_if_lost
-from greenworker.protocol.display import bounded_text, safe_str, shorten
+from greenworker.protocol.display import RemoteValue, bounded_text, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redaction import without_retry_arguments
 from greenworker.protocol.results import FAILURE, REJECTED, RETRY, REVOKED, SUCCESS
@@ -112,7 +112,7 @@ class TaskHistory(Middleware):
             or (kind is str and len(value) <= MAX_RESULT_CHARS)
         )
         if not is_small:
-            value = kind
+            value = value.summary(MAX_RESULT_CHARS) if kind is RemoteValue else kind
         name = request.task.name
         queue = request.delivery.queue
         keys = self.keys_of(request) if self._keys else ()

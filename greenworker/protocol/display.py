@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NoReturn
 
 MAX_REPR_CHARS = 1024  # same as Celery's argsrepr
 MAX_TEXT_CHARS = 10_000  # for an exception's message
@@ -22,6 +22,28 @@ _EXCEPTION_ARGS: Any = BaseException.args  # a subclass may override args with a
 _CONTROLS = re.compile(r"(?!\x1b\[[0-9;]*m)[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _OFTEN_EMPTY = frozenset({tuple, list, dict})
 _SCALARS = frozenset({type(None), bool, float, complex})
+
+
+class RemoteValue:
+    """Stands in for a value that stays in a child process. It has that value's repr, and no serializer accepts it."""
+
+    __slots__ = ("_text", "_type_name")
+
+    def __init__(self, text: str, type_name: str = "object") -> None:
+        self._text = text
+        self._type_name = type_name
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"cannot pickle {self._text}")
+
+    def summary(self, max_chars: int) -> RemoteValue:
+        """Return itself for a short number or string, and otherwise one that shows only the type."""
+        if self._type_name in {"bool", "int", "float", "str"} and len(self._text) <= max_chars:
+            return self
+        return RemoteValue(f"<{self._type_name}>")
 
 
 def bounded_repr(value: Any, max_chars: int = MAX_REPR_CHARS) -> str:
