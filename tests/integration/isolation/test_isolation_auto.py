@@ -97,9 +97,14 @@ def test_slow_first_import_does_not_move_task(scene: Scene) -> None:
 @full
 def test_move_after_which_the_runs_fail_is_undone(scene: Scene) -> None:
     (worker,) = scene.workers
-    results = [scene.outcome(*scene.send("compute_only_in", worker.pid)) for _ in range(12)]
-    assert [each == worker.pid for each in results] == [True] * 2 + [False] * 3 + [True] * 7
+
+    def succeeds() -> bool:
+        return scene.outcome(*scene.send("compute_only_in", worker.pid)) == worker.pid
+
+    assert [succeeds() for _ in range(5)] == [True] * 2 + [False] * 3
+    # A child stores its failure before the worker hears of it.
     worker.wait_for_line(r"compute_only_in goes green: it has failed since it moved to children \(LookupError\)")
+    assert [succeeds() for _ in range(7)] == [True] * 7
 
 
 @pytest.mark.full

@@ -187,11 +187,11 @@ def test_backlog_runs_once_through_an_upgrade_and_the_way_back(old_url, open_sce
         seen = len(scene.journal.lines())
 
         def have_run():
-            if len(sent) - len(scene.ids("end")) < 100:
-                sent.extend(scene.send("work", 0.1, count=50) + scene.send("work", 0.1, count=50, priority=5))
+            if len(scene.ids("end")) >= len(sent):  # a worker keeps its part of max_running until the backlog ends
+                sent.extend(scene.send("work", 0.1, count=100) + scene.send("work", 0.1, count=100, priority=5))
             return {each.pid for each in workers} <= {line.get("pid") for line in scene.journal.lines()[seen:]}
 
-        wait_until(have_run)
+        wait_until(have_run, 60.0)
 
     [old] = scene.start("old", environ=environ)
     with SchemaChanges.allowed_if(False):
