@@ -40,6 +40,7 @@ def test_worker_on_pgmq_runs_tasks_and_sends_events(tmp_path, redis_url, request
 
 
 @pytest.mark.full
+@pytest.mark.filterwarnings("ignore:The ``noload`` loader strategy is deprecated")  # kombu uses it
 def test_worker_on_sqlalchemy_warns_that_late_acks_do_not_hold(tmp_path, redis_url):
     url = f"sqla+sqlite:///{tmp_path}/queue.db"
     project = load_program("celery_versions/project")
