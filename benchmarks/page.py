@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from html import escape
+
+from packaging.version import Version
 
 from benchmarks import fairness, live, postgresql, record, streams
 from benchmarks.cells import (
@@ -63,7 +65,8 @@ Compare only the figures of one benchmark, because the [machine and its speed](#
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
 Celery reuses its database connections, and prefork has the best `-c` that was tried, up to {most_children}. greenworker
-uses its defaults, so one process. The figures are tasks per second, and the memory of all processes (PSS).
+uses its defaults: one process, and the children in which tasks [begin](isolation.md#how-auto-decides). The figures are
+tasks per second, including that beginning, and the memory of all processes (PSS) at the end of the backlog.
 
 {django}
 
@@ -90,12 +93,14 @@ In `mixed`, a slow machine saturates prefork; on a fast one, the delays are abou
 `scripts/bench --help` lists many more.
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
-- The rounds of a CPU-bound row often differ by a quarter or more.
+- The rounds of a CPU-bound row often differ by a quarter, and sometimes by a factor of three.
 - Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
   and the Django projects. The counts of Redis commands include those inside scripts.
 - Rows that leave the CPUs mostly idle were measured several at a time.
+
+{versions}
 
 {places}
 """
@@ -237,6 +242,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
         overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
         table="\n".join(_rows(others)),
         least=MIN_ROUNDS,
+        versions=_versions(measured),
         places=_places(measured),
     )
 
@@ -361,6 +367,25 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
             title = label = ""
 
 
+def _versions(measured: Mapping[str, Measured]) -> str:
+    """A paragraph that names the latest version that was measured, and the rows that are older."""
+    versions = {
+        name: Version(rounds.version.split()[-1])
+        for name, cell in measured.items()
+        for who, rounds in cell.contenders.items()
+        if who.startswith(OURS) and rounds.figures
+    }
+    latest = max(versions.values())
+    older = [name for name, version in versions.items() if version < latest]
+    if not older:
+        return f"The figures are those of greenworker {latest}."
+    return f"The figures are those of greenworker {latest}, except in these rows, which are older: {_names(older)}."
+
+
+def _names(cells: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in cells)
+
+
 def _places(measured: Mapping[str, Measured]) -> str:
     """A paragraph for each machine, with its days. All but the one with the most rows also name their rows."""
     by_machine: dict[str, list[str]] = {}
@@ -373,9 +398,8 @@ def _places(measured: Mapping[str, Measured]) -> str:
         dates = sorted(measured[name].date for name in names)
         days = dates[0] if dates[0] == dates[-1] else f"{dates[0]} to {dates[-1]}"
         if machine != machines[0]:
-            rows = ", ".join(f"`{name}`" for name in names)
             differences = ", ".join(part for part in machine.split(", ") if part not in machines[0].split(", "))
-            paragraphs.append(f"These ran instead on {differences}, {days}: {rows}.")
+            paragraphs.append(f"These ran instead on {differences}, {days}: {_names(names)}.")
         else:
             paragraphs.append(f"The benchmarks ran on {machine}, {days}.")
     return "\n\n".join(paragraphs)

@@ -141,6 +141,14 @@ def test_page_names_the_rows_from_another_machine() -> None:
     )
 
 
+def test_page_names_the_rows_from_older_versions() -> None:
+    cells = record.read()
+    for name, cell in cells.items():
+        for rounds in cell.contenders.values():
+            rounds.version = "greenworker 0.9.0" if name == "idle" else "greenworker 0.10.0"
+    assert "greenworker 0.10.0, except in these rows, which are older: `idle`.\n" in page.files(cells)[page.PAGE]()
+
+
 def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     ours, celery = overload.summarize([0.1, 0.2, 0.6, -9.0], seconds=2), overload.summarize([0.1], seconds=1)
     cell = curve({NO_FLAGS: ours, CELERY_NO_FLAGS: celery})
