@@ -465,8 +465,13 @@ CELLS = {
         tasks=["retry_on_429"],
         time_limit=480,
     ),
-    "upload": hazard_cell("Hold 20 MB during a 2 s call", WITHIN_BUDGET, Service(seconds=2), 300, tasks=["upload"]),
-    "convert": hazard_cell("Run a program that holds 40 MB for 2 s", WITHIN_BUDGET, Service(), 150, tasks=["convert"]),
+    # These two go green only after five runs of 2 s, so a round of the usual length would never reach the budget.
+    "upload": hazard_cell(
+        "Hold 20 MB during a 2 s call", WITHIN_BUDGET, Service(seconds=2), 300, tasks=["upload"], time_limit=45
+    ),
+    "convert": hazard_cell(
+        "Run a program that holds 40 MB for 2 s", WITHIN_BUDGET, Service(), 150, tasks=["convert"], time_limit=45
+    ),
     "roomy": hazard_cell("A service without a limit", (keeps(0.8),), Service(), 4_000),
     "roomy-flaky": hazard_cell("The same, with 3 % random 503s", (keeps(0.8),), Service(flaky_share=0.03), 4_000),
     "roomy-hosts": hazard_cell("50 hosts, of which three are down", (keeps(0.8),), Service(), 4_000, hosts=(47, 3)),
