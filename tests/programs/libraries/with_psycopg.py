@@ -6,7 +6,6 @@ import greenlet
 import psycopg
 
 from tests.programs.libraries.common import concurrently, interrupt, raises, until
-from tests.support.patched import POOL
 
 URL = sys.argv[1]
 
@@ -74,5 +73,4 @@ copy_and_pipeline()
 notifies_keeps_its_timeout()
 if not psycopg.__version__.startswith("3.1."):
     time_limit_cancels_the_query()
-if POOL == "gevent" and not psycopg.__version__.startswith("3.1."):  # elsewhere psycopg does not notice it
-    closed_by_another_thread()
+closed_by_another_thread()
