@@ -67,6 +67,7 @@ An unchanged project drains a backlog, with PostgreSQL, Redis as broker and resu
 Celery reuses its database connections, and prefork has the best `-c` that was tried, up to {most_children}. greenworker
 uses its defaults: one process, and the children in which tasks [begin](isolation.md#how-auto-decides). The figures are
 tasks per second, including that beginning, and the memory of all processes (PSS) at the end of the backlog.
+That memory includes two children, which exit once they have been idle for a minute.
 
 {django}
 
@@ -149,6 +150,8 @@ HAZARDS = """
 These tasks of that project catch their errors, so a refused call is lost work that looks like a success. A call
 takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
 learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
+Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate. In `upload`, that takes
+about 12 of the round's 45 s.
 
 {table}
 """
@@ -161,6 +164,10 @@ its start, after a warm-up of 10 to 90 s and without the tasks of a refused acco
 which most of this traffic exceeds.
 
 {table}
+
+The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end. In `live-deploy`, a
+worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its full `-c`. After
+the restart, the worker goes on with the concurrency that it had reached.
 """
 FAIR = """
 ## Customers take turns
