@@ -268,9 +268,9 @@ def _check_hangs(facts: Facts) -> Issues:
 
 def _check_moved(facts: Facts) -> Issues:
     by_cause: dict[str | None, dict[str, str]] = defaultdict(dict)
-    for name, task in _tasks(facts):
-        if _has_moved(task):
-            by_cause[task.get("cause")][name] = task.get("reason", "")
+    moved = {name: task for name, task in _tasks(facts) if _has_moved(task)}
+    for name, task in moved.items():
+        by_cause[task.get("cause")][name] = task.get("reason", "")
     for reasons in by_cause.values():
         if len(reasons) > MAX_NAMES:
             yield OK, f"{listing(reasons)} run in child processes; greenworker inspect isolation says why", ""

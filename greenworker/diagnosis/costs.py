@@ -62,10 +62,15 @@ def runs_per_core(task: Row, typical: Sequence[float] | None) -> int | None:
     """Return how many runs at once would fill a core, or None unless the name is busy and mostly waits.
 
     ``typical`` is the CPU time and the wait of a warm run in a child. The totals also have imports and examinations.
+    But after a deploy, a green name's only runs in a child are examined, and so slow. The lower CPU time counts.
     """
-    cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
-    cpu, waited = typical or (cpu, task["seconds"] - cpu - loop - core)
-    return round(1 + waited / cpu) if task["runs"] >= BUSY_RUNS and 0 < cpu < waited else None
+    if task["runs"] < BUSY_RUNS:
+        return None
+    total_cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
+    cpu, waited = typical or (total_cpu, task["seconds"] - total_cpu - loop - core)
+    if typical and total_cpu:
+        cpu = min(cpu, total_cpu / task["runs"])
+    return round(1 + waited / cpu) if 0 < cpu < waited else None
 
 
 def _describe_queries(task: Row) -> str:

@@ -64,3 +64,8 @@ def test_the_move_of_an_older_worker_is_reported_in_its_words():
     assert list(_check_isolation({"old": {"tasks": {"a": task}}})) == [
         ("ok", "a runs in child processes: it forks", "")
     ]
+
+
+def test_a_name_that_two_workers_have_moved_for_different_causes_makes_one_line():
+    facts = {"one": facts_with(Cause.FORK)["node"], "two": facts_with(Cause.LEAKS)["node"]}
+    assert [text.partition(":")[0] for _, text, _ in _check_isolation(facts)] == ["task0 runs in child processes"]

@@ -59,3 +59,15 @@ def test_no_gain_is_promised_for_a_task_that_the_worker_keeps_in_children(cause,
     tasks = task_profiles(facts)
     doctor._add_losses(tasks, facts)
     assert tasks["index"]["per_core"] == per_core
+
+
+@pytest.mark.parametrize(
+    ("in_child", "in_total"), [(0.1, 1.0), (0.01, 10.0), (0.01, None)], ids=["deploy", "imports", "no-breakdown"]
+)
+def test_examinations_and_imports_do_not_lower_the_gain(in_child, in_total):
+    costs = {"runs": 100, "seconds": 40.0, "parts": {"cpu": in_total, "loop": 0.0, "core": 0.0}}
+    task = {"isolation": "auto", "in_children": False, "runs": 100, "longest_block": 0.0, "runtime": 0.4}
+    facts = {"node": {"tasks": {"hook": task | {"costs": costs, "typical_run": [in_child, 0.3]}}}}
+    tasks = task_profiles(facts)
+    doctor._add_losses(tasks, facts)
+    assert tasks["hook"]["per_core"] == 31
