@@ -110,7 +110,8 @@ CORES = """
 
 The worker [imports the project once](../how-to/several-workers.md#using-all-cores-of-one-machine) and forks its
 processes. They share less memory as they run, so it is measured again after 20,000 ORM updates.
-"Tasks in children" gives each of the eight a child process, which runs all its tasks.
+Each of the eight has a child process, in which its tasks begin. That makes twice as many processes as in prefork,
+until the tasks have gone green and the children have exited. With "tasks in children", they never do.
 
 {table}
 """
@@ -150,8 +151,8 @@ HAZARDS = """
 These tasks of that project catch their errors, so a refused call is lost work that looks like a success. A call
 takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
 learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
-Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate. In `upload`, that takes
-about 12 of the round's 45 s.
+Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate. In `upload`,
+that takes about 12 of the round's 45 s.
 
 {table}
 """
@@ -165,9 +166,9 @@ which most of this traffic exceeds.
 
 {table}
 
-The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end. In `live-deploy`, a
-worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its full `-c`. After
-the restart, the worker goes on with the concurrency that it had reached.
+The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end. In `live-deploy`,
+a worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its
+full `-c`. After the restart, the worker goes on with the concurrency that it had reached.
 """
 FAIR = """
 ## Customers take turns
