@@ -226,6 +226,16 @@ class CelerySettler(Settler):
             return []
         return super().parts(request, outcome)
 
+    def store_lost_result(self, request: Request, reason: str) -> None:
+        """See Settler.store_lost_result."""
+        request = cast(CeleryRequest, request)
+        exc = celery_errors.WorkerLostError(reason)
+        context = Context(request.tracer_request())
+        try:
+            request.task.celery.backend.store_result(request.id, exc, FAILURE, request=context)
+        except Exception as error:  # backends let their drivers' exceptions through
+            logger.error("Task %s: the loss of its result cannot be stored either: %r", request, error)
+
     def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
         """Count the parts that Celery's code has missed in ``refuse``."""
         self.count_now(later_tasks(message.chain or ()), FAILURE, exc)

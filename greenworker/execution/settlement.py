@@ -38,8 +38,16 @@ from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
-from greenworker.errors import EncodeError, NotRegistered, ResultsError, StateFolderError, TaskLostError
+from greenworker.errors import (
+    EncodeError,
+    NotRegistered,
+    ResultsError,
+    StateFolderError,
+    TaskLostError,
+    WorkerLostError,
+)
 from greenworker.execution.chords import AppChords, Chords, is_part
+from greenworker.execution.inflight import SUCCEEDED
 from greenworker.execution.ledger import DELAYED_HEADER, Ledger
 from greenworker.execution.links import Link, LinkBuilder, abandoned_by, children, later_tasks
 from greenworker.execution.middleware import MiddlewareStack
@@ -185,6 +193,8 @@ class Settler:
             if write_result is None:
                 self._complete_fast(request, outcome)
                 return
+            if succeeded and request.inflight is not None:
+                request.inflight.mark(SUCCEEDED)
             try:
                 write_result(partial(self._complete_fast, request, outcome))
                 return
@@ -469,6 +479,10 @@ class Settler:
             chords, _ = self._chords
             for task in filter(is_part, tasks):
                 chords.count_now(task, state, result)
+
+    def store_lost_result(self, request: Request, reason: str) -> None:
+        """Store a failure in place of a success, so that the caller stops waiting. Call no errback or hook. Blocks."""
+        self.results.store(self._meta(request, Failed(WorkerLostError(reason), "")))
 
     def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
         """Call the errbacks of a task that cannot run, and fail its chain and its chord. Blocks."""

@@ -16,7 +16,7 @@ from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.consumer.strategy import resolve
 from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, InflightEntry, InflightFile
+from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, SUCCEEDED, InflightEntry, InflightFile
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request
 from greenworker.execution.settlement import Settler
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_REPORTS = 3  # attempts to report one lost task; its errback may be what crashes the process
+RESULT_LOST = "The task succeeded, but its worker exited before the result was stored."
 
 
 class DeadChannel:
@@ -60,7 +61,8 @@ class Recovery:
 
     It cleans up after dead worker processes of this app, using the in-flight files that they left behind. Their unacked
     messages are released without waiting for the lease to expire. Each early-acked task fails with WorkerLostError,
-    unless it certainly never started, in which case its message is republished.
+    unless it certainly never started, in which case its message is republished. A task that had succeeded only
+    gets that error as its result, because an errback or a second run would undo or repeat its work.
     """
 
     def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:
@@ -84,6 +86,8 @@ class Recovery:
                     if state == ACK_STORED and file.same_boot:
                         logger.warning("Task %s[%s] is requeued: its process died before it started", name, task_id)
                         self._requeue(delivery, entry)
+                    elif state == SUCCEEDED:
+                        self._worker.pool.submit(self._report_lost_result, self._request(delivery, entry))
                     else:
                         logger.error("Task %s[%s] is lost: it was acked early, and its process died", name, task_id)
                         self._fail(delivery, entry, attempts=max(0, state - STARTED))
@@ -102,15 +106,19 @@ class Recovery:
     def _fail(self, delivery: Delivery, entry: InflightEntry, attempts: int) -> None:
         if attempts >= MAX_REPORTS:
             raise WorkerLostError(f"{attempts} more processes died while trying")
+        request = self._request(delivery, entry)
+        request.stopping = Failed(WorkerLostError("Worker exited prematurely: its process died."), "")
+        self._worker.pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
+
+    def _request(self, delivery: Delivery, entry: InflightEntry) -> Request:
         worker, settings = self._worker, self._worker.settings
         message = decode_task(delivery.envelope, settings.broker.accept, Limits.of(settings.worker))
         task = worker.app.tasks[message.task]
         request_class = resolve(task.Request, task, "Request") if task.Request else Request
         request: Request = request_class(message, task, delivery, worker.clock.monotonic(), False)
         request.inflight, request.hostname = entry, worker.hostname
-        request.stopping = Failed(WorkerLostError("Worker exited prematurely: its process died."), "")
         worker.ledger.add(request)  # so that a redelivery after a lost ack does not run here
-        worker.pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
+        return request
 
     def _report(self, run: Run, state: int) -> None:
         """Settle the request like any other that fails without running. Runs in a slot."""
@@ -118,17 +126,31 @@ class Recovery:
         assert request.inflight is not None
         request.inflight.mark(state)
         CURRENT.set(request)
-        try:
-            if not request.ignore_result and self._settler.recount(request.message):
-                logger.warning(
-                    "Task %s was not lost after all: keeping its stored result. Check that its links ran",
-                    request,
-                )
-                request.stopping = Ignored()
-        except (ResultsError, StateFolderError) as exc:
-            logger.debug("Task %s is assumed to have no result: %s", request, exc)
+        if self._has_result(request):
+            logger.warning(
+                "Task %s was not lost after all: keeping its stored result. Check that its links ran", request
+            )
+            request.stopping = Ignored()
         request.move(SUBMIT)
         self._executor.perform(run)
+
+    def _report_lost_result(self, run: Run) -> None:
+        """Settle a request that had succeeded. Runs in a slot."""
+        request: Request = run.subject
+        CURRENT.set(request)
+        if not self._has_result(request):
+            logger.error("Task %s succeeded, but its process exited before the result was stored", request)
+            self._settler.store_lost_result(request, RESULT_LOST)
+        request.stopping = Ignored()
+        request.move(SUBMIT)
+        self._executor.perform(run)
+
+    def _has_result(self, request: Request) -> bool:
+        try:
+            return not request.ignore_result and self._settler.recount(request.message)
+        except (ResultsError, StateFolderError) as exc:
+            logger.debug("Task %s is assumed to have no result: %s", request, exc)
+            return False
 
 
 def _delivery(source: Source, queue: str, exchange: str, routing_key: str, message: Any) -> Delivery:

@@ -59,6 +59,7 @@ class Shutdown:
         """
         self.requeued = 0
         self.lost = 0
+        self._unstored = 0  # of ``requeued``: those that were acked early and have finished, but are not settled
         self._consumer = consumer
         self._running = running
         self._ledger = ledger
@@ -81,9 +82,11 @@ class Shutdown:
 
     def summary(self) -> str:
         """Say what has become of the tasks that could not finish."""
-        text = f"{self.requeued - self.lost} running task(s) requeued"
+        text = f"{self.requeued - self.lost - self._unstored} running task(s) requeued"
         if self.lost:
             text += f", and {self.lost} lost because they were acked early"
+        if self._unstored:
+            text += f", and {self._unstored} finished without their results being stored or passed on"
         return text
 
     def start_deadline(self, mode: ShutdownMode) -> float:
@@ -217,5 +220,7 @@ class Shutdown:
             logger.warning("%d task(s) did not stop; requeuing their messages anyway", abandoned)
         if acked and not self._ledger.wait_empty(SETTLE_TIMEOUT):
             left = len(self._ledger) + len(self._ledger.batches)
-            self.requeued = max(self.requeued, left)
+            finished = [each for each in self._ledger.at(Stage.FINISHED) if not isinstance(each.stopping, Requeued)]
+            self._unstored = sum(each.delivery.settled is not None for each in finished)
+            self.requeued = max(self.requeued + self._unstored, left)
             logger.error("%d task(s) could not be settled; the broker will redeliver those that are not acked", left)

@@ -16,7 +16,7 @@ from greenworker.errors import WorkerLostError
 from greenworker.worker.recovery import MAX_REPORTS
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
-from tests.support.scene import BROKERS, OpenScene, Scene, counted
+from tests.support.scene import BROKERS, OpenScene, Scene, counted, port_of
 from tests.support.worker import Worker
 
 APP = "tests.support.task_modules.crash_tasks:app"
@@ -128,6 +128,49 @@ def test_a_result_that_was_stored_before_the_crash_is_kept(open_scene: OpenScene
         worker.wait_for_line(rf"\[{crash}\] was not lost after all")
     assert scene.outcome(crash) == 42
     assert not inflight_files(scene)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("project", "flags", "signum"),
+    [
+        ("celery", [], signal.SIGQUIT),
+        ("celery", ["--isolation", "green"], signal.SIGKILL),
+        ("native", [], signal.SIGQUIT),
+    ],
+    ids=["child", "green", "native"],
+)
+def test_a_success_that_was_never_stored_calls_no_errback(open_scene: OpenScene, project, flags, signum) -> None:
+    scene = open_scene("redis", app=APP, results="redis")
+    client = scene.new_celery(task_queues=None)
+    proxy = scene.proxy()
+    backend = scene.results_url.replace(f":{port_of(scene.results_url)}/", f":{proxy.port}/")
+    environ = {"BROKER": scene.url, "BACKEND": backend}
+    if project == "native":
+        environ = {"GREENWORKER_BROKER_URL": scene.url, "GREENWORKER_RESULTS_URL": backend}
+    environ.update(scene.journal.environ)
+    first, second = (Worker(scene.folder, app=APP, environ=environ, arguments=["-l", "info", *flags]) for _ in range(2))
+    paid = client.send_task("tests.wait_for_file", ["go"], link_error=client.signature("tests.errback"))
+    first.launch()
+    try:
+        scene.wait_notes(1, paid.id, timeout=60)
+        proxy.refuse()
+        proxy.cut()
+        (scene.folder / "go").touch()
+        first.wait_for_line(rf"\[{paid.id}\] succeeded")
+        first.wait_for_line("not stored yet")
+        first.stop(signum)
+    finally:
+        first.kill()
+    proxy.refuse(False)
+    with second:
+        error = paid.get(timeout=30, propagate=False)
+        client.send_task("tests.early", [0]).get(timeout=30)
+    assert not scene.ids("errback")
+    assert isinstance(error, CeleryWorkerLostError)
+    assert "task succeeded" in str(error)
+    assert signum == signal.SIGKILL or "0 running task(s) requeued, and 1 finished without" in first.output
+    assert not list(scene.folder.rglob("*.inflight"))
 
 
 @pytest.mark.full

@@ -30,6 +30,13 @@ app.task(name="tests.tracked", bind=True, acks_late=False, track_started=True)(w
 app.task(name="tests.late", bind=True, acks_late=True)(wait)
 
 
+@app.task(name="tests.wait_for_file", bind=True, acks_late=False)
+def wait_for_file(self, path):
+    note(event="begin", id=self.request.id)
+    while not Path(path).exists():
+        time.sleep(0.01)
+
+
 @app.task(name="tests.crash", bind=True, acks_late=False)
 def crash(self):
     note(event="begin", id=self.request.id)
