@@ -25,6 +25,7 @@ MEGABYTE = 1_000_000
 # installed (yaml, msgpack, zstandard, billiard).
 TEST_PACKAGES_MEGABYTES = 3
 REDIS_PY_MEGABYTES = 14  # an idle worker's extra memory for redis-py 8 and asyncio: 62.4 MB against 48.6 on SQLite
+REDIS_MESSAGE_BYTES = 500  # extra for each message, mostly for keys that are not interned, which saves CPU time
 FAR = 540.0  # seconds: an ETA that is never reached in a test, but near enough to be held in the worker
 
 Told = Callable[[str], None]
@@ -100,8 +101,9 @@ def test_ten_thousand_concurrent_tasks_fit_memory_budget(
     more = TEST_PACKAGES_MEGABYTES + (REDIS_PY_MEGABYTES if broker == "redis" else 0)
     is_newer = sys.version_info >= (3, 14)  # where a waiting task takes 12.5 KB instead of 9.5 KB
     more += 35 if is_newer else 0
-    assert peak < (155 + more) * MEGABYTE
-    assert each < (1.5 if is_newer else 1.3) * bare_bytes
+    message_bytes = REDIS_MESSAGE_BYTES if broker == "redis" else 0
+    assert peak < (155 + more) * MEGABYTE + count * message_bytes
+    assert each < (1.5 if is_newer else 1.3) * bare_bytes + message_bytes
 
 
 @pytest.mark.scale
