@@ -31,8 +31,8 @@ from greenworker.errors import WorkerLostError
 from greenworker.execution.links import Link
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
 from greenworker.execution.request import Request
-from greenworker.isolation.channel import Packed
-from greenworker.isolation.handoff import Handoff, handoff_failure
+from greenworker.isolation.children.channel import Packed
+from greenworker.isolation.children.handoff import Handoff, handoff_failure
 from greenworker.protocol.display import RemoteValue, bounded_repr
 
 IN_MESSAGE = frozenset({"args", "kwargs", "callbacks", "errbacks", "chain", "chord"})  # the child decodes these itself

@@ -18,8 +18,8 @@ from greenworker.cli.findings import Facts, known_to_share, may_run_green
 from greenworker.cli.output import one_line
 from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
 from greenworker.diagnosis.model import Finding, Row, max_running
-from greenworker.isolation.profiles import EXAMINED_RUNS
-from greenworker.isolation.verdicts import Cause
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.table import ROW_BY_NAME
 

@@ -21,8 +21,8 @@ from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.isolation.modes import has_own_isolation, isolation_modes
-from greenworker.isolation.task_code import process_use
+from greenworker.isolation.placement.modes import has_own_isolation, isolation_modes
+from greenworker.isolation.placement.task_code import process_use
 from greenworker.scheduling.stats import TaskStats
 from greenworker.settings.baseline import baseline_of, has_fixed_concurrency, has_one_slot
 from greenworker.settings.ini import CONFIG_VARIABLE

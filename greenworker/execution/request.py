@@ -119,7 +119,7 @@ class RunningLimits(Protocol):
 
 
 class Child(Protocol):
-    """The child process that runs a request. See ``isolation.children.ChildProcess``."""
+    """The child process that runs a request. See ``isolation.children.process.ChildProcess``."""
 
     pid: int
     crashed: bool

@@ -2,7 +2,7 @@
 
 The watch (``sharing``) sees the project's own assignments. This adds concurrent runs that overwrite the working
 directory or the environment, even inside a library, or that have to take turns with an asyncio loop or a connection.
-State that can be made private to a run is not a conflict: see ``isolation/task_attributes`` and ``run_output``.
+State that can be made private to a run is not a conflict: see ``isolation/repairs/task_attributes`` and ``run_output``.
 
 Rule: only writes are intercepted, so a task that writes nothing pays nothing. A run counts as using the value that it
 wrote until it ends.

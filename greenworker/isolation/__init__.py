@@ -1,5 +1,6 @@
-"""Runs CPU-bound and blocking tasks in child processes. The child's own side is in ``worker/child``.
+"""Keeps tasks from harming each other.
 
-Native threads and time slicing were measured and rejected. In a thread, a CPU-bound task holds the GIL: light tasks
-waited 70 ms at the median. Slicing by signals broke code that relies on not being preempted, and cannot slice C code.
+* ``children`` runs tasks in child processes.
+* ``placement`` decides which task names run there, and which in green threads.
+* ``repairs`` gives each green run its own copy of some state that a child would have had to itself.
 """

@@ -16,8 +16,8 @@ from greenworker.base.observations import Observation, ResultAwaited
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
-from greenworker.isolation.failures import Symptom
-from greenworker.isolation.symptoms import symptom_of
+from greenworker.isolation.placement.failures import Symptom
+from greenworker.isolation.placement.symptoms import symptom_of
 from greenworker.pool.slots import JobRun
 from greenworker.scheduling.memory_watch import MemoryWatch
 from greenworker.scheduling.tally import RunTally

@@ -6,8 +6,8 @@ from collections import Counter
 from typing import Any
 
 from greenworker.adaptive.policy import Observed
-from greenworker.isolation.failures import MAX_KINDS, REFUSAL, Symptom
-from greenworker.isolation.symptoms import swallowed_symptom
+from greenworker.isolation.placement.failures import MAX_KINDS, REFUSAL, Symptom
+from greenworker.isolation.placement.symptoms import swallowed_symptom
 
 
 class RunTally:

@@ -150,11 +150,11 @@ def _names_in(code: CodeType) -> list[str]:
 def _is_known_habit(changes: list[Change]) -> bool:
     route, old, new = changes[0]
     if route.form == ATTRIBUTES and TASK_CLASS in route.owner:
-        return type(old) is not list  # see isolation/task_attributes
+        return type(old) is not list  # see isolation/repairs/task_attributes
     if route.key in REGISTRIES or any(map(CACHE.match, route.owner)):
         return True
     if "logging.Logger" in route.owner and route.key == "handlers" and type(old) is list:
-        return len(changes) == 1 and old[:-1] == new  # the run removes its own: see isolation/run_output
+        return len(changes) == 1 and old[:-1] == new  # the run removes its own: see isolation/repairs/run_output
     if "http.CookieJar" in route.owner and BALANCER_COOKIE.match(str(route.key)):
         return True
     is_timestamp = type(new) is int and time.time() - DAY < new < time.time() + DAY

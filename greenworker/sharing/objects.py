@@ -23,7 +23,7 @@ PLAIN_TYPES = frozenset(map(id, (str, bytes, int, float, bool)))
 READABLE = frozenset({"os._Environ", "requests.CaseInsensitiveDict", "httpx.Headers", "urllib3.HTTPHeaderDict"})
 # How the names of classes end whose state each green thread has to itself, or which stand in for others in tests
 PRIVATE = ("local", "Local", "LocalProxy", "ConnectionProxy", "BaseDatabaseWrapper", "scoped_session", "Mock")
-TASK_CLASS, RUN_ATTRIBUTE = "celery.Task", "greenworker.RunAttribute"  # see isolation/task_attributes
+TASK_CLASS, RUN_ATTRIBUTE = "celery.Task", "greenworker.RunAttribute"  # see isolation/repairs/task_attributes
 THREAD_LOCALS = ("_thread._local", "gevent.local", "eventlet.local")
 MUTEXES = frozenset({"_thread.lock", "_thread.RLock", "threading._RLock", "gevent.LockType"})
 LOCK_PACKAGES = ("_thread.", "threading.", "asyncio.", "multiprocessing.", "gevent.", "eventlet.", "greenworker.")

@@ -17,7 +17,7 @@ from contextlib import suppress
 from greenworker.base.threads import LoopThread
 from greenworker.beat.scheduler import STOP_TIMEOUT, Scheduler, beat_store
 from greenworker.beat.timetable import periodic_tasks
-from greenworker.isolation.fork_server import ForkServer, kill_group
+from greenworker.isolation.children.fork_server import ForkServer, kill_group
 from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """The main loop of a child process, which runs one task at a time in its main thread. It is not monkey-patched.
 
 The child has the same executor as the worker, and the middleware that runs the project's code. The worker keeps the
-delivery, the time limits and all settlement (``isolation/children``).
+delivery, the time limits and all settlement (``isolation/children/process``).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
-from greenworker.isolation.channel import (
+from greenworker.isolation.children.channel import (
     INTERRUPT_SIGNAL,
     Job,
     JobResult,
@@ -59,8 +59,8 @@ from greenworker.isolation.channel import (
     dumps_with_errors,
     frame,
 )
-from greenworker.isolation.fork_server import ForkServer, flush_streams
-from greenworker.isolation.verdicts import Cause
+from greenworker.isolation.children.fork_server import ForkServer, flush_streams
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext

@@ -32,7 +32,7 @@ from greenworker.execution.running import RunningTasks
 from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
 from greenworker.integrations.drivers.contention import Contention
-from greenworker.isolation.fork_server import ForkServer
+from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.middleware.start_context import StartContext
 from greenworker.pool.base import CAPABILITIES, Pool

@@ -13,7 +13,7 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.links import LinkBuilder
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
-from greenworker.isolation.handoff import Handoff
+from greenworker.isolation.children.handoff import Handoff
 from greenworker.middleware.reporting import TaskLog
 from greenworker.results.store import PendingResults
 

@@ -37,8 +37,8 @@ from greenworker.green.switch_timer import SwitchTimer
 from greenworker.green.thread_jobs import attribute_jobs_to_submitters
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.isolation.run_output import RunOutput
-from greenworker.isolation.task_attributes import TaskAttributes
+from greenworker.isolation.repairs.run_output import RunOutput
+from greenworker.isolation.repairs.task_attributes import TaskAttributes
 from greenworker.middleware.costs import TaskCosts
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import HookRunner, Hooks

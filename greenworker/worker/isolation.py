@@ -22,11 +22,11 @@ from greenworker.execution.shared_state import WORKING_DIRECTORY, SharedState
 from greenworker.green.backends import get_backend
 from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
-from greenworker.isolation.allowance import ChildAllowance
-from greenworker.isolation.fork_server import ForkServer
-from greenworker.isolation.modes import first_verdict, has_own_isolation, isolation_modes
-from greenworker.isolation.verdict_file import VerdictFile, from_rows, to_rows
-from greenworker.isolation.verdicts import Cause
+from greenworker.isolation.children.allowance import ChildAllowance
+from greenworker.isolation.children.fork_server import ForkServer
+from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
+from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings.baseline import MAX_PREFORK_CONCURRENCY, Baseline, has_fixed_concurrency, has_one_slot
@@ -40,10 +40,10 @@ from greenworker.watchdog.loop_monitor import locations
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
-    from greenworker.isolation.placement import ChildLimits, Placement
-    from greenworker.isolation.profiles import Profile
-    from greenworker.isolation.state_watch import WorkerWatch
-    from greenworker.isolation.table import VerdictTable
+    from greenworker.isolation.placement.evidence import ChildLimits, Placement
+    from greenworker.isolation.placement.profiles import Profile
+    from greenworker.isolation.placement.state_watch import WorkerWatch
+    from greenworker.isolation.placement.table import VerdictTable
     from greenworker.scheduling.gates.child import ChildGate
 
 CHILDREN_PER_CPU = 4
@@ -112,8 +112,9 @@ class Isolation:
         self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move, self._is_cleared)
         if self.server is None:
             return None
-        from greenworker.isolation.children import ChildPool, ChildServices
-        from greenworker.isolation.state_watch import WorkerWatch
+        from greenworker.isolation.children.pool import ChildPool
+        from greenworker.isolation.children.process import ChildServices
+        from greenworker.isolation.placement.state_watch import WorkerWatch
         from greenworker.scheduling.gates.child import ChildGate
 
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
@@ -132,9 +133,9 @@ class Isolation:
         return self._gate
 
     def _load_table(self, key: str, shared_state: SharedState) -> VerdictTable:
-        from greenworker.isolation.refreshes import find_refreshes
-        from greenworker.isolation.table import Project, VerdictTable
-        from greenworker.isolation.task_code import code_version, task_version
+        from greenworker.isolation.placement.refreshes import find_refreshes
+        from greenworker.isolation.placement.table import Project, VerdictTable
+        from greenworker.isolation.placement.task_code import code_version, task_version
 
         worker = self.settings.worker
         refreshes = []
@@ -237,10 +238,10 @@ class Isolation:
         return in_prefork if self._is_like_prefork else min(in_prefork, _share(cpu_count(), self.settings))
 
     def _make_placement(self, table: VerdictTable, shared_state: SharedState, pool: Pool, timer: Timer) -> Placement:
-        from greenworker.isolation.candidates import Candidates
-        from greenworker.isolation.leaks import LeakGuard
-        from greenworker.isolation.placement import Placement
-        from greenworker.isolation.saturation import Saturation
+        from greenworker.isolation.placement.candidates import Candidates
+        from greenworker.isolation.placement.evidence import Placement
+        from greenworker.isolation.placement.leaks import LeakGuard
+        from greenworker.isolation.placement.saturation import Saturation
 
         worker = self.settings.worker
         limits = self._limits(pool)
@@ -267,8 +268,8 @@ class Isolation:
         )
 
     def _limits(self, pool: Pool) -> ChildLimits:
-        from greenworker.isolation.placement import ChildLimits
-        from greenworker.isolation.sizes import ChildSizes
+        from greenworker.isolation.children.sizes import ChildSizes
+        from greenworker.isolation.placement.evidence import ChildLimits
 
         settings = self.settings
         baseline = _baseline_children(settings, self._baseline)
@@ -348,7 +349,7 @@ class Isolation:
         if self.modes.get(task) != GREEN:
             return ""
         if self._refreshes is None:  # only now, because it reads the code of all tasks
-            from greenworker.isolation.refreshes import find_refreshes
+            from greenworker.isolation.placement.refreshes import find_refreshes
 
             found = find_refreshes({each.name: each for each in self._app.tasks.values()}, self.project)
             self._refreshes = {each.writer: each.text for each in found}

@@ -22,11 +22,12 @@ from typing import Any
 from greenworker.base.clock import Timer
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
-from greenworker.isolation.children import ChildPool, ChildProcess
-from greenworker.isolation.placement import Placement
-from greenworker.isolation.profiles import Profile
-from greenworker.isolation.sizes import WARM_UP_DELAY, describe_holding
-from greenworker.isolation.verdicts import SENT_BACK, Cause
+from greenworker.isolation.children.pool import ChildPool
+from greenworker.isolation.children.process import ChildProcess
+from greenworker.isolation.children.sizes import WARM_UP_DELAY, describe_holding
+from greenworker.isolation.placement.evidence import Placement
+from greenworker.isolation.placement.profiles import Profile
+from greenworker.isolation.placement.verdicts import SENT_BACK, Cause
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import Statistics, TaskRun, TaskStats

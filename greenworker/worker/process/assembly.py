@@ -18,7 +18,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.integrations.sqlalchemy.global_sessions import watch_global_sessions
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
-from greenworker.isolation.fork_server import ForkServer
+from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import WorkerIdentity
 from greenworker.service.systemd import SystemdNotifier

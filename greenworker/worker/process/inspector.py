@@ -27,7 +27,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import format_stack, thread_stack
-from greenworker.isolation.verdicts import Cause
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text

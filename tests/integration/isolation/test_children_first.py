@@ -106,7 +106,7 @@ def test_tasks_that_fill_all_children_still_get_their_subtasks(own_scene, name, 
 
 @full
 def test_processes_are_those_of_prefork_until_a_name_goes_green_and_then_exit(own_scene):
-    hasty = "from greenworker.isolation import children\nchildren.IDLE_TIMEOUT = 2\n"
+    hasty = "from greenworker.isolation.children import pool\npool.IDLE_TIMEOUT = 2\n"
     with billing(own_scene, source=SOURCE + hasty) as worker:
         if len(pids(own_scene, "process_init")) < cpu_count():
             speed.miss("the children were too slow to start with the worker")
@@ -170,7 +170,7 @@ def test_verdict_survives_a_restart_and_new_code_is_examined_while_it_runs_green
 
 @full
 def test_state_that_an_outage_has_hidden_is_found_later_and_a_cure_in_the_caller_ends_the_bar(own_scene):
-    hasty = "from greenworker.isolation import profiles\nprofiles.FIRST_REPEAT = 1\n"
+    hasty = "from greenworker.isolation.placement import profiles\nprofiles.FIRST_REPEAT = 1\n"
     source = SOURCE.replace(CHANGING_LINE, "os.path.exists('recovered') and bill.run(customer)")
     with billing(own_scene, source=source + hasty):
         run_until(own_scene, "notify", "examined")

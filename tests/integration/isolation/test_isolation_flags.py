@@ -8,7 +8,7 @@ import time
 import pytest
 
 from greenworker.base.resources import cpu_count
-from greenworker.isolation.children import IDLE_TIMEOUT
+from greenworker.isolation.children.pool import IDLE_TIMEOUT
 from greenworker.worker.isolation import CHILDREN_PER_CPU
 from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, pids, shop
 from tests.support.polling import wait_until
@@ -57,7 +57,7 @@ def test_doctor_judges_by_all_runs_if_each_has_a_fresh_process(open_scene: OpenS
 @full
 def test_as_many_children_as_prefork_keeps_outlast_a_lull(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    (scene.folder / "hasty.py").write_text("from greenworker.isolation import children\nchildren.IDLE_TIMEOUT = 0.3\n")
+    (scene.folder / "hasty.py").write_text("from greenworker.isolation.children import pool\npool.IDLE_TIMEOUT = 0.3\n")
     with shop(scene, "celery", "--autoscale", "4,1", "--include", "hasty"):
         child = scene.run("pinned_process")
         time.sleep(1.0)  # the idle time is what is tested

@@ -6,7 +6,7 @@ import time
 from celery import signals
 from shop import app, begin, burn, wait_for_file
 
-from greenworker.isolation import saturation
+from greenworker.isolation.placement import saturation
 from tests.support.journal import note
 
 saturation.idle_seconds = lambda cpus: time.monotonic()  # other tests keep the real ones busy

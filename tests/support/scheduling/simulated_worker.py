@@ -41,11 +41,11 @@ from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.backends import get_backend
-from greenworker.isolation.candidates import Candidates
-from greenworker.isolation.placement import ChildLimits, Placement
-from greenworker.isolation.table import Project, VerdictTable
-from greenworker.isolation.verdict_file import VerdictFile
-from greenworker.isolation.verdicts import Cause, Verdict
+from greenworker.isolation.placement.candidates import Candidates
+from greenworker.isolation.placement.evidence import ChildLimits, Placement
+from greenworker.isolation.placement.table import Project, VerdictTable
+from greenworker.isolation.placement.verdict_file import VerdictFile
+from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit

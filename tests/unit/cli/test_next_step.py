@@ -5,7 +5,7 @@ import pytest
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.losses import check_losses
-from greenworker.isolation.failures import Symptom
+from greenworker.isolation.placement.failures import Symptom
 from greenworker.scheduling.tally import RunTally
 
 SETUP = {

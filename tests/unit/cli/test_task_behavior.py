@@ -3,7 +3,7 @@
 import pytest
 
 from greenworker.cli.findings import _check_isolation, task_profiles
-from greenworker.isolation.verdicts import UNDECIDED, Cause, Place, Verdict
+from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Verdict
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from greenworker.green.backends import get_backend
-from greenworker.isolation.candidates import Candidates
-from greenworker.isolation.placement import ChildLimits, Placement
-from greenworker.isolation.table import Project, VerdictTable
-from greenworker.isolation.verdict_file import VerdictFile
-from greenworker.isolation.verdicts import Cause, Verdict
+from greenworker.isolation.placement.candidates import Candidates
+from greenworker.isolation.placement.evidence import ChildLimits, Placement
+from greenworker.isolation.placement.table import Project, VerdictTable
+from greenworker.isolation.placement.verdict_file import VerdictFile
+from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.waits import CHILD

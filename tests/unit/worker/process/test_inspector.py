@@ -1,6 +1,6 @@
 """What a worker tells its supervisor every second is bounded."""
 
-from greenworker.isolation.verdicts import Cause, Verdict
+from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.worker.process.inspector import summarize_isolation
 

@@ -1,0 +1,259 @@
+"""One child process as the worker sees it.
+
+Rules:
+
+* The worker keeps the time limits, because a child that is in C code cannot. They start when the task's body does.
+* A task that is told to stop has KILL_DELAY to clean up. Then its child is killed, along with its subprocesses.
+* A child that was interrupted is not reused: the exception may have left its connections in any state.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import posix
+import signal
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from os import kill
+from pathlib import Path
+from typing import Any
+
+from greenworker.base.clock import Timer, TimerEntry
+from greenworker.base.observations import current_report
+from greenworker.base.records import record
+from greenworker.errors import StopTask, TerminateTask
+from greenworker.execution.middleware import HookLists
+from greenworker.execution.outcome import Outcome, TimedOut
+from greenworker.execution.request import Request
+from greenworker.green.stacks import Location
+from greenworker.isolation.children.channel import (
+    INTERRUPT_SIGNAL,
+    Job,
+    JobResult,
+    Receiver,
+    ReportKind,
+    Usage,
+    WatchResult,
+    frame,
+)
+from greenworker.isolation.children.fork_server import ForkServer, kill_group
+from greenworker.isolation.children.handoff import Handoff, handoff_failure
+
+logger = logging.getLogger("greenworker.isolation.children")  # the released name
+
+# All in seconds
+KILL_DELAY = 1.0
+JOB_TIMEOUT = 60.0  # for a child to read its job
+EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
+
+
+@record
+class ChildServices:
+    """What children need from their worker."""
+
+    server: ForkServer
+    handoff: Handoff
+    timer: Timer
+    soft_limit_error: type[Exception]
+    send_event: Callable[[str, Mapping[str, Any]], object]
+
+
+class ChildProcess:
+    """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
+
+    ``crashed``, ``usage``, ``seen`` and ``examined`` describe its last task. A ``retired`` child gets no more tasks.
+    """
+
+    def __init__(self, services: ChildServices, index: int) -> None:
+        """Start a child, and wait until it is ready. Raise OSError."""
+        self.crashed = self.retired = self.has_job = False
+        self.examines = False  # its next task
+        self.examined: WatchResult | None = None
+        self.seen: set[str] = set()  # see ReportKind.SEEN
+        self.job_started_at = 0.0  # monotonic
+        self.index = index
+        self.server_pid = services.server.pid
+        self.usage: Usage | None = None
+        self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
+        self.names: set[str] = set()  # of the tasks that it has run
+        self._services = services
+        self._number = 0  # of the current or next job
+        self._stopped = False  # its task was told to stop
+        self._exit_code: int | None = None
+        self._entries: list[TimerEntry] = []
+        self._jobs, jobs = socket.socketpair()
+        self._reports, reports = socket.socketpair()
+        with jobs, reports:
+            self.pid = services.server.fork(index, jobs.fileno(), reports.fileno())
+        self.forked_at = time.monotonic()
+        self._receiver = Receiver(self._reports.recv)
+        self._jobs.settimeout(JOB_TIMEOUT)
+        self._reports.settimeout(timeout := services.handoff.start_timeout())
+        try:
+            while self._receiver.receive()[0] != ReportKind.READY:
+                pass  # an event from a receiver of worker_process_init
+        except EOFError:
+            raise OSError(f"it ended during worker_process_init: {_describe_exit(self._kill())}") from None
+        except TimeoutError:
+            self._kill()
+            raise OSError(
+                f"worker_process_init did not finish within {timeout:g} s{services.handoff.start_advice}"
+            ) from None
+        self._reports.settimeout(None)  # a task may run for as long as its time limits allow
+
+    def execute(self, request: Request, hooks: HookLists) -> Outcome:
+        """Run the task in the child and return its outcome. Call the hooks that the child does not call itself."""
+        for before_run in hooks.before_child:
+            before_run(request)
+        handoff, state, after = self._services.handoff, None, hooks.after_run
+        try:
+            outcome, state, self.usage, retire, request.breakdown, self.examined = self._run(request)
+            request.started_at += self.usage.examination  # so that no figure counts it
+            self.retired, after = self.retired or retire, hooks.after_child
+        except (EOFError, OSError):
+            reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
+            self.crashed = request.stopping is None
+            if self.crashed:
+                logger.error("Task %s crashed its child process %d. %s", request, self.pid, reason)
+            outcome = request.stopping or handoff.crashed(request, reason)
+        except Exception as exc:  # pickle runs the project's code
+            self._kill()
+            outcome = handoff_failure(request, exc)
+        finally:
+            self.has_job, self.stack = False, ()
+            self._cancel_timers()
+        outcome = handoff.conclude(request, outcome, state)
+        for after_run in after:
+            after_run(request, outcome)
+        return outcome
+
+    def _run(self, request: Request) -> JobResult:
+        delivery, self.usage = request.delivery, None
+        self.seen.clear()
+        is_paused = False
+        job = Job(
+            self._number,
+            delivery.envelope,
+            request.message if request.task.Strategy else None,
+            (delivery.queue, delivery.exchange, delivery.routing_key, delivery.redelivered, delivery.fetched_from),
+            request.acks_late,
+            bool(request.time_limit or request.soft_time_limit),
+            self._services.handoff.export(request, self.pid),
+            self.examines,
+        )
+        self._jobs.sendall(frame(pickle.dumps(job.flatten())))
+        self.job_started_at = time.monotonic()
+        self.has_job = True
+        while True:
+            kind, value = self._receiver.receive()
+            if kind == ReportKind.DONE:
+                self._number += 1
+                return JobResult.unflatten(*value)
+            if kind == ReportKind.BODY_STARTED:
+                self._start_limits(request)
+            elif kind == ReportKind.BODY_ENDED:
+                self._cancel_timers()
+            elif kind == ReportKind.PAUSED:
+                if is_paused := not self.retired:  # otherwise it has been interrupted, and the remaining timers stand
+                    self._cancel_timers()
+            elif kind == ReportKind.RESUMED:
+                if is_paused:
+                    self._start_limits(request, value)
+            else:
+                self._on_report(kind, value)
+
+    def _on_report(self, kind: ReportKind, value: Any) -> None:
+        if kind == ReportKind.EVENT:
+            self._services.send_event(*value)
+        elif value[0] != self._number:  # from a thread that has outlived its task
+            return
+        elif kind == ReportKind.STACK:
+            self.stack = value[1]
+        elif kind == ReportKind.SEEN:
+            self.seen.add(value[1])
+        elif (report := current_report()) is not None:
+            report(value[1])
+
+    def _start_limits(self, request: Request, used: float = 0.0) -> None:
+        timer, soft, hard = self._services.timer, request.soft_time_limit, request.time_limit
+        if soft is not None:
+            self._entries.append(timer.call_later(soft - used, partial(self._soft_limit, request, soft)))
+        if hard is not None:
+            self._entries.append(timer.call_later(hard - used, partial(self._hard_limit, request, hard)))
+
+    def _soft_limit(self, request: Request, limit: float) -> None:
+        logger.info("Task %s has reached its soft time limit of %g s", request, limit)
+        self.throw(self._services.soft_limit_error(limit))
+
+    def _hard_limit(self, request: Request, limit: float) -> None:
+        request.stopping = TimedOut(limit)
+        self.throw(TerminateTask(request.stopping))
+
+    def _cancel_timers(self) -> None:
+        while self._entries:
+            self._entries.pop().cancel()
+
+    def throw(self, exc: BaseException) -> bool:
+        """Raise ``exc`` in the task's body. After StopTask, kill the child unless the body exits in time."""
+        self.retired = True
+        if isinstance(exc, StopTask) and not self._stopped:
+            self._stopped = True
+            self._entries.append(self._services.timer.call_later(KILL_DELAY, self._kill_group))
+        with suppress(OSError):  # it has died, which its slot notices
+            if self._exit_code is None:
+                self._reports.send(frame(pickle.dumps((self._number, exc))))
+                kill(self.pid, INTERRUPT_SIGNAL)
+        return True
+
+    def is_alive(self) -> bool:
+        """Return whether an idle child is still there. It never writes to this socket, so a read means its end."""
+        try:
+            return bool(posix.read(self._jobs.fileno(), 1))
+        except OSError as exc:
+            return isinstance(exc, BlockingIOError)
+
+    def is_computing(self) -> bool:
+        """Return whether it is using or waiting for a CPU right now."""
+        with suppress(OSError):  # it has exited
+            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
+        return False
+
+    def stop(self) -> None:
+        """Let an idle child exit, and kill it if it does not. Idempotent."""
+        with suppress(OSError, EOFError):  # it is gone, or takes too long
+            self._jobs.shutdown(socket.SHUT_WR)
+            self._reports.settimeout(EXIT_TIMEOUT)
+            while True:
+                self._receiver.receive()
+        # As in prefork, programs that a finished task has left running are none of the worker's business.
+        self._kill(group=self._stopped)
+
+    def _kill_group(self) -> None:
+        if self._exit_code is None:
+            kill_group(self.pid)
+
+    def _kill(self, *, group: bool = True) -> int:
+        """Kill the child if it is still running, and return its exit code. Idempotent."""
+        self.retired = True
+        if self._exit_code is None:
+            if group:
+                self._kill_group()
+            self._exit_code = -signal.SIGKILL
+            self._jobs.close()
+            self._reports.close()
+            with suppress(OSError):  # it died with the fork server
+                kill(self.pid, signal.SIGKILL)
+                self._exit_code = self._services.server.reap(self.pid)
+        return self._exit_code
+
+
+def _describe_exit(exit_code: int) -> str:
+    """Describe an exit code in the words of Celery's prefork pool."""
+    if exit_code >= 0:
+        return f"exitcode {exit_code}"
+    names = {each.value: f" ({each.name})" for each in signal.Signals}
+    return f"signal {-exit_code}{names.get(-exit_code, '')}"

@@ -1,0 +1,1 @@
+"""Decides whether a task name runs in child processes or in green threads."""

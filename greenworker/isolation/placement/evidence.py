@@ -1,0 +1,268 @@
+"""Middleware that gathers the evidence on each task name from its runs, and proposes verdicts to the table."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from greenworker.app.context import CURRENT
+from greenworker.base.clock import Timer
+from greenworker.base.records import record
+from greenworker.execution.middleware import Hook, Middleware
+from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
+from greenworker.execution.request import Request, current_request
+from greenworker.green.base import Backend
+from greenworker.green.block_timer import block_timer
+from greenworker.green.fork_watch import watch_forks
+from greenworker.isolation.children.allowance import ChildAllowance
+from greenworker.isolation.children.process import ChildProcess
+from greenworker.isolation.children.sizes import ChildSizes
+from greenworker.isolation.placement.candidates import Candidates
+from greenworker.isolation.placement.failures import HANG, Symptom
+from greenworker.isolation.placement.leaks import LeakGuard
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS, Blocks, Hang, Profile
+from greenworker.isolation.placement.saturation import Saturation
+from greenworker.isolation.placement.symptoms import symptom_of
+from greenworker.isolation.placement.table import VerdictTable
+from greenworker.isolation.placement.verdicts import Cause, Place
+
+logger = logging.getLogger("greenworker.isolation.placement")  # the released name
+
+CHECK_INTERVAL = 0.5  # seconds, while tasks are running
+SCAN_INTERVAL = 5.0  # seconds between looks at all running tasks
+
+
+@record
+class ChildLimits:
+    """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
+
+    While fewer tasks than ``baseline`` run, none waits because of an estimate. ``sizes`` may allow fewer children.
+    With ``keeps_to_baseline``, the names with ``isolation = auto`` get no more than ``baseline`` children together.
+    """
+
+    children: Callable[[], int]
+    cpus: int | None
+    allowance: ChildAllowance | None = None
+    baseline: int = 0
+    sizes: ChildSizes | None = None
+    keeps_to_baseline: bool = False
+
+
+class Placement(Middleware):
+    """Keeps the profiles up to date. Hooks run in slots, and ``_on_block`` anywhere."""
+
+    def __init__(
+        self,
+        *,
+        limits: ChildLimits,
+        table: VerdictTable,
+        candidates: Candidates,
+        backend: Backend,
+        timer: Timer,
+        running: Callable[[], Sequence[Request]] = tuple,
+        locate: Callable[[Request], str | None] = lambda request: None,
+        leaks: LeakGuard | None = None,
+        saturation: Saturation | None = None,
+        watch_gevent_use: Callable[[Callable[[], None]], None] = lambda notify: None,
+    ) -> None:
+        """``locate`` returns the line at which a running task is."""
+        self.limits = limits
+        self.table = table
+        self.candidates = candidates
+        self.saturation = saturation
+        self.block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, is_in_c=True))
+        self._profiles = table.profiles
+        self._timer = timer
+        self._running = running
+        self._locate = locate
+        self._leaks = leaks
+        self._watch_gevent_use = watch_gevent_use
+        self._hanging: set[Request] = set()  # they have been counted as failures
+        self._is_checking = False
+        self._scan_at = 0.0
+
+    def start(self) -> None:
+        """Start measuring, and log what is remembered. Call in the thread of the hub."""
+        if any(profile.verdict.cause is not Cause.SETTING for profile in self._profiles.values()):
+            self.block_timer.start()
+            watch_forks(self._on_seen)
+            self._watch_gevent_use(partial(self._on_seen, Cause.USES_GEVENT))
+        if self._leaks is not None:
+            self.block_timer.on_lap = self._leaks.on_lap
+        self.table.announce()
+
+    def stop(self) -> None:
+        """Stop measuring, and save the verdicts."""
+        self.block_timer.stop()
+        if self._leaks is not None:
+            self._leaks.close()
+        self.table.sync(only_if_changed=True)
+
+    def needs_child(self, profile: Profile) -> bool:
+        """Return whether the next task of a name must run in a child. Does not log, lock or wait."""
+        return not profile.is_green or (self._leaks is not None and self._leaks.suspect is profile)
+
+    def on_placed(self, profile: Profile, waiting: int, *, in_child: bool) -> None:
+        """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
+        if not profile.has_been_busy:
+            profile.add_start(time.monotonic(), waiting)
+        if in_child:
+            profile.in_children.started += 1
+        else:
+            profile.green_running += 1
+        if not self._is_checking:
+            self.start_checking()
+
+    # --- hooks --------------------------------------------------------------------------------------------------
+
+    def uses_hook(self, hook: Hook) -> bool:
+        return super().uses_hook(hook) and (hook is not Middleware.before_run or self.block_timer.needs_reset)
+
+    def before_run(self, request: Request) -> None:
+        self.block_timer.reset()
+
+    def after_run(self, request: Request, outcome: Outcome) -> None:
+        self.block_timer.lap()  # now, while the request is still the current one
+        child = request.child
+        if self._leaks is not None and child is None:
+            self._leaks.after_green_run(request.message.task)
+            self.start_checking()
+        profile = self._profiles.get(request.message.task)
+        if profile is None:
+            return
+        now = time.monotonic()
+        seconds = now - request.started_at
+        if seconds > profile.failures.longest_success and type(outcome) is Succeeded:
+            profile.failures.longest_success = seconds
+        symptom = symptom_of(request, outcome)
+        if request not in self._hanging:
+            self._count_run(request, profile, symptom)
+        elif request.stopping is None and profile.hang is not None and profile.hang.task_id == request.id:
+            profile.hang = None  # it was only slow
+        if child is None:
+            self._after_green_run(request, profile, now)
+        elif isinstance(child, ChildProcess):
+            has_failed = isinstance(outcome, Failed | Retried) or bool(symptom or request.stopping)
+            self._after_child_run(child, profile, has_succeeded=not has_failed)
+        if self.table.unannounced:
+            self.table.announce()
+
+    def _count_run(self, request: Request, profile: Profile, symptom: Symptom | None) -> None:
+        if request.child is not None:
+            proposal = profile.failures.add_child_run(symptom)
+        else:
+            profile.green_ended += 1
+            if profile.green_running:
+                profile.green_running -= 1
+            proposal = None if symptom is None else profile.failures.add_green_failure(symptom, profile.green_ended)
+        if proposal is not None:
+            self.table.propose(profile, *proposal)
+
+    def _after_green_run(self, request: Request, profile: Profile, now: float) -> None:
+        seconds = now - request.started_at
+        if (blocks := profile.blocks) is not None:
+            blocks.add_run(max(0.0, seconds - self.block_timer.blocked_since(request.started_at)))
+            if blocks.are_over:
+                profile.blocks = None
+        if self.saturation is not None and profile.name in self.saturation.sampled:
+            for name in self.saturation.add_run(profile.name, seconds, now):
+                self.table.propose(self._profiles[name], Cause.SATURATES)
+
+    def _after_child_run(self, child: ChildProcess, profile: Profile, *, has_succeeded: bool) -> None:
+        for cause in sorted(child.seen):
+            self.table.propose(profile, Cause(cause))
+        if child.usage is None:
+            return
+        runs = profile.in_children
+        # Tracing slows a run down. But with max_tasks_per_child = 1, there are only first runs, and many are examined.
+        if not (child.examines and runs.recent) or child.retired:
+            runs.add(child.usage, is_warm=profile.name in child.names or child.retired)
+        child.names.add(profile.name)
+        self.candidates.after_run(profile, child, child.usage.total, has_succeeded=has_succeeded)
+        is_judged = profile.verdict.cause is Cause.SATURATES and len(runs.recent) >= EXAMINED_RUNS
+        if is_judged and self.saturation and not self.saturation.is_faster_in_children(runs.cpu, runs.waited):
+            self.table.propose(profile, Cause.NO_BETTER, "it mostly waits there")
+
+    # --- in the middle of a green run, where nothing may log, lock or wait ------------------------------------------
+
+    def _on_block(self, request: object, seconds: float, *, is_in_c: bool = False) -> None:
+        if not isinstance(request, Request) or request.child is not None or request.name not in self._profiles:
+            return
+        profile = self._profiles[request.name]
+        blocks = profile.blocks = profile.blocks or Blocks(profile.green_ended, request.started_at)
+        cause = blocks.add_block(
+            seconds, request.started_at, is_in_c=is_in_c, children=self.limits.children(), waited=profile.verdict.waited
+        )
+        if cause is not None:
+            self.table.propose(profile, cause, f"{1000 * blocks.mean:.0f} ms")
+
+    def _on_seen(self, cause: str) -> None:
+        request = current_request()
+        if request is not None and request.child is None and request.name in self._profiles:
+            self.table.propose(self._profiles[request.name], Cause(cause))
+
+    # --- in the timer, while tasks run --------------------------------------------------------------------------
+
+    def start_checking(self) -> None:
+        """Do the periodic checks until no task runs. Idempotent."""
+        if not self._is_checking:
+            self._is_checking = True
+            self._timer.call_later(CHECK_INTERVAL, self._check)
+
+    def _check(self) -> None:
+        self._is_checking = False
+        now = time.monotonic()
+        is_idle = False
+        is_scan_due = now >= self._scan_at
+        if is_scan_due:
+            self._scan_at = now + SCAN_INTERVAL
+            running = self._running()
+            is_idle = not running
+            self._scan(running, now)
+        if self._leaks is not None:
+            self._leaks.judge()
+            self._leaks.restart_if_too_large(is_idle=is_idle)
+        if self.limits.allowance is not None:
+            self.limits.allowance.update(now)
+        self.table.sync(only_if_changed=not is_scan_due)
+        if not is_idle:
+            self.start_checking()
+
+    def _scan(self, running: Sequence[Request], now: float) -> None:
+        """Count the runs that hang, correct ``green_running`` for tasks that never ran, and repeat examinations."""
+        self._hanging.intersection_update(running)
+        green = Counter(each.name for each in running if each.child is None and each not in self._hanging)
+        for name, profile in self._profiles.items():
+            profile.green_running = green[name]
+            if profile.has_been_busy and profile.verdict.place is not Place.CHILDREN:
+                profile.examination.repeat_if_due(now)
+        self._count_hangs(running, now)
+
+    def _count_hangs(self, running: Sequence[Request], now: float) -> None:
+        reported: set[Profile] = set()
+        for request in running:
+            profile = self._profiles.get(request.name)
+            seconds = now - request.started_at
+            if profile is None or seconds <= profile.failures.hang_timeout or request in self._hanging:
+                continue
+            self._hanging.add(request)
+            if profile.failures.longest_success and profile not in reported:
+                reported.add(profile)
+                self._report_hang(request, profile, seconds)
+            self._count_run(request, profile, HANG)
+
+    def _report_hang(self, request: Request, profile: Profile, seconds: float) -> None:
+        line = self._locate(request) or "an unknown line"
+        profile.hang = Hang(request.id, line) if request.child is None else None
+        logger.warning(
+            "Task %s may hang: it has run for %.0f s, and the longest success took %.2f s. It is at %s. To stop it: "
+            "greenworker control terminate %s",
+            request,
+            seconds,
+            profile.failures.longest_success,
+            line,
+            request.id,
+        )

@@ -1,0 +1,98 @@
+"""Compares how a task name fails in the worker with how it fails in children.
+
+Rule: a kind of failure that children have too says little about the worker, and one that only they have speaks against
+the move. So after an outage or a broken customer has sent a name to children, its first failure there brings it back.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import NamedTuple
+
+from greenworker.base.units import MINUTE
+from greenworker.isolation.placement.verdicts import Cause
+
+WINDOW = 50  # runs
+SUSPICIOUS_FAILURES = 3  # of one kind, among that many
+CLEARLY_MORE = 0.5  # the share of runs by which the worker must do worse, if children have that kind of failure too
+FIRST_RUNS = 10  # after a move, whose failures are blamed on it
+MAX_KINDS = 100
+HANG_FACTOR = 10  # times the longest success
+MIN_HANG = 20.0  # seconds
+FIRST_HANG = 5 * MINUTE  # for a name that has never succeeded
+
+
+class Symptom(NamedTuple):
+    """How a run has gone wrong. ``kind`` is usually the name of an exception's class."""
+
+    kind: str
+    is_sign: bool = False  # of sharing. The kind is then the words in the error that point to it
+    is_contained: bool = False  # a crash, time limit or hang, which would do more harm in the worker
+
+
+HANG = Symptom("a run that does not end", is_contained=True)
+REFUSAL = Symptom("a refusal by a service")  # the concurrency limits deal with it
+
+
+class Failures:
+    """The recent failures of one name. Its methods return the cause and the detail of a verdict, if one is due."""
+
+    def __init__(self) -> None:
+        self.longest_success = 0.0  # seconds
+        self._green: deque[tuple[int, Symptom]] = deque(maxlen=WINDOW)  # with the run's number
+        self._in_children: deque[Symptom | None] = deque(maxlen=WINDOW)  # since the last move
+        self._child_rates: dict[Symptom, float] = {}  # the last known share of runs
+        self._suspect: Symptom | None = None
+        self._has_moved = False
+
+    @property
+    def hang_timeout(self) -> float:
+        """The seconds after which a run counts as hanging."""
+        return max(MIN_HANG, HANG_FACTOR * self.longest_success) if self.longest_success else FIRST_HANG
+
+    def on_move(self, *, is_green: bool) -> None:
+        self._has_moved = not is_green
+        if is_green:
+            self._green.clear()
+            self._suspect = None
+        else:
+            self._in_children.clear()
+
+    def add_green_failure(self, symptom: Symptom, number: int) -> tuple[Cause, str] | None:
+        if symptom is REFUSAL:
+            return None
+        self._green.append((number, symptom))
+        if not self._is_worse_in_worker(symptom):
+            return None
+        if symptom.is_sign or not self._has_moved:
+            self._suspect = symptom
+        return Cause.SHARING_ERROR if symptom.is_sign else Cause.FAILS, symptom.kind
+
+    def add_child_run(self, symptom: Symptom | None) -> tuple[Cause, str] | None:
+        self._in_children.append(None if symptom is REFUSAL else symptom)
+        if not any(self._in_children):
+            return None
+        runs = list(self._in_children)
+        counts = Counter(filter(None, runs))
+        if len(self._child_rates) > MAX_KINDS:
+            self._child_rates.clear()
+        self._child_rates |= {each: count / len(runs) for each, count in counts.items()}
+        if symptom is None or not self._has_moved:
+            return None
+        if symptom == self._suspect and not self._is_worse_in_worker(symptom):
+            return Cause.NO_BETTER, f"it fails there too: {symptom.kind}"
+        is_new = not (symptom.is_contained or self._count_green(symptom))
+        is_common = counts[symptom] >= SUSPICIOUS_FAILURES and 2 * counts[symptom] > len(runs)
+        if is_new and is_common and len(runs) <= FIRST_RUNS:
+            return Cause.FAILS_IN_CHILDREN, symptom.kind
+        return None
+
+    def _is_worse_in_worker(self, symptom: Symptom) -> bool:
+        count = self._count_green(symptom)
+        if symptom in self._child_rates:
+            return count / WINDOW > self._child_rates[symptom] + CLEARLY_MORE
+        return symptom.is_sign or count >= SUSPICIOUS_FAILURES
+
+    def _count_green(self, symptom: Symptom) -> int:
+        failures = list(self._green)
+        return sum(each == symptom and failures[-1][0] - number < WINDOW for number, each in failures)

@@ -1,0 +1,78 @@
+"""Says how a run has gone wrong, and whether its error points to something that concurrent runs share."""
+
+from __future__ import annotations
+
+from greenworker.adaptive.policy import Observed
+from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
+from greenworker.execution.request import Request
+from greenworker.isolation.placement.failures import REFUSAL, Symptom
+from greenworker.limits.verdict import with_causes
+from greenworker.protocol.display import safe_str
+
+# Parts of an exception's class name or message
+SIGNS_OF_SHARING = (
+    "attached to a different loop",  # asyncio, like the next three
+    "bound to a different event loop",
+    "belongs to a different loop",
+    "while another coroutine is already waiting",
+    "ConcurrentObjectUseError",  # gevent's sockets
+    "Second simultaneous",  # eventlet's
+    "reentrant call inside",  # a buffered file or socket
+    "concurrent poll() invocation",  # pika, like the next
+    "_CallbackResult was already set",
+    "another operation is in progress",  # asyncpg
+    "while an asynchronous query is underway",  # psycopg2
+    "concurrent operations are not permitted",  # SQLAlchemy
+    "can only be used in that same thread",  # sqlite3 and Django
+)
+REJECTED_MAIL = ("SMTPDataError", "SMTPRecipientsRefused")  # the server's verdict on one message
+
+
+def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
+    """Return how a run has gone wrong, even if the task has caught the error, or None if it went well."""
+    observed = getattr(request.run, "observed", None)  # only green pools observe
+    if observed is None and type(outcome) is Succeeded:
+        return None
+    if isinstance(outcome, Failed) and outcome.expected:
+        return None
+    if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
+        return REFUSAL
+    symptom = _own_symptom(outcome, observed)
+    if symptom is None or symptom.is_sign:
+        return symptom
+    if request.child is not None and request.child.crashed:
+        return symptom._replace(is_contained=True)
+    has_server_error = observed is not None and observed.has_server_error
+    return REFUSAL if has_server_error or symptom.kind in REJECTED_MAIL else symptom
+
+
+def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:
+    if isinstance(outcome, Retried) and _is_polling(outcome, observed):
+        return None
+    if isinstance(outcome, Failed | Retried | TimedOut):
+        kind = type(outcome.error).__name__
+        return _sign_of(outcome.error) or Symptom(kind, is_contained="TimeLimit" in kind)
+    return None if observed is None else swallowed_symptom(observed)
+
+
+def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
+    retry = outcome.retry
+    has_cause = any(each is not None for each in (retry.exc, retry.__cause__, retry.__context__))
+    has_swallowed = observed is not None and (observed.caught or observed.has_logged_error)
+    return not (has_cause or has_swallowed)
+
+
+def swallowed_symptom(observed: Observed) -> Symptom | None:
+    if observed.caught:
+        return _sign_in(observed.caught) or Symptom(f"{observed.caught}, which the task caught")
+    if observed.has_logged_error or observed.has_retried:
+        return Symptom("the task logged an error or sent its own retry")
+    return None
+
+
+def _sign_of(error: BaseException) -> Symptom | None:
+    return _sign_in("\n".join(f"{type(each).__name__}: {safe_str(each)}" for each in with_causes(error)))
+
+
+def _sign_in(text: str) -> Symptom | None:
+    return next((Symptom(sign, is_sign=True) for sign in SIGNS_OF_SHARING if sign in text), None)

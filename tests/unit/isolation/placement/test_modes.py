@@ -1,0 +1,31 @@
+"""Which setting gives a task its isolation."""
+
+from pathlib import Path
+
+import pytest
+
+from greenworker import App
+from greenworker.errors import SettingsError
+from greenworker.isolation.placement.modes import isolation_modes
+from greenworker.settings import load_settings
+
+
+def test_a_section_overrides_the_option_which_overrides_the_default(tmp_path: Path) -> None:
+    (tmp_path / "shop.ini").write_text("[task]\nisolation = auto\n[task reports.*]\nisolation = process\n")
+    settings = load_settings(config_files=[tmp_path / "shop.ini"], environ={"STATE_DIRECTORY": str(tmp_path)})
+    app = App("shop", settings=settings, set_as_current=False)
+    for name, options in {"plain": {}, "own": {"isolation": "green"}, "reports.pdf": {"isolation": "green"}}.items():
+        app.task(name=name, **options)(lambda: None)
+    assert isolation_modes(app).items() >= {"plain": "auto", "own": "green", "reports.pdf": "process"}.items()
+    with pytest.raises(ValueError, match="task typo, isolation: expected auto, green, process; got 'fork'"):
+        app.task(name="typo", isolation="fork")(lambda: None)
+
+
+@pytest.mark.parametrize("place", ["a.b, c.d", "shop.*", "api.headers['Token'] at /srv/api.py:58"])
+def test_shared_place_that_no_finding_could_match_is_refused(tmp_path: Path, place: str) -> None:
+    path = tmp_path / "shop.ini"
+    path.write_text(valid := "[worker]\nshared_places =\n  api.table['a, *']\n  chdir()\n")
+    assert load_settings(config_files=[path], environ={}).worker.shared_places == ("api.table['a, *']", "chdir()")
+    path.write_text(f"{valid}  {place}\n")
+    with pytest.raises(SettingsError, match="one place on each line"):
+        load_settings(config_files=[path], environ={})

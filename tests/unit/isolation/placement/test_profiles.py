@@ -1,0 +1,115 @@
+"""The evidence on a task name: its blocks, its runs in children, its failures and its examination."""
+
+import random
+
+import pytest
+
+from greenworker.isolation.children.channel import Usage
+from greenworker.isolation.placement.failures import HANG, REFUSAL, Failures, Symptom
+from greenworker.isolation.placement.profiles import Blocks, ChildRuns, Examination, Profile
+from greenworker.isolation.placement.verdicts import Cause, Verdict
+
+BUG = Symptom("KeyError")
+
+
+def first_move(durations, *, waited=0.0, is_in_c=False):
+    blocks = Blocks(0, 1)
+    for run, seconds in enumerate(durations, 1):
+        if seconds and (cause := blocks.add_block(seconds, run, is_in_c=is_in_c, children=8, waited=waited)):
+            return run, cause
+        blocks.add_run(waited)
+    return None
+
+
+@pytest.mark.parametrize(("seconds", "runs"), [(2.0, 1), (0.2, 2), (0.04, 4)])
+def test_longer_blocks_move_a_name_sooner(seconds, runs):
+    assert first_move([seconds] * 9) == (runs, Cause.BLOCKS)
+
+
+def test_slow_first_run_and_rare_blocks_move_nothing():
+    assert first_move([1.3, 0.04]) is None
+    assert first_move([0.2, *[0] * 99] * 20) is None
+
+
+def test_three_waits_in_c_move_a_name():
+    assert first_move([0.4] * 9, waited=0.1, is_in_c=True) == (3, Cause.WAITS_IN_C)
+
+
+def test_name_that_children_could_not_keep_up_with_stays_unless_it_blocks_for_long():
+    assert first_move([0.04] * 50, waited=1.0) is None
+    assert first_move([2.0], waited=100.0) == (1, Cause.BLOCKS)
+
+
+@pytest.mark.parametrize(
+    ("usage", "gains"),
+    [
+        (Usage(0.2, 0.01), True),
+        (Usage(0.001, 0.001), True),
+        (Usage(0.1, 0.06), False),
+        (Usage(0.1, 0.07, 0.06), True),
+        (Usage(1.0, 0.95, 0.85), False),
+        (Usage(30.0, 20.0, 19.7), True),
+    ],
+)
+def test_runs_that_wait_or_are_very_short_may_gain_despite_slow_first_runs(usage, gains):
+    runs = ChildRuns()
+    runs.add(usage, is_warm=True)
+    for _ in range(20):
+        runs.add(Usage(3.0, 3.0), is_warm=False)
+    assert runs.may_gain(0.5) == gains
+
+
+@pytest.mark.parametrize(("interval", "waiting", "is_busy"), [(5, 0, True), (30, 0, False), (600, 9, True)])
+def test_name_is_busy_with_frequent_tasks_or_a_backlog(interval, waiting, is_busy):
+    profile = Profile("a", Verdict(Cause.NEW))
+    for number in range(30):
+        profile.add_start(number * interval, waiting)
+    assert profile.has_been_busy == is_busy
+
+
+@pytest.mark.parametrize(
+    ("runs", "seconds", "result"),
+    [
+        ("?++++", 0.1, Cause.EXAMINED),
+        ("?+-+-++", 0.1, Cause.EXAMINED),
+        ("?+++?+", 0.1, Cause.EXAMINED),
+        ("?+", 10, Cause.EXAMINED),
+        ("-" * 20, 10, Cause.INCONCLUSIVE),
+        ("?" * 20, 0.1, Cause.INCONCLUSIVE),
+    ],
+)
+def test_examination_needs_successful_runs_and_no_open_suspicion(runs, seconds, result):
+    examination = Examination()
+    results = [examination.add(seconds, 0, has_succeeded=run != "-", is_conclusive=run != "?") for run in runs]
+    assert results == [None] * (len(runs) - 1) + [result]
+
+
+def moves(green_rate, child_rate, seed):
+    chance, failures, causes = random.Random(seed), Failures(), []
+    for number in range(5_000):
+        if len(causes) % 2:
+            proposal = failures.add_child_run(BUG if chance.random() < child_rate else None)
+        else:
+            proposal = failures.add_green_failure(BUG, number) if chance.random() < green_rate else None
+        if proposal:
+            causes.append(proposal[0])
+            failures.on_move(is_green=len(causes) % 2 == 0)
+    return causes
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_name_ends_up_in_children_only_if_it_fails_less_there(seed):
+    assert moves(0.1, 0, seed) == [Cause.FAILS]
+    assert moves(0.9, 0.005, seed)[-1] is Cause.FAILS
+    for rate in 0.03, 0.2, 1.0:
+        assert moves(rate, rate, seed) == [Cause.FAILS, Cause.NO_BETTER]
+
+
+@pytest.mark.parametrize(
+    ("symptom", "successes", "is_undone"), [(BUG, 1, True), (BUG, 10, False), (HANG, 0, False), (REFUSAL, 0, False)]
+)
+def test_only_errors_right_after_a_move_undo_it(symptom, successes, is_undone):
+    failures = Failures()
+    failures.on_move(is_green=False)
+    proposals = [failures.add_child_run(each) for each in [None] * successes + [symptom] * 30]
+    assert ((Cause.FAILS_IN_CHILDREN, symptom.kind) in proposals) == is_undone
