@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from kombu.clocks import LamportClock
 
 from greenworker.app.limits import limits_of
-from greenworker.app.services import failed_store, open_broadcasts, start_log
+from greenworker.app.services import failed_store, learned_entries, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, has_history, prepare_tasks
 from greenworker.base.resources import available_bytes
 from greenworker.broker.dead_letters import DeadLetters
@@ -66,6 +66,7 @@ from greenworker.settings.baseline import has_fixed_concurrency
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.learned_limits import LearnedLimits
+from greenworker.worker.learned_store import LearnedStore
 from greenworker.worker.limits import WorkerLimits
 from greenworker.worker.recovery import Recovery, inflight_key
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
@@ -142,6 +143,8 @@ class Execution:
             run_in_slot=self._run_in_slot,
             on_deaths=self._refresh_prefetch,
         )
+        project_path = app.project.name if app.project else None
+        self.learned_store = LearnedStore(partial(learned_entries, worker.settings, app.name, project_path))
         self._statistics = make_statistics(worker, self._is_limited)
         self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(

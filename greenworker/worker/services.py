@@ -125,10 +125,23 @@ class CoroutinesStep(Step[Execution]):
         parent.coroutines.stop()
 
 
+class LearnedStoreStep(Step[Execution]):
+    """Keeps verdicts and proven concurrency on the broker."""
+
+    name = "learned_store"
+
+    def start(self, parent: Execution) -> None:
+        parent.learned_store.load()
+
+    def stop(self, parent: Execution) -> None:
+        parent.learned_store.stop()
+
+
 class LearnedLimitsStep(Step[Execution]):
     """Loads and saves what ``concurrency = auto`` has learned."""
 
     name = "learned_limits"
+    requires = (LearnedStoreStep,)
 
     def start(self, parent: Execution) -> None:
         if parent.learned_limits is not None:
@@ -143,7 +156,7 @@ class ChildrenStep(StartStopStep[Execution]):
     """The child processes. The tasks of those that it kills are settled. It starts the block timer: see SwitchTimer."""
 
     name = "children"
-    requires = (ReplacerStep, LearnedLimitsStep, CostsStep)
+    requires = (ReplacerStep, LearnedStoreStep, LearnedLimitsStep, CostsStep)
 
     def create(self, parent: Execution) -> object:
         return parent.children
@@ -161,6 +174,7 @@ SERVICE_STEPS = (
     ReplacerStep,
     TaskControlsStep,
     CoroutinesStep,
+    LearnedStoreStep,
     LearnedLimitsStep,
     ChildrenStep,
 )

@@ -1,0 +1,101 @@
+"""What workers have learned is kept on each broker: bounded, expiring, checked, and apart for each project."""
+
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+
+from greenworker.app.services import learned_entries
+from greenworker.base.units import DAY, HOUR
+from greenworker.protocol.learned import MAX_ROWS, MAX_STORED_BYTES, MAX_VALUE_BYTES, LearnedRow, pack_value
+from greenworker.settings import load_settings
+from greenworker.worker.learned_store import LearnedStore
+from tests.support.polling import wait_until
+from tests.support.scene import BROKERS
+
+TIMEOUT = 10.0
+
+
+class Pod:
+    """The store of one worker. ``rows`` are the verdicts that it has last read."""
+
+    def __init__(self, url, app="shop", path="/app", **environ):
+        settings = load_settings(environ={"HOME": "/nonexistent", "GREENWORKER_BROKER_URL": url, **environ})
+        self.open = partial(learned_entries, settings, app, path)
+        self.store = LearnedStore(self.open)
+        self.rows = None
+        self.store.subscribe("verdicts", partial(setattr, self, "rows"))
+        self.put = partial(self.store.put, "verdicts")
+
+    def __enter__(self):
+        self.store.load()
+        return self
+
+    def __exit__(self, *exc_info):
+        self.store.stop()
+
+    def run(self, **puts):
+        """Start, put and stop. Return the rows that it has started with."""
+        with self:
+            wait_until(lambda: self.rows is not None)
+            rows = self.rows
+            for key, value in puts.items():
+                self.put(key, value)
+        return rows
+
+
+def entry(key, value, age=0.0):
+    return LearnedRow(time.time() - age, pack_value(value), "verdicts", key).entry
+
+
+def stored(url, app="shop"):
+    found = []
+    Pod(url, app).open().sift(lambda entries: found.extend(entries) or set(entries), TIMEOUT)
+    return sorted(found)
+
+
+@pytest.fixture(params=BROKERS)
+def url(request, open_scene):
+    return open_scene(request.param).url
+
+
+def test_rows_outlive_their_workers_and_the_latest_wins(url):
+    assert Pod(url).run(a=[1], b=[2]) == {}
+    assert Pod(url, "blog").run(a="other") == {}
+    assert Pod(url).run(**{"a": [3], "ü \0": {}}) == {"a": [1], "b": [2]}
+    assert Pod(url).run() == {"a": [3], "b": [2], "ü \0": {}}
+    before = stored(url)
+    assert len(before) == 3
+    Pod(url).run(a=[3])
+    assert stored(url) == before
+
+
+def test_expired_and_damaged_rows_are_ignored(url):
+    damaged = ["", "x y z w", 'nan x verdicts "a"', f'{time.time():.3f} AAAA verdicts "b"']
+    timed = [entry("old", 1, 36 * DAY), entry("monthly", 1, 32 * DAY), entry("future", 1, -9 * DAY)]
+    Pod(url).open().add([*damaged, *timed, entry("ahead", 1, -HOUR)], TIMEOUT)
+    assert Pod(url).run(ahead=2, b=2, large="x" * MAX_VALUE_BYTES, no_json=object()) == {"monthly": 1, "ahead": 1}
+    assert Pod(url).run() == {"monthly": 1, "ahead": 2, "b": 2}
+    assert len(stored(url)) == 3
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("count", "size"), [(MAX_ROWS + 10, 1), (30, 100_000)])
+def test_the_oldest_rows_are_dropped(url, count, size):
+    Pod(url).open().add([entry(str(age), os.urandom(size).hex(), 60 * age) for age in range(count)], TIMEOUT)
+    ages = sorted(map(int, Pod(url).run()))
+    assert 10 < len(ages) < count
+    assert ages == list(range(len(stored(url))))
+    assert sum(map(len, stored(url))) <= MAX_STORED_BYTES
+
+
+@pytest.mark.full
+def test_twenty_workers_that_start_together_get_all_rows_and_lose_none(url):
+    rows = {f"task{number}": os.urandom(500).hex() for number in range(50)}
+    Pod(url).run(**rows)
+    with ThreadPoolExecutor(20) as threads:
+        for found in threads.map(lambda number: Pod(url).run(**{f"pod{number}": 1}), range(20)):
+            assert found.items() >= rows.items()
+    wait_until(lambda: len(Pod(url).run()) == 70)
