@@ -320,6 +320,7 @@ class Isolation:
         typical = {name: each.in_children if each.in_children.recent else each.verdict for name, each in known.items()}
         return (no_children if self._gate is None else self._gate.info()) | {
             "verdicts": {name: each.verdict.describe() for name, each in known.items()},
+            "outlook": self._outlook(),
             "tasks": {name: known[name].verdict.reason for name in in_children},
             "cpu_seconds": {name: round(runs.cpu, 4) for name, runs in in_children.items() if runs.cpu},
             "wait_seconds": {name: round(runs.waited, 4) for name, runs in in_children.items() if runs.cpu},
@@ -332,6 +333,13 @@ class Isolation:
             "shared_state": [self._describe(hazard) for hazard in hazards],
             "watched_runs": {} if self.watch is None else dict(self.watch.runs() + examined),
         }
+
+    def _outlook(self) -> dict[str, str]:
+        if self._gate is None:
+            return {}
+        candidates = self._gate.placement.candidates
+        measured = [each for each in self._profiles.values() if each.in_children.cpu]
+        return {each.name: candidates.outlook(each).value for each in measured if self.modes[each.name] == PROCESS}
 
     def check_children(self) -> None:
         """Raise GreenworkerError if all tasks run in children, and none can start."""

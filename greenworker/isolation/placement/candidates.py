@@ -50,6 +50,14 @@ class Candidates:
             is_wanted = self._must_examine and self._is_candidate(profile)
         return is_wanted and time.monotonic() >= profile.examination.resume_at
 
+    def outlook(self, profile: Profile) -> Cause:
+        """Return what ``auto`` would make of the runs of a name with ``isolation = process``."""
+        if not profile.in_children.may_gain(self._max_load):
+            return Cause.COMPUTES
+        if profile.examination.passed >= EXAMINED_RUNS:
+            return Cause.EXAMINED
+        return Cause.MAY_GAIN
+
     def examiner(self, profile: Profile) -> ChildProcess | None:
         """Return the child that examines the name, unless it has exited or is stuck with a long task."""
         child = profile.examination.child
