@@ -18,6 +18,7 @@ if sys.platform != "win32":
 
 GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 _PAGE_BYTES = mmap.PAGESIZE
+_LISTENING = "0A"  # a state in /proc/net/tcp
 
 
 def resident_bytes(pid: int | str = "self") -> int:
@@ -29,6 +30,26 @@ def anonymous_bytes(pid: int) -> int:
     """Return the part of a process's resident set that no file backs. Raise OSError if it is gone."""
     _, resident, shared, *_ = _pages(pid)
     return (resident - shared) * _PAGE_BYTES
+
+
+def own_sockets() -> set[str]:
+    """Return the inode numbers of this process's sockets."""
+    inodes = set()
+    with suppress(OSError):  # there is no /proc
+        for descriptor in Path("/proc/self/fd").iterdir():
+            with suppress(FileNotFoundError):  # it has been closed
+                kind, _, inode = str(descriptor.readlink()).partition(":")
+                if kind == "socket":
+                    inodes.add(inode.strip("[]"))
+    return inodes
+
+
+def is_listening(inodes: Collection[str]) -> bool:
+    """Return whether one of these ``own_sockets`` listens on a TCP port."""
+    if not inodes:
+        return False
+    lines = [line for table in ("tcp", "tcp6") for line in _read(Path("/proc/self/net", table)).splitlines()]
+    return any(row[3] == _LISTENING and row[9] in inodes for row in map(str.split, lines))
 
 
 def child_pids(pid: int) -> list[int]:

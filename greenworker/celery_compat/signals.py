@@ -125,8 +125,9 @@ class WorkerSignals:
         set_up_django_when_spawned()
         self._celery.loader.init_worker_process()
         responses = celery_signals.worker_process_init.send(sender=self._hostname)  # which logs the receivers' errors
-        if os.getpid() == self._worker.pid and any(isinstance(each, LookupError) for _, each in responses):
-            self._controller.isolation.on_unknown_index()
+        errors = [each for _, each in responses if isinstance(each, Exception)]
+        if errors and os.getpid() == self._worker.pid:
+            self._controller.isolation.on_init_failed(errors[0])
 
     def ready(self) -> None:
         """Send worker_ready. Called on the first connection, just before consuming starts.

@@ -17,7 +17,7 @@ from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
-from greenworker.isolation.placement.profiles import LONG_BLOCK, blocks_heavily
+from greenworker.isolation.placement.blocks import LONG_BLOCK, blocks_heavily
 from greenworker.isolation.placement.verdicts import UNDECIDED, Cause
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 

@@ -50,7 +50,7 @@ class Examiner:
     def examining(self, task: str, *, is_warm: bool) -> Iterator[None]:
         """Examine one run. State is compared only if it ``is_warm``, and from the name's second examined run on."""
         found = Hazards()
-        history = self._history(task)
+        history = self.history(task)
         run = self._run = WatchedRun(task, self._watch.count_run(task), thread_waits, found.add, is_examined=True)
         if history.is_quiet and run.number > WATCH_RUNS:
             run.max_events = FEW_CALLS
@@ -65,9 +65,10 @@ class Examiner:
     def preparing(self, task: str) -> AbstractContextManager[None]:
         """Only note which code a run enters, so that the next can be compared. That is cheaper than ``examining``."""
         self.result = False, []
-        return ComparedRun(self._watch, self._history(task)).preparing()
+        return ComparedRun(self._watch, self.history(task)).preparing()
 
-    def _history(self, task: str) -> TaskHistory:
+    def history(self, task: str) -> TaskHistory:
+        """Return the code that the examined runs of a task name have entered."""
         return self._histories.setdefault(task, TaskHistory(task, minds_locks=True))
 
     def _current(self) -> WatchedRun | None:

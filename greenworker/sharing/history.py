@@ -6,10 +6,12 @@ Rule: what one run does may be lazy set-up or a refresh. It becomes a finding wh
 from __future__ import annotations
 
 import datetime
+import dis
 import inspect
 import re
 import time
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Any
 
@@ -63,6 +65,16 @@ class TaskHistory:
         if project.owns(frame):
             self.project_modules.add(module)
             self._project_names.update(map(str.lower, _names_in(code)))
+
+    def read_names(self) -> set[str]:
+        """Return the names that the project's functions have spelled out, except attributes that they also assign."""
+        names: set[str] = set()
+        assigned = set()
+        for code, module in self._functions.values():
+            if module in self.project_modules:
+                names.update(_names_in(code))
+                assigned |= _assigned_attributes(code)
+        return names - assigned
 
     def judge(self, changes: list[Change]) -> Hazard | None:
         """Return the finding for one run's changes of one place, unless they look harmless."""
@@ -145,6 +157,11 @@ class TaskHistory:
 def _names_in(code: CodeType) -> list[str]:
     constants = [inner for each in code.co_consts for inner in (each if type(each) is tuple else [each])]
     return [*code.co_names, *code.co_freevars, *(each for each in constants if type(each) is str)]
+
+
+@lru_cache(maxsize=1_000)
+def _assigned_attributes(code: CodeType) -> set[str]:
+    return {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
 
 
 def _is_known_habit(changes: list[Change]) -> bool:

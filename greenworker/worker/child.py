@@ -27,7 +27,7 @@ from typing import Any
 
 from greenworker.base.current import CURRENT
 from greenworker.base.observations import Observation
-from greenworker.base.resources import resident_bytes
+from greenworker.base.resources import is_listening, own_sockets, resident_bytes
 from greenworker.base.stopwatch import Stopwatch
 from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import resolve
@@ -51,6 +51,7 @@ from greenworker.integrations.registry import registry
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.children.channel import (
     INTERRUPT_SIGNAL,
+    Examined,
     Job,
     JobResult,
     Receiver,
@@ -103,12 +104,13 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> 
     """Run the jobs that arrive on the descriptor ``jobs``, until the worker closes it."""
     job_socket = socket.socket(fileno=jobs)
     job_socket.settimeout(None)
+    inherited_sockets = own_sockets()
     child = ChildWorker(worker, index, reports)
     # A process that a task forks must not keep the sockets open, or the worker would not notice a crash.
     os.register_at_fork(after_in_child=partial(_detach, [jobs, reports]))
     receiver = Receiver(job_socket.recv)
     with suppress(EOFError, BrokenPipeError):
-        child.send(ReportKind.READY)
+        child.send(ReportKind.READY, is_listening(own_sockets() - inherited_sockets))
         while True:
             child.coroutines.run_until_readable(jobs)
             child.run_in_context(Job.unflatten(*receiver.receive()))
@@ -168,7 +170,7 @@ class ChildWorker:
         self._modes = worker.isolation.modes
         if AUTO in self._modes.values():
             watch_forks(self._on_seen)
-        self._project = worker.isolation.project
+        self._isolation = worker.isolation
         self._names: set[str] = set()  # of the tasks that it has run
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
@@ -207,10 +209,9 @@ class ChildWorker:
             with self._examination(request.name):
                 self._cpu_wait = cpu_wait()
                 result = self._execute(job, request)
+            examined = self._examined(request.name)
             examination = time.monotonic() - request.received_at - result.usage.total
-            result = result._replace(
-                usage=result.usage._replace(examination=examination), examined=self._examiner.result
-            )
+            result = result._replace(usage=result.usage._replace(examination=examination), examined=examined)
         else:
             result = self._execute(job, request)
         self._names.add(request.name)
@@ -256,9 +257,15 @@ class ChildWorker:
             return self._examiner.preparing(name)
         return self._examiner.examining(name, is_warm=name in self._names)
 
+    def _examined(self, name: str) -> Examined:
+        is_conclusive, hazards = self._examiner.result
+        history = self._examiner.history(name)
+        footprint = self._isolation.code.footprint_of(history.modules)
+        return Examined(is_conclusive, hazards, history.modules, footprint, history.read_names())
+
     @cached_property
     def _examiner(self) -> Examiner:
-        examiner = Examiner(self._project, self._app.settings.worker.shared_places, self._pause)
+        examiner = Examiner(self._isolation.project, self._app.settings.worker.shared_places, self._pause)
         SessionUsers.on_reuse = examiner.check_session
         return examiner
 

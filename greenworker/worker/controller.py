@@ -238,26 +238,27 @@ class WorkController:
             Contention.max_children = lambda: int(self.isolation.info()["max_children"])
             if self.isolation.has_green_tasks:
                 self._init_process()
-            else:  # worker_process_init may load a model, which this process does not need yet
-                self.isolation.before_first_green_task(self._prepare_for_tasks_soon)
         self.execution.start_observing()
         if self._has_initialized_process:
             self.execution.prepare_project()
 
     def _init_process(self) -> None:
         self._has_initialized_process = True
-        worker_process_init.send(self.hostname)
+        try:
+            worker_process_init.send(self.hostname)
+        except SystemExit as exc:  # in prefork, that ends only a child
+            self.isolation.on_init_failed(exc)
+            if self.isolation.has_green_tasks:
+                raise
 
-    def _prepare_for_tasks_soon(self, then: Callable[[], None]) -> None:
-        """Use the consumer loop, since it has the thread that imported the project, with that thread's state."""
+    def prepare_for_green_tasks(self) -> None:
+        """Prepare this process for the names that may go green later, unless worker_process_init loads a model.
 
-        def prepare() -> None:
-            if not self._has_initialized_process:
-                self._init_process()
-                self.execution.prepare_project()
-            then()
-
-        self.call_soon(prepare)
+        Call before consuming, in the thread that has imported the project. The first child must have shown its size.
+        """
+        if not self._has_initialized_process and self.isolation.may_get_green_tasks():
+            self._init_process()
+            self.execution.prepare_project()
 
     def run(self) -> int:
         """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""

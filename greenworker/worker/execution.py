@@ -153,6 +153,7 @@ class Execution:
             statistics=self._statistics,
             timer=worker.timer,
             key=inflight_key(worker),
+            store=self.learned_store,
             send_event=self.events.send,
         )
         runner = HookRunner(worker.timer, self.coroutines, limits=worker.capabilities.limits)
@@ -455,6 +456,7 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
         registry.install("django_cache")
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
     if withheld:
+        worker.isolation.on_withheld(withheld)
         logger.warning(
             "Tasks will not see %s, set at startup: only plain data is copied to each task, because concurrent tasks "
             "cannot share a connection or session. Create it in the task, or set isolation = process",

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.app import App
@@ -24,8 +25,11 @@ from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.children.allowance import ChildAllowance
 from greenworker.isolation.children.fork_server import ForkServer
+from greenworker.isolation.placement.decisions import Setup
+from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
-from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
+from greenworker.isolation.placement.task_code import code_version, task_version
+from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
 from greenworker.isolation.placement.verdicts import Cause
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
@@ -38,15 +42,22 @@ from greenworker.sharing.hazards import Hazard, is_cleared
 from greenworker.sharing.source import ProjectCode
 from greenworker.watchdog.loop_monitor import locations
 from greenworker.worker.engine import Engine
+from greenworker.worker.learned_store import LearnedStore
 
 if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
-    from greenworker.isolation.placement.evidence import ChildLimits, Placement
+    from greenworker.isolation.children.limits import ChildLimits
+    from greenworker.isolation.children.process import ChildProcess
+    from greenworker.isolation.placement.evidence import Placement
     from greenworker.isolation.placement.profiles import Profile
     from greenworker.isolation.placement.state_watch import WorkerWatch
     from greenworker.isolation.placement.table import VerdictTable
     from greenworker.scheduling.gates.child import ChildGate
 
+logger = logging.getLogger(__name__)
+
+TOPIC = "verdicts"  # in the LearnedStore
 CHILDREN_PER_CPU = 4
+KEPT_CHILDREN = 1  # beside green tasks
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
 CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 UNSEEN = (Cause.NEW, Cause.BEGINS_GREEN, Cause.RUNS_OTHER_TASKS)  # not worth listing until the name has run
@@ -106,9 +117,10 @@ class Isolation:
         statistics: Statistics,
         timer: Timer,
         key: str,
+        store: LearnedStore,
         send_event: Callable[[str, Mapping[str, Any]], object],
     ) -> ChildGate | None:
-        """Create the gate, or return None if all tasks are green. Workers with one ``key`` share verdicts."""
+        """Create the gate, or return None if all tasks are green. Workers with one ``key`` share their files."""
         self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move, self._is_cleared)
         if self.server is None:
             return None
@@ -118,12 +130,12 @@ class Isolation:
         from greenworker.scheduling.gates.child import ChildGate
 
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        self._table = self._load_table(key, self._shared_state)
         if self.settings.celery_pool is not None and self.settings.worker.watch_shared_state:
             self.watch = WorkerWatch(self.project, self._shared_state.report)
+        self._table = self._load_table(key, store, self._shared_state)
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         self._gate = ChildGate(
-            pool=ChildPool(services, self.own_index if self.in_worker else None, self._kept_children),
+            pool=ChildPool(services, self.own_index if self.in_worker else None, self._is_kept),
             placement=self._make_placement(self._table, self._shared_state, pool, timer),
             statistics=statistics,
             timer=timer,
@@ -132,10 +144,13 @@ class Isolation:
         )
         return self._gate
 
-    def _load_table(self, key: str, shared_state: SharedState) -> VerdictTable:
+    @cached_property
+    def code(self) -> RunningCode:
+        return RunningCode(self.project, code_version(self.project))
+
+    def _load_table(self, key: str, store: LearnedStore, shared_state: SharedState) -> VerdictTable:
         from greenworker.isolation.placement.refreshes import find_refreshes
         from greenworker.isolation.placement.table import Project, VerdictTable
-        from greenworker.isolation.placement.task_code import code_version, task_version
 
         worker = self.settings.worker
         refreshes = []
@@ -144,17 +159,15 @@ class Isolation:
             refreshes = [each for each in found if not is_cleared(each.expression, worker.shared_places)]
         table = VerdictTable(
             {name: first_verdict(self._app, name, mode) for name, mode in self.modes.items() if mode != GREEN},
-            Project(
-                self._baseline.is_prefork,
-                code_version(self.project),
-                refreshes,
-                self._is_cleared,
-                lambda name: task_version(self._app.tasks[name]),
-            ),
+            Setup(self._baseline.is_prefork, can_examine=self.watch is not None),
+            Project(self.code, refreshes, self._is_cleared, lambda name: task_version(self._app.tasks[name])),
             VerdictFile(state_directory(self.settings), key),
             shared_state.hazards,
+            publish=partial(store.put, TOPIC),
         )
         table.load()
+        if AUTO in self.modes.values():
+            store.subscribe(TOPIC, table.adopt_stored)
         return table
 
     @property
@@ -167,20 +180,48 @@ class Isolation:
         has_green_name = GREEN in self.modes.values() or any(each.is_green for each in self._profiles.values())
         return has_green_name or self._table is None or _has_batches(self._app)
 
-    def before_first_green_task(self, prepare: Callable[[Callable[[], None]], None]) -> None:
-        """See ``VerdictTable.prepare_worker``."""
-        assert self._table is not None
-        self._table.prepare_worker = prepare
+    def may_get_green_tasks(self) -> bool:
+        """Decide whether to prepare this process for tasks. Call once, after the first children have started."""
+        if self.has_green_tasks:
+            return True
+        if self._gate is None or AUTO not in self.modes.values():
+            return False
+        holding = self._gate.init_holds
+        if holding is None:  # it might hang here too
+            self._bar_all(Cause.INIT_FAILED, "the first child did not start")
+        elif holding:
+            table = self._gate.placement.table
+            table.setup = table.setup._replace(init_holds=holding)
+        return holding == ""
 
-    def on_unknown_index(self) -> None:
-        """Keep tasks out of this process, because the project has no GPU or port for ``own_index``, by all signs."""
-        if self._table is not None and self.own_index:
-            for profile in self._profiles.values():
-                self._table.propose(profile, Cause.UNKNOWN_INDEX)
+    def on_init_failed(self, error: BaseException) -> None:
+        """Keep a prefork project's tasks out of this process, since a receiver of worker_process_init has failed."""
+        if self._gate is None or not self._starts_in_children:
+            return
+        self._gate.allows_extra = False  # the project may have no GPU or port for an index beyond prefork's
+        logger.warning(
+            "worker_process_init has raised %r in the worker's own process, whose index is %d. Tasks with isolation = "
+            "auto stay in child processes. To let them go green, fix its receiver and restart the worker",
+            error,
+            self.own_index,
+        )
+        cause = Cause.UNKNOWN_INDEX if isinstance(error, LookupError) else Cause.INIT_FAILED
+        self._bar_all(cause, type(error).__name__)
+
+    def _bar_all(self, cause: Cause, detail: str) -> None:
+        assert self._table is not None
+        for profile in self._profiles.values():
+            self._table.propose(profile, cause, detail)
+        self._table.announce()
+
+    def on_withheld(self, values: Sequence[str]) -> None:
+        """Keep the names that use these thread-locals or context variables in children, if those have them."""
+        if self._gate is not None and self._baseline.is_prefork:
+            self._gate.placement.candidates.withheld = values
 
     def learned_verdicts(self) -> dict[str, Any]:
         """Return what this worker tells a new one."""
-        return {} if self._table is None else to_rows(self._table.verdicts())
+        return {} if self._table is None else self._table.rows()
 
     def adopt_verdicts(self, node: str, rows: Any) -> None:
         """Take over the ``learned_verdicts`` of another worker."""
@@ -230,12 +271,22 @@ class Isolation:
 
     def _kept_children(self) -> int:
         """Return how many children outlast a lull, as in prefork: a new one's first task imports and connects."""
-        in_children = [each for each in self._profiles.values() if each.starts and not each.is_green]
-        if not self._baseline.is_prefork or (self.has_green_tasks and not in_children):
+        if not self._baseline.is_prefork:
             return 0
         autoscale = self.settings.worker.autoscale
         in_prefork = self._baseline.processes if autoscale is None else autoscale.minimum
-        return in_prefork if self._is_like_prefork else min(in_prefork, _share(cpu_count(), self.settings))
+        if self._is_like_prefork:
+            return in_prefork
+        uses_children = any(each.starts and not each.is_green for each in self._profiles.values())
+        if self.has_green_tasks and not uses_children:
+            return 0
+        return min(in_prefork, KEPT_CHILDREN)
+
+    def _is_kept(self, child: ChildProcess) -> bool:
+        """Return whether an idle child stays. Prometheus may scrape each of the processes that prefork would have."""
+        if child.serves_port and child.index < self.own_index:
+            return True
+        return self.child_count() <= self._kept_children()
 
     def _make_placement(self, table: VerdictTable, shared_state: SharedState, pool: Pool, timer: Timer) -> Placement:
         from greenworker.isolation.placement.candidates import Candidates
@@ -250,16 +301,17 @@ class Isolation:
             max_bytes = (worker.max_memory_per_child or 0) * 1024
             leaks = LeakGuard(table, max_bytes, _memory_budget(self.settings), self._restart)
         has_more_cores = cpu_limit() / (worker.processes or 1) >= MIN_SPREAD_CPUS
-        if has_more_cores and AUTO in self.modes.values() and get_backend(worker.pool).green:
+        backend = get_backend(worker.pool)
+        if has_more_cores and AUTO in self.modes.values() and backend.green:
             cpus = limits.cpus or cpu_count()
             children = limits.baseline if limits.keeps_to_baseline else max(limits.baseline, cpus + 1)
             saturation = Saturation(table.profiles, children, cpus, time.monotonic())
         return Placement(
             limits=limits,
             table=table,
-            candidates=Candidates(table, limits.baseline, None if self.watch is None else shared_state.report),
+            candidates=Candidates(table, limits.baseline, shared_state.report, is_patched=backend.green),
             saturation=saturation,
-            backend=get_backend(self.settings.worker.pool),
+            backend=backend,
             timer=timer,
             running=partial(self._ledger.at, Stage.RUNNING),
             locate=lambda request: project_line(locations(request)),
@@ -268,8 +320,8 @@ class Isolation:
         )
 
     def _limits(self, pool: Pool) -> ChildLimits:
+        from greenworker.isolation.children.limits import ChildLimits
         from greenworker.isolation.children.sizes import ChildSizes
-        from greenworker.isolation.placement.evidence import ChildLimits
 
         settings = self.settings
         baseline = _baseline_children(settings, self._baseline)
@@ -290,7 +342,7 @@ class Isolation:
         if settings.worker_name:  # all named workers share one budget
             memory = TreeMemory(os.getppid())
             budget = settings.worker.memory_budget or default_memory_budget()
-        least = 1 if self._starts_in_children else children
+        least = min(cpus, baseline, children) if self._starts_in_children else children
         allowance = ChildAllowance(least, self._prefork_children or children, budget, self.child_count, memory)
         return limits(allowance.children, cpus, allowance)
 
@@ -317,7 +369,7 @@ class Isolation:
         in_children = {name: each.in_children for name, each in known.items() if not each.is_green}
         examined = Counter({name: each.examination.passed for name, each in known.items()})
         allowance = self._gate and self._gate.placement.limits.allowance
-        typical = {name: each.in_children if each.in_children.recent else each.verdict for name, each in known.items()}
+        typical = {name: each.typical_run for name, each in known.items()}
         return (no_children if self._gate is None else self._gate.info()) | {
             "verdicts": {name: each.verdict.describe() for name, each in known.items()},
             "outlook": self._outlook(),

@@ -14,7 +14,7 @@ import io
 import pickle
 import signal
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields
 from operator import attrgetter
@@ -30,8 +30,6 @@ INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which task
 LENGTH = struct.Struct("Q")
 CHUNK_BYTES = 65_536
 MAX_ERROR_DEPTH = 4  # of exceptions within exceptions that are taken apart
-
-WatchResult = tuple[bool, list[Hazard]]  # whether a run was conclusive, and what it has shown
 
 _envelope_values = attrgetter(*(each.name for each in fields(Envelope)))
 
@@ -61,7 +59,7 @@ class Job(NamedTuple):
 class ReportKind(enum.IntEnum):
     """What a child reports. Each message is a pair of this and a value."""
 
-    READY = 0
+    READY = 0  # with whether worker_process_init has opened a port
     BODY_STARTED = 1  # only for a job with time limits
     BODY_ENDED = 2  # likewise, and for a body that was told to stop
     EVENT = 3  # with the event's type and fields
@@ -82,6 +80,16 @@ class Usage(NamedTuple):
     examination: float = 0.0
 
 
+class Examined(NamedTuple):
+    """What an examined run has shown. The last three fields cover all examined runs of its name in that child."""
+
+    is_conclusive: bool
+    hazards: list[Hazard]
+    modules: set[str]  # whose functions the runs have entered
+    footprint: Mapping[str, str]  # of those modules: see ``placement/footprints``
+    read_names: set[str]  # see TaskHistory.read_names
+
+
 class JobResult(NamedTuple):
     """The end of a job. ``state`` goes to ``Handoff.conclude``. ``retire`` means that the child must be replaced."""
 
@@ -90,7 +98,7 @@ class JobResult(NamedTuple):
     usage: Usage
     retire: bool
     breakdown: Breakdown | None = None
-    examined: WatchResult | None = None
+    examined: Examined | None = None
 
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""

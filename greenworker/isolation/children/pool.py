@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from itertools import count
 
@@ -19,11 +19,10 @@ class ChildPool:
     As in prefork, each child has the lowest index that no other has, by which projects assign GPUs and ports.
     """
 
-    def __init__(self, services: ChildServices, own_index: int | None, kept: Callable[[], int]) -> None:
-        """``own_index`` is the worker's, if it may run tasks. ``kept`` returns how many stay, however long idle."""
-        self._kept = kept
+    def __init__(self, services: ChildServices, own_index: int | None, is_kept: Callable[[ChildProcess], bool]) -> None:
+        """``own_index`` is the worker's, if it may run tasks. ``is_kept`` returns whether a child outlasts a lull."""
+        self._is_kept = is_kept
         self.server = services.server
-        self.spared: ChildProcess | None = None  # unless it is preferred, a task takes it only if no other is idle
         self._services = services
         self._lock = threading.Lock()
         self._busy: set[ChildProcess] = set()
@@ -43,9 +42,14 @@ class ChildPool:
     def is_idle(self, child: ChildProcess) -> bool:
         return child in self._idle
 
-    def acquire(self, preferred: ChildProcess | None = None) -> ChildProcess:
-        """Return an idle child or a new one. Raise OSError if none can be started."""
-        while (child := self._take_idle(preferred)) is not None and not child.is_alive():
+    def acquire(
+        self, preferred: ChildProcess | None = None, spared: Container[ChildProcess] = (), *, may_add: bool = False
+    ) -> ChildProcess:
+        """Return an idle child or a new one. Raise OSError if none can be started.
+
+        A ``spared`` child is taken only if no other is idle. With ``may_add``, a new one is started instead.
+        """
+        while (child := self._take_idle(preferred, spared, may_add=may_add)) is not None and not child.is_alive():
             self._retire(child)
         child = child or self._start()
         self._busy.add(child)
@@ -63,13 +67,20 @@ class ChildPool:
             self._indexes.discard(index)
             raise
 
-    def _take_idle(self, preferred: ChildProcess | None = None) -> ChildProcess | None:
+    def _take_idle(
+        self, preferred: ChildProcess | None = None, spared: Container[ChildProcess] = (), *, may_add: bool = False
+    ) -> ChildProcess | None:
         with self._lock:
-            if not self._idle:
+            idle = list(self._idle)
+            if preferred in idle:
+                choices = [preferred]
+            else:
+                choices = [each for each in idle if each not in spared]
+            if not choices and not may_add:
+                choices = idle
+            if not choices:
                 return None
-            # The most recently used, so that the others can time out.
-            others = [each for each in self._idle.copy() if each is not self.spared] or list(self._idle)
-            child = preferred if preferred in self._idle else others[-1]
+            child = choices[-1]  # the most recently used, so that the others can time out
             entry = self._idle.pop(child)
         entry.cancel()
         return child
@@ -84,12 +95,12 @@ class ChildPool:
 
     def _rest(self, child: ChildProcess) -> None:
         # The others exit first, so that an unfinished examination can go on in one of those that are kept.
-        timeout = 1.25 * IDLE_TIMEOUT if child.examines else IDLE_TIMEOUT
+        timeout = 1.25 * IDLE_TIMEOUT if child.is_enlarged else IDLE_TIMEOUT
         self._idle[child] = self._services.timer.call_later(timeout, partial(self._expire, child))
 
     def _expire(self, child: ChildProcess) -> None:
         with self._lock:
-            if child in self._idle and len(self) <= self._kept():
+            if child in self._idle and self._is_kept(child):
                 self._rest(child)
                 return
             entry = self._idle.pop(child, None)

@@ -32,12 +32,12 @@ from greenworker.execution.request import Request
 from greenworker.green.stacks import Location
 from greenworker.isolation.children.channel import (
     INTERRUPT_SIGNAL,
+    Examined,
     Job,
     JobResult,
     Receiver,
     ReportKind,
     Usage,
-    WatchResult,
     frame,
 )
 from greenworker.isolation.children.fork_server import ForkServer, kill_group
@@ -72,7 +72,8 @@ class ChildProcess:
         """Start a child, and wait until it is ready. Raise OSError."""
         self.crashed = self.retired = self.has_job = False
         self.examines = False  # its next task
-        self.examined: WatchResult | None = None
+        self.is_enlarged = False  # by an examination, which copies much of the memory that the child has inherited
+        self.examined: Examined | None = None
         self.seen: set[str] = set()  # see ReportKind.SEEN
         self.job_started_at = 0.0  # monotonic
         self.index = index
@@ -94,7 +95,7 @@ class ChildProcess:
         self._jobs.settimeout(JOB_TIMEOUT)
         self._reports.settimeout(timeout := services.handoff.start_timeout())
         try:
-            while self._receiver.receive()[0] != ReportKind.READY:
+            while (report := self._receiver.receive())[0] != ReportKind.READY:
                 pass  # an event from a receiver of worker_process_init
         except EOFError:
             raise OSError(f"it ended during worker_process_init: {_describe_exit(self._kill())}") from None
@@ -103,6 +104,7 @@ class ChildProcess:
             raise OSError(
                 f"worker_process_init did not finish within {timeout:g} s{services.handoff.start_advice}"
             ) from None
+        self.serves_port: bool = report[1]
         self._reports.settimeout(None)  # a task may run for as long as its time limits allow
 
     def execute(self, request: Request, hooks: HookLists) -> Outcome:

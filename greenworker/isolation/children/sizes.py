@@ -6,6 +6,7 @@ Rule: a task name has to show its size first, because a task may load its model 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,9 +35,21 @@ class ChildSizes:
 
     def admits(self, name: str, *, busy: int, own: int) -> bool:
         """Return whether a task may take a child while ``busy`` are in use, ``own`` of them by its name."""
-        if any(not child.retired for child in self._large_children.copy()):
+        if self._has_large_child():
             return busy < self._processes
         return name in self._small_names or own < self._processes
+
+    def admits_extra(self, name: str, running: Sequence[str]) -> bool:
+        """Return whether a task is likely to stay small, in an extra child beside the ``running`` tasks."""
+        if name in self._small_names:
+            return True
+        if self._has_large_child():  # this name may load the same model
+            return False
+        unmeasured = sum(each not in self._small_names for each in running)
+        return unmeasured < self._processes
+
+    def _has_large_child(self) -> bool:
+        return any(not child.retired for child in self._large_children.copy())
 
     def measure(self, name: str, child: ChildProcess, now: float) -> None:
         """Look at a child that runs a task of this name, or has just done so."""

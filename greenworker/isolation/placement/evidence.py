@@ -10,45 +10,29 @@ from functools import partial
 
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Timer
-from greenworker.base.records import record
 from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request, current_request
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
-from greenworker.isolation.children.allowance import ChildAllowance
+from greenworker.isolation.children.limits import ChildLimits
 from greenworker.isolation.children.process import ChildProcess
-from greenworker.isolation.children.sizes import ChildSizes
+from greenworker.isolation.placement.blocks import Blocks
 from greenworker.isolation.placement.candidates import Candidates
 from greenworker.isolation.placement.failures import HANG, Symptom
+from greenworker.isolation.placement.head_start import HeadStarts
 from greenworker.isolation.placement.leaks import LeakGuard
-from greenworker.isolation.placement.profiles import EXAMINED_RUNS, Blocks, Hang, Profile
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS, Hang, Profile
 from greenworker.isolation.placement.saturation import Saturation
 from greenworker.isolation.placement.symptoms import symptom_of
 from greenworker.isolation.placement.table import VerdictTable
-from greenworker.isolation.placement.verdicts import Cause, Place
+from greenworker.isolation.placement.verdicts import SENT_BACK, Cause, Place
 
 logger = logging.getLogger("greenworker.isolation.placement")  # the released name
 
 CHECK_INTERVAL = 0.5  # seconds, while tasks are running
 SCAN_INTERVAL = 5.0  # seconds between looks at all running tasks
-
-
-@record
-class ChildLimits:
-    """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
-
-    While fewer tasks than ``baseline`` run, none waits because of an estimate. ``sizes`` may allow fewer children.
-    With ``keeps_to_baseline``, the names with ``isolation = auto`` get no more than ``baseline`` children together.
-    """
-
-    children: Callable[[], int]
-    cpus: int | None
-    allowance: ChildAllowance | None = None
-    baseline: int = 0
-    sizes: ChildSizes | None = None
-    keeps_to_baseline: bool = False
 
 
 class Placement(Middleware):
@@ -73,6 +57,7 @@ class Placement(Middleware):
         self.table = table
         self.candidates = candidates
         self.saturation = saturation
+        self.head_starts = HeadStarts(table.profiles if table.setup.is_prefork else {})
         self.block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, is_in_c=True))
         self._profiles = table.profiles
         self._timer = timer
@@ -103,7 +88,9 @@ class Placement(Middleware):
 
     def needs_child(self, profile: Profile) -> bool:
         """Return whether the next task of a name must run in a child. Does not log, lock or wait."""
-        return not profile.is_green or (self._leaks is not None and self._leaks.suspect is profile)
+        if not profile.is_green:
+            return True
+        return self._leaks is not None and self._leaks.suspect is profile
 
     def on_placed(self, profile: Profile, waiting: int, *, in_child: bool) -> None:
         """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
@@ -113,13 +100,17 @@ class Placement(Middleware):
             profile.in_children.started += 1
         else:
             profile.green_running += 1
+            if profile in self.head_starts.cold:
+                self.head_starts.on_start(profile, time.monotonic())
         if not self._is_checking:
             self.start_checking()
 
     # --- hooks --------------------------------------------------------------------------------------------------
 
     def uses_hook(self, hook: Hook) -> bool:
-        return super().uses_hook(hook) and (hook is not Middleware.before_run or self.block_timer.needs_reset)
+        if hook is Middleware.before_run:
+            return self.block_timer.needs_reset
+        return super().uses_hook(hook)
 
     def before_run(self, request: Request) -> None:
         self.block_timer.reset()
@@ -137,18 +128,27 @@ class Placement(Middleware):
         seconds = now - request.started_at
         if seconds > profile.failures.longest_success and type(outcome) is Succeeded:
             profile.failures.longest_success = seconds
+        if not profile.has_been_busy:
+            profile.durations.append(seconds)
         symptom = symptom_of(request, outcome)
-        if request not in self._hanging:
+        if request in self._hanging:
+            self._after_long_run(request, profile)
+        else:
             self._count_run(request, profile, symptom)
-        elif request.stopping is None and profile.hang is not None and profile.hang.task_id == request.id:
-            profile.hang = None  # it was only slow
         if child is None:
+            if profile in self.head_starts.cold:
+                self.head_starts.on_end(profile, has_succeeded=_has_succeeded(request, outcome, symptom))
             self._after_green_run(request, profile, now)
         elif isinstance(child, ChildProcess):
-            has_failed = isinstance(outcome, Failed | Retried) or bool(symptom or request.stopping)
-            self._after_child_run(child, profile, has_succeeded=not has_failed)
+            self._after_child_run(child, profile, has_succeeded=_has_succeeded(request, outcome, symptom))
         if self.table.unannounced:
             self.table.announce()
+
+    def _after_long_run(self, request: Request, profile: Profile) -> None:
+        """Forget the hang of a run that was only slow."""
+        is_last_hang = profile.hang is not None and profile.hang.task_id == request.id
+        if is_last_hang and request.stopping is None:
+            profile.hang = None
 
     def _count_run(self, request: Request, profile: Profile, symptom: Symptom | None) -> None:
         if request.child is not None:
@@ -177,22 +177,42 @@ class Placement(Middleware):
         if child.usage is None:
             return
         runs = profile.in_children
-        # Tracing slows a run down. But with max_tasks_per_child = 1, there are only first runs, and many are examined.
-        if not (child.examines and runs.recent) or child.retired:
-            runs.add(child.usage, is_warm=profile.name in child.names or child.retired)
+        is_warm = profile.name in child.names
         child.names.add(profile.name)
+        if child.retired:  # with max_tasks_per_child = 1, there are only first runs, and many are examined
+            runs.add(child.usage, is_warm=True)
+        elif not (child.examines and runs.recent):  # tracing slows a run down
+            runs.add(child.usage, is_warm=is_warm)
+        if has_succeeded:
+            profile.warm_up.add(child.usage.total, is_warm=is_warm)
+        if profile.verdict.cause in SENT_BACK:
+            self._review_move(profile, has_succeeded=has_succeeded)
         self.candidates.after_run(profile, child, child.usage.total, has_succeeded=has_succeeded)
-        is_judged = profile.verdict.cause is Cause.SATURATES and len(runs.recent) >= EXAMINED_RUNS
-        if is_judged and self.saturation and not self.saturation.is_faster_in_children(runs.cpu, runs.waited):
-            self.table.propose(profile, Cause.NO_BETTER, "it mostly waits there")
+
+    def _review_move(self, profile: Profile, *, has_succeeded: bool) -> None:
+        """See what the runs in children say about the reason for which the name was sent back."""
+        runs = profile.in_children
+        if profile.verdict.cause is Cause.FAILS:
+            is_due = has_succeeded and not profile.green_running
+            if is_due and (proposal := profile.failures.fails_only_green(profile.green_ended)):
+                self.table.propose(profile, *proposal)
+        elif profile.verdict.cause is Cause.SATURATES:
+            if self.saturation is None or len(runs.recent) < EXAMINED_RUNS:
+                return
+            if not self.saturation.is_faster_in_children(runs.cpu, runs.waited):
+                self.table.propose(profile, Cause.NO_BETTER, "it mostly waits there")
 
     # --- in the middle of a green run, where nothing may log, lock or wait ------------------------------------------
 
     def _on_block(self, request: object, seconds: float, *, is_in_c: bool = False) -> None:
-        if not isinstance(request, Request) or request.child is not None or request.name not in self._profiles:
+        if not isinstance(request, Request):
             return
-        profile = self._profiles[request.name]
-        blocks = profile.blocks = profile.blocks or Blocks(profile.green_ended, request.started_at)
+        profile = self._profile_if_green(request)
+        if profile is None:
+            return
+        if profile.blocks is None:
+            profile.blocks = Blocks(profile.green_ended, request.started_at)
+        blocks = profile.blocks
         cause = blocks.add_block(
             seconds, request.started_at, is_in_c=is_in_c, children=self.limits.children(), waited=profile.verdict.waited
         )
@@ -201,8 +221,12 @@ class Placement(Middleware):
 
     def _on_seen(self, cause: str) -> None:
         request = current_request()
-        if request is not None and request.child is None and request.name in self._profiles:
-            self.table.propose(self._profiles[request.name], Cause(cause))
+        profile = None if request is None else self._profile_if_green(request)
+        if profile is not None:
+            self.table.propose(profile, Cause(cause))
+
+    def _profile_if_green(self, request: Request) -> Profile | None:
+        return self._profiles.get(request.name) if request.child is None else None
 
     # --- in the timer, while tasks run --------------------------------------------------------------------------
 
@@ -245,8 +269,10 @@ class Placement(Middleware):
         reported: set[Profile] = set()
         for request in running:
             profile = self._profiles.get(request.name)
+            if profile is None or request in self._hanging:
+                continue
             seconds = now - request.started_at
-            if profile is None or seconds <= profile.failures.hang_timeout or request in self._hanging:
+            if seconds <= profile.failures.hang_timeout:
                 continue
             self._hanging.add(request)
             if profile.failures.longest_success and profile not in reported:
@@ -266,3 +292,10 @@ class Placement(Middleware):
             line,
             request.id,
         )
+
+
+def _has_succeeded(request: Request, outcome: Outcome, symptom: Symptom | None) -> bool:
+    """Return whether a run has probably gone through all of the task's code."""
+    if isinstance(outcome, Failed | Retried):
+        return False
+    return symptom is None and request.stopping is None

@@ -40,10 +40,12 @@ class Failures:
     def __init__(self) -> None:
         self.longest_success = 0.0  # seconds
         self._green: deque[tuple[int, Symptom]] = deque(maxlen=WINDOW)  # with the run's number
+        self._green_count = 0  # since it last went green
         self._in_children: deque[Symptom | None] = deque(maxlen=WINDOW)  # since the last move
         self._child_rates: dict[Symptom, float] = {}  # the last known share of runs
         self._suspect: Symptom | None = None
-        self._has_moved = False
+        self._has_moved = False  # from the worker to children
+        self._was_promoted = False  # by this worker, which has therefore just seen the name work in children
 
     @property
     def hang_timeout(self) -> float:
@@ -53,20 +55,27 @@ class Failures:
     def on_move(self, *, is_green: bool) -> None:
         self._has_moved = not is_green
         if is_green:
+            self._was_promoted = True
             self._green.clear()
+            self._green_count = 0
             self._suspect = None
         else:
             self._in_children.clear()
 
     def add_green_failure(self, symptom: Symptom, number: int) -> tuple[Cause, str] | None:
+        """``number`` counts the name's green runs since it last went green, from 1."""
         if symptom is REFUSAL:
             return None
         self._green.append((number, symptom))
+        self._green_count += 1
         if not self._is_worse_in_worker(symptom):
             return None
-        if symptom.is_sign or not self._has_moved:
+        if symptom.is_sign:
             self._suspect = symptom
-        return Cause.SHARING_ERROR if symptom.is_sign else Cause.FAILS, symptom.kind
+            return Cause.SHARING_ERROR, symptom.kind
+        if not self._has_moved:  # otherwise this run was still under way at the move
+            self._suspect = symptom
+        return Cause.FAILS, symptom.kind
 
     def add_child_run(self, symptom: Symptom | None) -> tuple[Cause, str] | None:
         self._in_children.append(None if symptom is REFUSAL else symptom)
@@ -81,11 +90,32 @@ class Failures:
             return None
         if symptom == self._suspect and not self._is_worse_in_worker(symptom):
             return Cause.NO_BETTER, f"it fails there too: {symptom.kind}"
-        is_new = not (symptom.is_contained or self._count_green(symptom))
-        is_common = counts[symptom] >= SUSPICIOUS_FAILURES and 2 * counts[symptom] > len(runs)
-        if is_new and is_common and len(runs) <= FIRST_RUNS:
+        if self._is_due_to_move(symptom, counts[symptom]):
             return Cause.FAILS_IN_CHILDREN, symptom.kind
         return None
+
+    def fails_only_green(self, green_runs: int) -> tuple[Cause, str] | None:
+        """Bar a name whose ``green_runs`` since its promotion have all failed, once its children have succeeded.
+
+        A name that was green from the start gets one promotion first: the head of a queue may hold a few bad inputs.
+        """
+        if self._suspect is None or not self._was_promoted:
+            return None
+        has_only_failed = self._green_count >= green_runs
+        runs = list(self._in_children)
+        works_in_children = runs.count(None) >= SUSPICIOUS_FAILURES and self._suspect not in runs
+        if has_only_failed and works_in_children:
+            return Cause.NEEDS_PROCESS, f"all its runs there have failed: {self._suspect.kind}"
+        return None
+
+    def _is_due_to_move(self, symptom: Symptom, count: int) -> bool:
+        """Return whether most of the first runs in children have failed in a way that no green run has."""
+        runs = len(self._in_children)
+        if runs > FIRST_RUNS or symptom.is_contained:
+            return False
+        if self._count_green(symptom):
+            return False
+        return count >= max(SUSPICIOUS_FAILURES, runs // 2 + 1)
 
     def _is_worse_in_worker(self, symptom: Symptom) -> bool:
         count = self._count_green(symptom)
@@ -95,4 +125,5 @@ class Failures:
 
     def _count_green(self, symptom: Symptom) -> int:
         failures = list(self._green)
-        return sum(each == symptom and failures[-1][0] - number < WINDOW for number, each in failures)
+        recent = [each for number, each in failures if failures[-1][0] - number < WINDOW]
+        return recent.count(symptom)

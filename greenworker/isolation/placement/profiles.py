@@ -1,17 +1,20 @@
-"""The evidence on each task name: what its runs take in children, how they block the worker, and its examination.
+"""The evidence on each task name: how busy it is, what its runs take in children, and its examination.
 
 Nothing here does I/O or changes a verdict. Durations are in seconds, and times are monotonic.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from greenworker.base.units import DAY, HOUR, MINUTE
 from greenworker.isolation.children.channel import Usage
+from greenworker.isolation.placement.blocks import Blocks
 from greenworker.isolation.placement.failures import Failures
+from greenworker.isolation.placement.footprints import Footprint
 from greenworker.isolation.placement.verdicts import DELAY_FACTOR, Cause, Place, Verdict
 
 if TYPE_CHECKING:
@@ -22,6 +25,7 @@ BUSY_PERIOD = MINUTE
 MEASURED_RUNS = 9
 VERY_SHORT = 0.004  # of CPU time; handing such a run to a child costs a good part of that
 FIRST_RUN_LOAD = 0.6  # below which even a child's first run suggests that the name waits
+USUAL_WARM_UP = 0.5  # is assumed if the runs do not show it
 
 EXAMINED_RUNS = 5
 LONG_EXAMINATION = 10.0  # after which a name goes green with fewer. The others are examined afterwards
@@ -31,19 +35,6 @@ MAX_PAUSE = HOUR
 # Five runs in a row may all be for one customer, or return early during an outage. So a busy name is examined again.
 FIRST_REPEAT = 5 * MINUTE
 MAX_REPEAT = DAY
-
-WINDOW = 50  # runs that the mean blocking time covers, roughly
-HEAVY = 0.01  # of blocking in the average run
-RUN_WEIGHT = 0.2  # of the latest run, in a moving average
-MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
-MAX_BLOCK = 1.0  # that one block counts for at most, so that one accident is soon forgotten
-LONG_BLOCK = 2.0  # a run that blocks for longer is not given a second chance
-WAITING_RUNS = 3  # that must have waited inside C. On a busy machine, a wait for the GIL or the kernel looks the same
-
-
-def blocks_heavily(seconds: float, runs: float) -> bool:
-    """Return whether a name belongs in children if its ``runs`` have blocked for ``seconds``, not counting one run."""
-    return seconds >= HEAVY * max(runs, MIN_RUNS)
 
 
 class ChildRuns:
@@ -68,10 +59,43 @@ class ChildRuns:
 
     def may_gain(self, max_load: float) -> bool:
         """Return whether the runs mostly wait or are very short, or none has ended yet."""
-        if not self.cpu or (self.recent and self.cpu < VERY_SHORT):
+        if not self.cpu:
             return True
         share = self.cpu / (self.cpu + self.waited)  # unlike ``load``, it does not rise on a busy machine
-        return share < (max_load if self.recent else FIRST_RUN_LOAD)
+        if not self.recent:
+            return share < FIRST_RUN_LOAD
+        return share < max_load or self.cpu < VERY_SHORT
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether there have been enough runs to judge by."""
+        count = len(self.recent)
+        return count >= EXAMINED_RUNS or count * self.waited >= LONG_EXAMINATION
+
+
+class WarmUp:
+    """Compares a name's first run in each child with its later ones, to see how long its lazy set-up takes."""
+
+    def __init__(self) -> None:
+        self._slowest_first = 0.0
+        self._slowest_later = 0.0
+        self._fastest_later = math.inf
+
+    def add(self, seconds: float, *, is_warm: bool) -> None:
+        if not is_warm:
+            self._slowest_first = max(self._slowest_first, seconds)
+            return
+        self._slowest_later = max(self._slowest_later, seconds)
+        self._fastest_later = min(self._fastest_later, seconds)
+
+    @property
+    def seconds(self) -> float | None:
+        """The estimate, if there is one. Runs of very different lengths can hide a set-up, or feign a long one."""
+        if not (self._slowest_first and self._slowest_later):
+            return None
+        certain = self._slowest_first - self._slowest_later
+        possible = self._slowest_first - self._fastest_later
+        return max(0.0, certain, min(possible, USUAL_WARM_UP))
 
 
 class Examination:
@@ -80,6 +104,7 @@ class Examination:
     def __init__(self) -> None:
         self.child: ChildProcess | None = None
         self.passed = 0  # the successful runs, up to the last that has left no suspicion open
+        self.footprint: Footprint = {}  # of all examined runs in this worker's children
         self.resume_at = 0.0
         self._successes = 0
         self._seconds = 0.0
@@ -114,7 +139,8 @@ class Examination:
             self._seconds += seconds
         if has_succeeded and is_conclusive:
             self.passed = max(self.passed, self._successes)
-            self.is_repeated &= self._successes < EXAMINED_RUNS
+            if self._successes >= EXAMINED_RUNS:
+                self.is_repeated = False
             if self.passed >= EXAMINED_RUNS or self._seconds >= LONG_EXAMINATION:
                 return Cause.EXAMINED
         if self._attempts < MAX_ATTEMPTS:
@@ -123,62 +149,6 @@ class Examination:
         self.resume_at = now + self._pause
         self._pause = min(MAX_PAUSE, DELAY_FACTOR * self._pause)
         return Cause.INCONCLUSIVE
-
-
-class Blocks:
-    """How a name's recent green runs have blocked the worker. Older runs count less in the sums."""
-
-    def __init__(self, runs: int, first_run: float) -> None:
-        """``runs`` have ended without a block, before the one that ``first_run`` identifies."""
-        self._runs = float(min(runs, WINDOW))
-        self._blocked = 0.0
-        self._in_c = 0.0  # the part of that which was spent waiting inside C
-        self._runs_in_c: set[float] = set()  # the first few that did so
-        self._first_run = first_run
-        self._in_first_run = 0.0  # which may only have loaded a library
-        self._yielded: float | None = None  # a moving average of the time in which a run lets others run
-
-    @property
-    def mean(self) -> float:
-        return self._blocked / max(self._runs, 1.0)
-
-    @property
-    def are_over(self) -> bool:
-        return self.mean < HEAVY / 300
-
-    def add_run(self, yielded: float) -> None:
-        before = yielded if self._yielded is None else self._yielded
-        self._yielded = before + RUN_WEIGHT * (yielded - before)
-        decay = 1 - 1 / WINDOW
-        self._runs = self._runs * decay + 1
-        self._blocked *= decay
-        self._in_c *= decay
-        self._in_first_run *= decay
-
-    def add_block(self, seconds: float, run: float, *, is_in_c: bool, children: int, waited: float) -> Cause | None:
-        """Return why the name must go to ``children`` child processes, if so. A run there has ``waited`` that long."""
-        counted = min(seconds, MAX_BLOCK)
-        self._blocked += counted
-        if run == self._first_run:
-            self._in_first_run += counted
-        if is_in_c:
-            self._in_c += counted
-            if len(self._runs_in_c) < WAITING_RUNS:
-                self._runs_in_c.add(run)
-        is_mostly_in_c = self._in_c > self._blocked / 2
-        yielded = self._yielded
-        if yielded is None:
-            yielded = 0.0 if is_mostly_in_c else waited  # in a child, a wait inside C looks like any other
-        # The worker can finish 1 / blocked runs a second, and each child 1 / (blocked + yielded).
-        blocked = max(self.mean, seconds) if self._yielded is not None else seconds
-        children_keep_up = blocked * children >= blocked + yielded
-        is_heavy = children_keep_up and blocks_heavily(self._blocked - self._in_first_run, self._runs + 1)
-        is_long = max(seconds, self._in_first_run) >= LONG_BLOCK
-        if is_heavy and is_mostly_in_c and len(self._runs_in_c) + is_long >= WAITING_RUNS:  # a long wait counts twice
-            return Cause.WAITS_IN_C
-        if is_long or (is_heavy and not is_mostly_in_c):
-            return Cause.BLOCKS
-        return None
 
 
 class Hang(NamedTuple):
@@ -199,6 +169,8 @@ class Profile:
     green_ended: int = 0  # since it last went green
     has_been_busy: bool = False
     starts: deque[float] = field(default_factory=lambda: deque(maxlen=BUSY_TASKS))
+    durations: deque[float] = field(default_factory=lambda: deque(maxlen=BUSY_TASKS))  # until it has been busy
+    warm_up: WarmUp = field(default_factory=WarmUp)
     in_children: ChildRuns = field(default_factory=ChildRuns)
     examination: Examination = field(default_factory=Examination)
     blocks: Blocks | None = None
@@ -208,8 +180,33 @@ class Profile:
     def __post_init__(self) -> None:
         self.is_green = self.verdict.place is Place.GREEN
 
+    @property
+    def typical_run(self) -> ChildRuns | Verdict:
+        """The best source for ``cpu`` and ``waited``."""
+        return self.in_children if self.in_children.recent else self.verdict
+
+    @property
+    def longest_warm_up(self) -> float | None:
+        """A later examination may see less of it, in a child that other names have prepared."""
+        estimates = self.verdict.warm_up, self.warm_up.seconds
+        return max((each for each in estimates if each is not None), default=None)
+
     def add_start(self, now: float, waiting: int) -> None:
         """Note that a task starts, while others of its name are ``waiting``."""
         self.starts.append(now)
-        period = max(BUSY_PERIOD, BUSY_TASKS * self.failures.longest_success)
-        self.has_been_busy = waiting + sum(now - each < period for each in list(self.starts)) >= BUSY_TASKS
+        durations = sorted(self.durations.copy())
+        median = durations[(len(durations) - 1) // 2] if durations else 0.0
+        period = max(BUSY_PERIOD, BUSY_TASKS * median)
+        recent = sum(now - each < period for each in self.starts.copy())
+        self.has_been_busy = waiting + recent >= BUSY_TASKS
+
+    def move(self, *, is_green: bool) -> None:
+        """Forget the evidence from its last stay in the place that it moves to."""
+        self.is_green = is_green
+        if self.starts:  # otherwise there are no runs to compare with
+            self.failures.on_move(is_green=is_green)
+        if is_green:
+            self.blocks = None
+            self.green_ended = 0
+        else:
+            self.in_children.recent.clear()

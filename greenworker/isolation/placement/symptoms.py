@@ -24,6 +24,8 @@ SIGNS_OF_SHARING = (
     "while an asynchronous query is underway",  # psycopg2
     "concurrent operations are not permitted",  # SQLAlchemy
     "can only be used in that same thread",  # sqlite3 and Django
+    "trio cannot run in a process with green threads",  # from ``integrations``, like the next
+    "grpc.aio cannot run in green threads",
 )
 REJECTED_MAIL = ("SMTPDataError", "SMTPRecipientsRefused")  # the server's verdict on one message
 
@@ -35,7 +37,8 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
         return None
     if isinstance(outcome, Failed) and outcome.expected:
         return None
-    if (observed is not None and observed.refused_by) or isinstance(outcome.error, ConnectionRefusedError):
+    was_refused = observed is not None and observed.refused_by
+    if was_refused or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
     symptom = _own_symptom(outcome, observed)
     if symptom is None or symptom.is_sign:
@@ -57,9 +60,11 @@ def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:
 
 def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
     retry = outcome.retry
-    has_cause = any(each is not None for each in (retry.exc, retry.__cause__, retry.__context__))
-    has_swallowed = observed is not None and (observed.caught or observed.has_logged_error)
-    return not (has_cause or has_swallowed)
+    if any(each is not None for each in (retry.exc, retry.__cause__, retry.__context__)):
+        return False
+    if observed is None:
+        return True
+    return not (observed.caught or observed.has_logged_error)
 
 
 def swallowed_symptom(observed: Observed) -> Symptom | None:

@@ -1,4 +1,4 @@
-"""One worker's table of verdicts. It applies proposals, logs and saves the changes, and adopts those of others."""
+"""One worker's table of verdicts. It passes each event to ``decide``, and logs, applies and saves the result."""
 
 from __future__ import annotations
 
@@ -7,27 +7,26 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context
-from functools import partial
+from typing import Any
 
 from greenworker.base.records import record
-from greenworker.base.units import DAY
+from greenworker.isolation.placement.decisions import Recall, Saved, Setup, decide
+from greenworker.isolation.placement.footprints import WHOLE_PROJECT, RunningCode, combine
 from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.refreshes import Refresh
-from greenworker.isolation.placement.verdict_file import VerdictFile
-from greenworker.isolation.placement.verdicts import FIXED, LEARNED, UNDECIDED, UNDONE, Cause, Place, Verdict, decide
+from greenworker.isolation.placement.verdict_file import Histories, VerdictFile, from_rows, to_rows
+from greenworker.isolation.placement.verdict_history import merge
+from greenworker.isolation.placement.verdicts import LEARNED, Cause, Place, Verdict
 from greenworker.sharing.hazards import Hazard, Hazards
 
 logger = logging.getLogger("greenworker.isolation.table")  # the released name
 
-RETRIAL_INTERVAL = 7 * DAY  # for a verdict that no examination can check, once the code has changed
-
 
 @record
 class Project:
-    """``version`` identifies its code, and ``is_cleared`` says whether the settings overrule a finding."""
+    """``is_cleared`` says whether the settings overrule a finding, and ``version_of`` identifies one task's code."""
 
-    is_prefork: bool
-    version: str = ""
+    code: RunningCode
     refreshes: Sequence[Refresh] = ()
     is_cleared: Callable[[Hazard], bool] = lambda hazard: False
     version_of: Callable[[str], str] = lambda task: ""
@@ -36,115 +35,78 @@ class Project:
 class VerdictTable:
     """The ``profiles`` of the names that may run in children. It takes no lock: a lost proposal is made again."""
 
-    def __init__(self, first: Mapping[str, Verdict], project: Project, file: VerdictFile, hazards: Hazards) -> None:
-        """The findings behind adopted verdicts are added to ``hazards``."""
+    def __init__(
+        self,
+        first: Mapping[str, Verdict],
+        setup: Setup,
+        project: Project,
+        file: VerdictFile,
+        hazards: Hazards,
+        *,
+        publish: Callable[[str, Any], None] = lambda name, row: None,
+    ) -> None:
+        """The findings behind adopted verdicts are added to ``hazards``. ``publish`` stores a row on the broker."""
+        self.setup = setup
         self.project = project
         self.profiles = {name: Profile(name, verdict) for name, verdict in first.items()}
-        # Set while the worker's own process is not ready for tasks. It prepares it, and then makes the given call.
-        self.prepare_worker: Callable[[Callable[[], None]], None] | None = None
+        self.green_names = {name for name, profile in self.profiles.items() if profile.is_green}
         self.unannounced: deque[tuple[str, Verdict, Verdict, str]] = deque()  # name, old, new and a note
+        self._first = first
         self._file = file
         self._hazards = hazards
+        self._publish = publish
+        self._histories: Histories = {}  # all that this worker has learned or been told
         self._unsaved: set[str] = set()
-        self._saved: dict[str, Verdict] = {}  # as last read
 
-    def load(self) -> None:
-        """Adopt the saved verdicts, and place the names that use a global with the task that refreshes it."""
-        self._saved = self._file.read()
-        self.adopt(self._file.read_old() | self._saved, "remembered from an earlier run")
-        for refresh in self.project.refreshes:
-            writer = self.profiles.get(refresh.writer)
-            reader = self.profiles.get(refresh.reader)
-            if writer is not None and not writer.is_green:
-                self._keep_together(refresh)
-            elif reader is not None and reader.verdict.cause is Cause.NEW:
-                self.propose(reader, Cause.BEGINS_GREEN, refresh.text)
-
-    def verdicts(self) -> dict[str, Verdict]:
-        return {name: profile.verdict for name, profile in self.profiles.items()}
+    # --- what this worker learns ------------------------------------------------------------------------------------
 
     def propose(
         self, profile: Profile, cause: Cause, detail: str = "", hazard: Hazard | None = None, version: str = ""
     ) -> None:
-        """Apply ``decide``. A move to children does not log, lock or wait: it may come from a fork or a switch."""
-        known = profile.in_children if profile.in_children.recent else profile.verdict
-        proposed = Verdict(cause, detail, time.time(), 0, version, known.cpu, known.waited, hazard)
+        """Propose a verdict. This does not log, lock or wait: it may be called in a fork or in a greenlet switch."""
+        typical = profile.typical_run
+        proposed = Verdict(
+            cause,
+            detail,
+            since=time.time(),
+            version=version,
+            cpu=typical.cpu,
+            waited=typical.waited,
+            hazard=hazard,
+            footprint=combine(profile.verdict.footprint or {}, profile.examination.footprint),
+            warm_up=profile.longest_warm_up,
+        )
         if hazard is not None and hazard.checksum:  # the cure may be in the task, and not at the finding's line
             proposed = proposed._replace(version=self.project.version_of(profile.name))
         elif proposed.place is Place.BARRED or cause is Cause.USES_GEVENT:
-            proposed = proposed._replace(version=self.project.version)
-        self._apply(profile, proposed)
+            proposed = proposed._replace(version=self.project.code.version)
+        new = decide(profile.verdict, proposed, self.setup)
+        if new == profile.verdict:
+            return
+        if new.cause in LEARNED:
+            self._add_to_history(profile.name, [new])
+        self._change(profile, new)
 
     def counts(self, hazard: Hazard) -> bool:
         """Return whether a finding bars its name. A false alarm is only harmless if the project is used to prefork."""
-        return (hazard.is_firm or self.project.is_prefork) and not self.project.is_cleared(hazard)
+        if self.project.is_cleared(hazard):
+            return False
+        return hazard.is_firm or self.setup.is_prefork
 
-    def adopt(self, verdicts: Mapping[str, Verdict], note: str) -> None:
-        """Take over the bars of another process, and its other verdicts where this one has learned nothing."""
-        for name, verdict in verdicts.items():
-            profile = self.profiles.get(name)
-            if profile is None or (current := self._in_current_code(name, verdict)) is None:
-                continue
-            if current.hazard is not None:
-                self._hazards.add(current.hazard)
-            own = profile.verdict
-            is_open = own.cause in UNDECIDED or own.cause is Cause.BEGINS_GREEN
-            was_undone = own.cause in UNDONE and own.since > current.since
-            if is_open or (current.place is Place.BARRED and not was_undone):
-                self._apply(profile, current, note)
-
-    def _in_current_code(self, name: str, verdict: Verdict) -> Verdict | None:
-        """Return what a verdict on some version of the code means for this one, or None if it has lapsed."""
-        hazard = verdict.hazard
-        if hazard is not None and not self.counts(hazard):
-            return None
-        if hazard is not None and hazard.checksum:
-            is_same_task = verdict.version in ("", self.project.version_of(name))  # 0.8.0 has not saved that
-            hazard = hazard.in_current_code() if is_same_task else None
-            return None if hazard is None else verdict._replace(hazard=hazard, detail=hazard.evidence)
-        if verdict.version == self.project.version:
-            return verdict
-        is_old = time.time() > verdict.since + RETRIAL_INTERVAL
-        if verdict.cause is Cause.EXAMINED or (verdict.cause is Cause.USES_GEVENT and is_old):
-            return verdict._replace(cause=Cause.WAS_GREEN)
-        if verdict.cause is Cause.SHARES and hazard is not None:  # an examination has found it, and would again
-            return Verdict(Cause.NEW) if self.project.is_prefork else None
-        return None if verdict.place is Place.BARRED and is_old else verdict
-
-    def _apply(self, profile: Profile, proposed: Verdict, note: str = "") -> None:
+    def _change(self, profile: Profile, new: Verdict, note: str = "") -> None:
         """A ``note`` says where an adopted verdict comes from."""
         old = profile.verdict
-        if note and old.cause not in LEARNED | FIXED:
-            new = proposed
-        else:
-            new = decide(old, proposed, is_prefork=self.project.is_prefork)
-        if new == old:
-            return
-        is_green = new.place is Place.GREEN
-        if is_green and self.prepare_worker is not None:
-            self.prepare_worker(partial(self._apply_when_prepared, profile, proposed, note))
-            return
         profile.verdict = new
-        self.unannounced.append((profile.name, old, new, note))
-        if new.cause in LEARNED and new != self._saved.get(profile.name):
-            self._unsaved.add(profile.name)
-        if is_green != profile.is_green:
-            self._move(profile, is_green=is_green)
-
-    def _apply_when_prepared(self, profile: Profile, proposed: Verdict, note: str) -> None:
-        self.prepare_worker = None
-        self._apply(profile, proposed, note)
-        self.announce()
-
-    def _move(self, profile: Profile, *, is_green: bool) -> None:
-        profile.is_green = is_green
-        if is_green or profile.starts:  # otherwise there are no green runs to compare with
-            profile.failures.on_move(is_green=is_green)
-        if is_green:
-            profile.blocks = None
-            profile.green_ended = 0
+        if new.reason != old.reason:
+            self.unannounced.append((profile.name, old, new, note))
+        is_green = new.place is Place.GREEN
+        if is_green == profile.is_green:
             return
-        profile.in_children.recent.clear()
+        profile.move(is_green=is_green)
+        if is_green:
+            self.green_names.add(profile.name)
+            return
+        self.green_names.discard(profile.name)
         for refresh in self.project.refreshes:
             if refresh.writer == profile.name:
                 self._keep_together(refresh)
@@ -163,16 +125,101 @@ class VerdictTable:
                 return
             Context().run(_log, *change)
 
+    # --- what earlier starts and other workers have learned ---------------------------------------------------------
+
+    def load(self) -> None:
+        """Adopt the saved verdicts, and place the names that use a global with the task that refreshes it."""
+        self.adopt(self._file.read_old() | self._file.read(), "remembered from an earlier run")
+        for refresh in self.project.refreshes:
+            writer = self.profiles.get(refresh.writer)
+            reader = self.profiles.get(refresh.reader)
+            if writer is not None and not writer.is_green:
+                self._keep_together(refresh)
+            elif reader is not None and self._first[reader.name].cause is Cause.NEW:
+                self._follow_green_writer(reader, refresh)
+
+    def _follow_green_writer(self, reader: Profile, refresh: Refresh) -> None:
+        self._first = {**self._first, reader.name: Verdict(Cause.BEGINS_GREEN, refresh.text)}
+        if reader.verdict.cause in (Cause.NEW, Cause.CHANGED):
+            self.propose(reader, Cause.BEGINS_GREEN, refresh.text)
+
+    def adopt(self, histories: Histories, note: str) -> None:
+        """Merge the verdicts of other processes into the histories, and decide again where those have changed."""
+        for name, history in histories.items():
+            if name in self.profiles and self._add_to_history(name, history):
+                self._recall(self.profiles[name], note)
+
+    def adopt_stored(self, rows: Mapping[str, Any]) -> None:
+        """Adopt the rows on the broker, and have it store what it lacks."""
+        self.adopt(from_rows(rows), "stored on the broker")
+        for name, row in self.rows().items():  # this also keeps them from expiring
+            self._publish(name, row)
+
+    def rows(self) -> dict[str, Any]:
+        """Return the histories as plain data."""
+        return to_rows(self._histories.copy())
+
+    def _add_to_history(self, name: str, verdicts: list[Verdict]) -> bool:
+        """Return whether any of them is news."""
+        before = self._histories.get(name, [])
+        history = [self._with_footprint(each) for each in merge([*before, *verdicts])]
+        if history == before:
+            return False
+        self._histories[name] = history
+        self._unsaved.add(name)
+        return True
+
+    def _with_footprint(self, verdict: Verdict) -> Verdict:
+        """Let a verdict of 0.9.0 stand for the code that first reads it, but for no later code."""
+        if verdict.footprint is None and self.setup.requires_examination:
+            return verdict._replace(footprint={WHOLE_PROJECT: self.project.code.version})
+        return verdict
+
+    def _recall(self, profile: Profile, note: str) -> None:
+        history = self._histories[profile.name]
+        saved = [self._compare(profile.name, each) for each in history if not self._is_overruled(each)]
+        recall = Recall(saved, self._first[profile.name], has_run=bool(profile.starts), now=time.time())
+        new = decide(profile.verdict, recall, self.setup)
+        if new.hazard is not None:
+            self._hazards.add(new.hazard)
+        self._change(profile, new, note)
+
+    def _is_overruled(self, verdict: Verdict) -> bool:
+        return verdict.hazard is not None and not self.counts(verdict.hazard)
+
+    def _compare(self, name: str, verdict: Verdict) -> Saved:
+        """Compare a verdict with the code of this process. Its footprint and finding are brought up to date."""
+        code = self.project.code
+        footprint = verdict.footprint or {}
+        saved = Saved(
+            verdict._replace(footprint=code.renew(footprint)),
+            is_same_project=verdict.version == code.version,
+            change=code.find_change(footprint),
+        )
+        if verdict.hazard is None or not verdict.hazard.checksum:
+            return saved
+        hazard = verdict.hazard.in_current_code()
+        is_same_task = verdict.version in ("", self.project.version_of(name))  # 0.8.0 has not saved that
+        if hazard is None or not is_same_task:
+            return saved._replace(is_finding_edited=True)
+        return saved._replace(verdict=saved.verdict._replace(hazard=hazard, detail=hazard.evidence))
+
     def sync(self, *, only_if_changed: bool = False) -> None:
-        """Adopt what other processes have saved since the last call, and save what this one has learned."""
+        """Adopt what other processes have saved in the file, and save what this one has learned or been told."""
         if self._unsaved or not only_if_changed:
-            before, self._saved = self._saved, self._file.read()
-            news = {name: verdict for name, verdict in self._saved.items() if verdict != before.get(name)}
-            self.adopt(news, "learned by another process")
-        if self._unsaved:
-            names, self._unsaved = self._unsaved, set()
-            self._file.save({name: self.profiles[name].verdict for name in names})
+            in_file = self._file.read()
+            self.adopt(in_file, "learned by another process")
+            self._save(in_file)
         self.announce()
+
+    def _save(self, in_file: Histories) -> None:
+        names, self._unsaved = self._unsaved, set()
+        histories = {name: self._histories[name] for name in names}
+        for name, row in to_rows(histories).items():
+            self._publish(name, row)
+        changed = {name: history for name, history in histories.items() if history != in_file.get(name)}
+        if changed:
+            self._file.save(changed)
 
 
 def _log(name: str, old: Verdict, new: Verdict, note: str) -> None:

@@ -1,4 +1,4 @@
-"""Verdicts as JSON, for the file that keeps them across restarts, and for the workers that ask this one.
+"""Verdicts as JSON: for the file that keeps them across restarts, the broker, and the workers that ask this one.
 
 Up to 0.8.0, the file had another name and format. That one is read but never changed, so a rollback finds it intact.
 """
@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from greenworker.isolation.placement.footprints import Footprint
+from greenworker.isolation.placement.verdict_history import MAX_VERSIONS
 from greenworker.isolation.placement.verdicts import LEARNED, MAX_RETURNS, Cause, Verdict
 from greenworker.sharing.hazards import KINDS, Hazard
 
@@ -30,32 +32,55 @@ OLD_PINS = {
 }
 OLD_SIGN = "a run has failed with "
 
+Histories = dict[str, list[Verdict]]  # by task name, newest first
 
-def to_rows(verdicts: Mapping[str, Verdict]) -> dict[str, dict[str, Any]]:
-    """Return the verdicts that were learned, as plain data."""
+
+def to_rows(histories: Mapping[str, list[Verdict]]) -> dict[str, dict[str, Any]]:
+    """Return the histories as plain data. A row is the newest verdict, which is all that 0.9.0 reads of it."""
     return {
-        name: {**verdict._asdict(), "cause": verdict.cause.value, "hazard": verdict.hazard and list(verdict.hazard)}
-        for name, verdict in verdicts.items()
-        if verdict.cause in LEARNED
+        name: {**_to_row(history[0]), "earlier": [_to_row(each) for each in history[1:]]}
+        for name, history in histories.items()
+        if history
     }
 
 
-def from_rows(rows: Any) -> dict[str, Verdict]:
+def _to_row(verdict: Verdict) -> dict[str, Any]:
+    row = {**verdict._asdict(), "cause": verdict.cause.value}
+    if verdict.hazard is not None:
+        row["hazard"] = list(verdict.hazard._replace(needs_restart=False))
+    if verdict.footprint is not None:
+        row["footprint"] = dict(verdict.footprint)
+    return row
+
+
+def from_rows(rows: Any) -> Histories:
     """Reverse ``to_rows``. Skip what is damaged, or comes from a later release."""
     return _parse(rows, _from_row)
 
 
-def _parse(rows: Any, convert: Callable[[Any], Verdict]) -> dict[str, Verdict]:
-    verdicts = {}
-    for name, row in rows.items() if isinstance(rows, dict) else ():
-        try:
-            verdicts[name] = convert(row)
-        except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as exc:
-            logger.debug("Ignoring the verdict on task %.200r, so it is learned again: %r", name, exc)
-    return {name: verdict for name, verdict in verdicts.items() if verdict.cause in LEARNED}
+def _parse(rows: Any, convert: Callable[[Any], Verdict]) -> Histories:
+    if not isinstance(rows, dict):
+        return {}
+    histories: Histories = {}
+    for name, row in rows.items():
+        for each in [row, *_earlier(row)]:
+            try:
+                verdict = convert(each)
+            except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as exc:
+                logger.debug("Ignoring a verdict on task %.200r, so it is learned again: %r", name, exc)
+                continue
+            if verdict.cause in LEARNED:
+                histories.setdefault(name, []).append(verdict)
+    return histories
+
+
+def _earlier(row: Any) -> list[Any]:
+    earlier = row.get("earlier") if isinstance(row, dict) else None
+    return earlier[: 2 * MAX_VERSIONS] if isinstance(earlier, list) else []
 
 
 def _from_row(row: Any) -> Verdict:
+    warm_up = row.get("warm_up")
     return Verdict(
         cause=Cause(row["cause"]),
         detail=str(row["detail"]),
@@ -65,7 +90,15 @@ def _from_row(row: Any) -> Verdict:
         cpu=_number(row["cpu"]),
         waited=_number(row["waited"]),
         hazard=_hazard(row["hazard"]),
+        footprint=_footprint(row.get("footprint")),
+        warm_up=None if warm_up is None else _number(warm_up),
     )
+
+
+def _footprint(parts: Any) -> Footprint | None:
+    if parts is None:
+        return None
+    return {str(part): str(checksum) for part, checksum in parts.items()}
 
 
 def _from_old_row(row: Any) -> Verdict:
@@ -81,7 +114,7 @@ def _from_old_row(row: Any) -> Verdict:
         return Verdict(cause, evidence, since, returns, hazard=_hazard(row.get("hazard")))
     if row["moved"]:
         return Verdict(Cause.BLOCKS, f"{1000 * row['blocked'] / max(row['runs'], 1):.0f} ms")
-    return Verdict(Cause.WAS_GREEN, waited=_number(row["waited"]))
+    return Verdict(Cause.WAS_GREEN, waited=_number(row["waited"]), footprint=None)
 
 
 def _number(value: Any) -> float:
@@ -100,30 +133,28 @@ def _hazard(fields: Any) -> Hazard | None:
 
 
 class VerdictFile:
-    """The file in ``directory`` that the workers with one ``key`` share. The latest verdict on a name wins."""
+    """The file in ``directory`` that the workers with one ``key`` share."""
 
     def __init__(self, directory: Path, key: str) -> None:
         self._path = directory / f"verdicts-{key}.json"
         self._old_path = directory / f"isolation-{key}.json"
         self._has_warned = False
 
-    def read(self) -> dict[str, Verdict]:
+    def read(self) -> Histories:
         return from_rows(_read(self._path))
 
-    def read_old(self) -> dict[str, Verdict]:
+    def read_old(self) -> Histories:
         """Return what the releases up to 0.8.0 have learned."""
         return _parse(_read(self._old_path), _from_old_row)
 
-    def save(self, changed: Mapping[str, Verdict]) -> None:
-        """Write these verdicts, and keep the others that the file has."""
-        verdicts = self.read()
-        for name, verdict in changed.items():
-            saved = verdicts.pop(name, verdict)
-            verdicts[name] = saved if saved.since > verdict.since else verdict
+    def save(self, changed: Mapping[str, list[Verdict]]) -> None:
+        """Write these histories, and keep the others that the file has."""
+        rows = [(name, history) for name, history in self.read().items() if name not in changed]
+        rows += changed.items()
         temporary = self._path.with_suffix(f".{os.getpid()}.tmp")
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            temporary.write_text(json.dumps(to_rows(dict(list(verdicts.items())[-MAX_ROWS:]))))
+            temporary.write_text(json.dumps(to_rows(dict(rows[-MAX_ROWS:]))))
             temporary.replace(self._path)
         except OSError as exc:
             if not self._has_warned:

@@ -1,26 +1,21 @@
-"""Where the tasks of a name run, and why: the table of causes, and the one function that changes a verdict.
+"""Where the tasks of a name run, and why: the places, and the table of their causes.
 
-Rules:
-
-* A name is *in children*, *green* or *barred*. Barred names run in children too, but are no candidates for green.
-* Other modules only gather evidence, and propose a verdict. ``decide`` accepts or refuses it. It does no I/O, and
-  reads no clock: times are the Unix times in the verdicts.
-* In doubt, a name runs where Celery would run it. So in a project that was written for prefork, a bar outweighs any
-  reason to be green, and in other projects it does not.
+A name is *in children*, *green* or *barred*. Barred names run in children too, but are no candidates for green.
 """
 
 from __future__ import annotations
 
 import enum
+from types import MappingProxyType
 from typing import NamedTuple
 
 from greenworker.base.units import DAY, HOUR, MINUTE
+from greenworker.isolation.placement.footprints import Footprint
 from greenworker.sharing.hazards import Hazard
 
 DELAY_FACTOR = 4  # for each time that a name is sent back
 MAX_RETURNS = 8
 MAX_DELAY = DAY
-FORGET_AFTER = HOUR  # of being green, after which the delays start from the beginning
 
 
 class Place(enum.StrEnum):
@@ -33,6 +28,8 @@ class Cause(enum.StrEnum):
     """The values are saved, and sent to other workers and to the commands."""
 
     NEW = enum.auto()
+    CHANGED = enum.auto()
+    REOPENED = enum.auto()
     COMPUTES = enum.auto()
     INCONCLUSIVE = enum.auto()
     LARGE = enum.auto()
@@ -54,11 +51,14 @@ class Cause(enum.StrEnum):
     RUNS_OTHER_TASKS = enum.auto()
     REFRESHED_GLOBAL = enum.auto()
     UNKNOWN_INDEX = enum.auto()
+    INIT_FAILED = enum.auto()
+    LACKS_CONTEXT = enum.auto()
     SHARES = enum.auto()
     SHARING_ERROR = enum.auto()
     FORK = enum.auto()
     TERMINAL = enum.auto()
     LEAKS = enum.auto()
+    NEEDS_PROCESS = enum.auto()
 
 
 class Rule(NamedTuple):
@@ -71,6 +71,8 @@ class Rule(NamedTuple):
 
 RULES = {
     Cause.NEW: Rule(Place.CHILDREN, "it has not run often enough to be examined"),
+    Cause.CHANGED: Rule(Place.CHILDREN, "{} has changed, so its next runs are examined for shared state"),
+    Cause.REOPENED: Rule(Place.CHILDREN, "the code has changed since it was barred, so its next runs are examined"),
     Cause.COMPUTES: Rule(Place.CHILDREN, "its runs compute too much to gain from green threads"),
     Cause.INCONCLUSIVE: Rule(
         Place.CHILDREN, "too few of its examined runs have ended without an error or an open suspicion"
@@ -94,18 +96,30 @@ RULES = {
     Cause.RUNS_OTHER_TASKS: Rule(Place.BARRED, "it runs the code of any other task"),
     Cause.REFRESHED_GLOBAL: Rule(Place.BARRED, "{}, so they stay together"),
     Cause.UNKNOWN_INDEX: Rule(Place.BARRED, "worker_process_init has failed for the index of the worker's own process"),
+    Cause.INIT_FAILED: Rule(Place.BARRED, "worker_process_init has failed when this worker started ({})"),
+    Cause.LACKS_CONTEXT: Rule(Place.BARRED, "it uses {}, which is set at startup and which green runs would lack"),
     Cause.SHARES: Rule(Place.BARRED, "concurrent runs overwrite shared state, or take turns with it ({})"),
     Cause.SHARING_ERROR: Rule(Place.BARRED, 'it fails in a shared process (a run has failed with "{}")'),
     Cause.FORK: Rule(Place.BARRED, "a run has forked or used multiprocessing"),
     Cause.TERMINAL: Rule(Place.BARRED, "a run has opened a pseudo-terminal"),
     Cause.LEAKS: Rule(Place.BARRED, "its runs have made the worker grow ({})"),
+    Cause.NEEDS_PROCESS: Rule(Place.BARRED, "it cannot run in green threads ({})"),
 }
-UNDECIDED = frozenset({Cause.NEW, Cause.COMPUTES, Cause.INCONCLUSIVE, Cause.LARGE})
+EDITED = frozenset({Cause.CHANGED, Cause.REOPENED})  # these are examined without being busy
+UNDECIDED = EDITED | {Cause.NEW, Cause.COMPUTES, Cause.INCONCLUSIVE, Cause.LARGE}
 SENT_BACK = frozenset({Cause.BLOCKS, Cause.WAITS_IN_C, Cause.SATURATES, Cause.FAILS})
 UNDONE = frozenset({Cause.NO_BETTER, Cause.FAILS_IN_CHILDREN})
-# These follow from the settings and the code, so no run changes them.
+# These follow from the settings, the code and this worker's start. No run changes them, and they are not saved.
 FIXED = frozenset(
-    {Cause.SETTING, Cause.STARTS_PROCESSES, Cause.RUNS_OTHER_TASKS, Cause.REFRESHED_GLOBAL, Cause.UNKNOWN_INDEX}
+    {
+        Cause.SETTING,
+        Cause.STARTS_PROCESSES,
+        Cause.RUNS_OTHER_TASKS,
+        Cause.REFRESHED_GLOBAL,
+        Cause.UNKNOWN_INDEX,
+        Cause.INIT_FAILED,
+        Cause.LACKS_CONTEXT,
+    }
 )
 LEARNED = frozenset(Cause) - UNDECIDED - FIXED - {Cause.BEGINS_GREEN}  # worth saving, and telling other workers
 
@@ -121,6 +135,8 @@ class Verdict(NamedTuple):
     cpu: float = 0.0  # the seconds for which a typical run in a child has computed, or 0 if that is not known
     waited: float = 0.0  # and those for which it has waited
     hazard: Hazard | None = None
+    footprint: Footprint | None = MappingProxyType({})  # empty if no run was examined; None in a verdict of 0.9.0
+    warm_up: float | None = None  # the seconds that its first run in a process takes longer, if that is known
 
     @property
     def place(self) -> Place:
@@ -145,52 +161,3 @@ class Verdict(NamedTuple):
             "reason": self.reason,
             "retry_at": self.stands_until if self.cause in SENT_BACK else None,
         }
-
-
-def decide(current: Verdict, proposed: Verdict, *, is_prefork: bool) -> Verdict:
-    """Return the verdict that holds after a proposal, which is ``current`` itself if the proposal is refused."""
-    match current.place:
-        case Place.CHILDREN:
-            is_accepted = _changes_name_in_children(current, proposed)
-        case Place.GREEN:
-            is_accepted = _changes_green_name(current, proposed, is_prefork)
-        case Place.BARRED:
-            is_accepted = _lifts_bar(current, proposed, is_prefork)
-    if not is_accepted:
-        return current
-    returns = current.returns
-    if current.place is Place.GREEN and proposed.place is not Place.GREEN:
-        is_forgotten = proposed.since > current.stands_until + FORGET_AFTER
-        returns = 1 if is_forgotten else min(MAX_RETURNS, returns + 1)
-    elif proposed.cause is Cause.NO_BETTER:
-        returns = max(0, returns - 1)
-    examined_version = "" if current.place is Place.BARRED else current.version
-    return proposed._replace(returns=returns, version=proposed.version or examined_version)
-
-
-def _changes_name_in_children(current: Verdict, proposed: Verdict) -> bool:
-    if proposed.place is Place.BARRED or proposed.cause is Cause.USES_GEVENT:
-        return True
-    if current.cause in UNDECIDED:
-        return proposed.cause is not current.cause and proposed.cause not in UNDONE
-    if proposed.place is Place.GREEN:
-        return proposed.cause in UNDONE or proposed.since >= current.stands_until
-    return current.cause is Cause.BLOCKS and proposed.cause is Cause.WAITS_IN_C
-
-
-def _changes_green_name(current: Verdict, proposed: Verdict, is_prefork: bool) -> bool:
-    if current.cause is Cause.USES_GEVENT:
-        return is_prefork and proposed.hazard is not None and proposed.hazard.is_firm
-    if proposed.cause is Cause.USES_GEVENT:
-        return True
-    if current.cause is Cause.FAILS_IN_CHILDREN and proposed.since < current.stands_until:
-        return is_prefork and proposed.place is Place.BARRED
-    return proposed.place is Place.BARRED or proposed.cause in SENT_BACK or proposed.cause is Cause.EXAMINED
-
-
-def _lifts_bar(current: Verdict, proposed: Verdict, is_prefork: bool) -> bool:
-    if current.cause in FIXED:
-        return False
-    if proposed.cause is Cause.NO_BETTER:
-        return current.cause is Cause.SHARING_ERROR
-    return not is_prefork and proposed.cause in (Cause.USES_GEVENT, Cause.FAILS_IN_CHILDREN)

@@ -7,7 +7,8 @@ Rules:
   early by then, it cannot, and waits in its slot.
 * Beyond the baseline, no more children compute than there are CPUs, by default. Otherwise tasks would hit time limits
   that they used to meet.
-* Children that wait for the results of other tasks do not keep those from getting a child.
+* A name with nothing in a child may take an *extra* child, which does not count against the other names. So long tasks
+  do not hold up a rare one, and tasks that wait for their subtasks do not keep those from running.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from greenworker.base.clock import Timer
@@ -31,14 +33,14 @@ from greenworker.isolation.placement.verdicts import SENT_BACK, Cause
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import Statistics, TaskRun, TaskStats
-from greenworker.scheduling.waits import CHILD, SPARE_CORE, Wait
+from greenworker.scheduling.waits import CHILD, HEAD_START, SPARE_CORE, Wait
 
 logger = logging.getLogger(__name__)
 
 SAMPLE_WEIGHT = 0.3  # the weight of one sample in a running task's load; one short wait must not give its CPU away
 SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
-SUBTASK_FACTOR = 2  # times the usual limit of children, when all of those wait for subtasks
-POLLING_DELAY = 1.0  # seconds; a task that has sent a subtask and still runs after that may be polling for its result
+MAX_EXTRA_CHILDREN = 6
+BRIEF_RUN = 1.0  # seconds; such a run may compute beside busy CPUs, and may be examined in another name's child
 FIRST_CHILDREN_TIMEOUT = 5.0  # seconds of the worker's start; the other children start when tasks need them
 SLOW_START = 1.0  # seconds in worker_process_init; tasks start such children sooner, since they do so in parallel
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
@@ -62,9 +64,12 @@ class ChildGate(Gate, Middleware):
         ``first_children`` returns how many start with the worker.
         """
         self.placement = placement
+        self.init_holds: str | None = None  # what makes a new child large, or ""; None until one has started
+        self.allows_extra = True  # whether children may have indexes that prefork would not use
         self._pool = pool
         self._limits = placement.limits
         self._candidates = placement.candidates
+        self._head_starts = placement.head_starts
         self._profiles = placement.table.profiles
         self.names = placement.table.profiles
         self._first_children = first_children
@@ -73,6 +78,7 @@ class ChildGate(Gate, Middleware):
         self._restart = restart
         placement.block_timer.on_sample = self._on_sample
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
+        self._extras: set[Request] = set()  # those of them whose child is an extra one
         self._acked: deque[threading.Event] = deque()  # wake the tasks that wait in their slots
         self._retry_at = 0.0  # no child is started before this time (monotonic)
         self._sample_at = 0.0  # when the children's loads are next sampled (monotonic)
@@ -94,8 +100,8 @@ class ChildGate(Gate, Middleware):
                 children.append(child := self._pool.acquire())
                 if self._limits.allowance is not None:
                     self._limits.allowance.update(time.monotonic())
-                self._candidates.init_holds = describe_holding(child.pid, child.server_pid)
-                if self._candidates.init_holds or time.monotonic() > child.forked_at + SLOW_START:
+                self.init_holds = describe_holding(child.pid, child.server_pid)
+                if self.init_holds or time.monotonic() > child.forked_at + SLOW_START:
                     return
         finally:
             for child in reversed(children):
@@ -130,16 +136,23 @@ class ChildGate(Gate, Middleware):
         profile = self._profiles[request.message.task]
         if request in self._loads:
             return None
-        needs_child = self._needs_child(profile)
-        if not (needs_child or (self._candidates.needs_examination(profile) and self._can_examine_green(profile))):
-            return None
-        if needs_child and stats.waiting == 1 and self._candidates.expects_examiner(profile):
+        if self._needs_child(profile):
+            return self._reserve_child(request, profile, stats, batch)
+        if self._candidates.needs_examination(profile) and self._can_examine_green(profile, batch):
+            self._loads[request] = profile.in_children.load
+        elif profile in self._head_starts.cold and self._head_starts.holds(profile, batch.now):
+            return HEAD_START
+        return None
+
+    def _reserve_child(self, request: Request, profile: Profile, stats: TaskStats, batch: Batch) -> Answer:
+        if stats.waiting == 1 and self._candidates.expects_examiner(profile):
             return CHILD
-        is_next = not (batch.lacks_child or self._acked)
-        if (is_next and self._has_room(profile)) or (needs_child and self._may_be_awaited(request, profile)):
+        if self._is_next(batch) and self._has_room(profile):
             self._loads[request] = profile.in_children.load
             return None
-        if not needs_child:
+        if self._may_take_extra(profile):
+            self._loads[request] = profile.in_children.load
+            self._extras.add(request)
             return None
         batch.lacks_child = True
         return SPARE_CORE if profile.verdict.cause is Cause.SATURATES else CHILD
@@ -156,7 +169,11 @@ class ChildGate(Gate, Middleware):
         )
 
     def on_wait(self, request: Request) -> None:
+        self._cancel_reservation(request)
+
+    def _cancel_reservation(self, request: Request) -> None:
         self._loads.pop(request, None)
+        self._extras.discard(request)
 
     def check(self, now: float) -> None:
         if now < self._sample_at:
@@ -177,46 +194,63 @@ class ChildGate(Gate, Middleware):
     def _needs_child(self, profile: Profile) -> bool:
         if not self.placement.needs_child(profile):
             return False
-        can_do_without = profile.verdict.cause in SENT_BACK and not self.placement.table.project.is_prefork
+        can_do_without = profile.verdict.cause in SENT_BACK and not self.placement.table.setup.is_prefork
         return not (can_do_without and time.monotonic() < self._retry_at and not self._pool.server.has_died)
 
-    def _can_examine_green(self, profile: Profile) -> bool:
-        """Green names take turns, so that a deploy starts only one child for all of them."""
+    def _is_next(self, batch: Batch) -> bool:
+        """Return whether no more urgent task waits for a child."""
+        return not (batch.lacks_child or self._acked)
+
+    def _can_examine_green(self, profile: Profile, batch: Batch) -> bool:
+        """Green names take turns, so that a deploy starts only one child for all of them. None of them waits for it."""
         if any(self._profiles[each.name].is_green for each in list(self._loads)):
             return False
         examiner = self._candidates.examiner(profile)
-        return examiner is None or self._pool.is_idle(examiner)
+        if examiner is not None and not self._pool.is_idle(examiner):
+            return False
+        return self._is_next(batch) and self._has_room(profile)
 
     def _has_room(self, profile: Profile) -> bool:
+        """Return whether a task may take a child that is not an extra one."""
         limits = self._limits
-        busy = len(self._loads)
-        if busy >= limits.children() or time.monotonic() < self._retry_at:
+        if len(self._loads) >= limits.children() or time.monotonic() < self._retry_at:
             return False
-        if busy < limits.baseline or limits.cpus is None:
+        if len(self._loads) - len(self._extras) < limits.baseline or limits.cpus is None:
             return True
-        running = [self._profiles[each.name] for each in list(self._loads)]
-        automatic = sum(each.verdict.cause is not Cause.SETTING for each in running)
-        if limits.keeps_to_baseline and profile.verdict.cause is not Cause.SETTING and automatic >= limits.baseline:
+        running = [self._profiles[each.name] for each in list(self._loads) if each not in self._extras]
+        if limits.keeps_to_baseline and profile.verdict.cause is not Cause.SETTING:
+            automatic = sum(each.verdict.cause is not Cause.SETTING for each in running)
+            if automatic >= limits.baseline:
+                return False
+        sizes = limits.sizes
+        if sizes is not None and not sizes.admits(profile.name, busy=len(running), own=running.count(profile)):
             return False
-        if limits.sizes is not None and not limits.sizes.admits(profile.name, busy=busy, own=running.count(profile)):
-            return False
-        return sum(self._loads.values()) + profile.in_children.load <= limits.cpus + 0.5
+        return self._has_cpu_for(profile.in_children.load)
 
-    def _may_be_awaited(self, request: Request, profile: Profile) -> bool:
-        """Return whether all tasks in children may be waiting for this one, which then gets another child."""
-        running = list(self._loads)
-        now = time.monotonic()
-        is_at_limit = len(running) >= SUBTASK_FACTOR * self._limits.children() or now < self._retry_at
-        if is_at_limit or profile.verdict.cause is Cause.SETTING:
+    def _has_cpu_for(self, load: float) -> bool:
+        cpus = self._limits.cpus
+        return cpus is None or sum(self._loads.values()) + load <= cpus + 0.5
+
+    def _may_take_extra(self, profile: Profile) -> bool:
+        limits = self._limits
+        running = [each.name for each in list(self._loads)]
+        if not running or profile.name in running:
             return False
-        names = {each.name for each in running}
-        waiting = {name for name in names if self._statistics.by_name[name].awaits_results}
-        parent = next((each for each in running if each.id == request.message.parent_id), None)
-        if parent is None:
-            return bool(names) and names == waiting and request.name not in names
-        if parent.name != request.name and now > parent.started_at + POLLING_DELAY:
-            waiting.add(parent.name)
-        return names == waiting
+        if len(running) < min(limits.baseline, limits.children()):  # the free child is for a more urgent task
+            return False
+        if len(self._extras) >= MAX_EXTRA_CHILDREN or time.monotonic() < self._retry_at:
+            return False
+        if all(self._statistics.by_name[name].awaits_results for name in running):
+            return profile.verdict.cause is not Cause.SETTING  # keeping to a limit would be a deadlock
+        return self._has_room_for_extra(profile, running)
+
+    def _has_room_for_extra(self, profile: Profile, running: list[str]) -> bool:
+        limits = self._limits
+        if len(running) >= limits.children() or not self.allows_extra:
+            return False
+        if limits.sizes is not None and not limits.sizes.admits_extra(profile.name, running):
+            return False
+        return self._has_cpu_for(_lasting_load(profile))
 
     # --- in the task's slot -----------------------------------------------------------------------------------------
 
@@ -258,21 +292,43 @@ class ChildGate(Gate, Middleware):
             turn.set()
 
     def _take_child(self, request: Request, profile: Profile) -> bool:
-        candidates = self._candidates
         try:
-            child = self._pool.acquire(candidates.examiner(profile) if candidates.needs_examination(profile) else None)
+            child = self._choose_child(profile)
         except OSError as exc:
             self._start_failed(exc, profile)
-            self._loads.pop(request, None)
+            self._cancel_reservation(request)
             return not self._needs_child(profile)
         request.child = child
         if isinstance(request.run, TaskRun):
             request.run.in_child = True
-        child.examines = candidates.is_examined_in(profile, child)
-        if child.examines and profile.is_green:  # its next task will not wait for this child
-            self._pool.spared = child
+        child.examines = self._candidates.is_examined_in(profile, child)
+        child.is_enlarged |= child.examines
         self.placement.start_checking()  # while the child started, the worker may have seemed idle
         return True
+
+    def _choose_child(self, profile: Profile) -> ChildProcess:
+        """Leave the children that examine other names to those, and rather start a new one."""
+        examiners = self._candidates.examiners()
+        if not examiners:
+            return self._pool.acquire()
+        own = self._candidates.examiner(profile)
+        preferred = own if own in examiners else None
+        if profile.is_green:  # they all share one
+            return self._pool.acquire(preferred or self._examiner_of_green_names())
+        is_brief = 0 < profile.failures.longest_success < BRIEF_RUN
+        may_share = is_brief and self._candidates.needs_examination(profile)
+        return self._pool.acquire(preferred, examiners, may_add=not may_share and self._may_add_child())
+
+    def _examiner_of_green_names(self) -> ChildProcess | None:
+        profiles = [self._profiles[name] for name in self.placement.table.green_names.copy()]
+        return next(filter(None, map(self._candidates.examiner, profiles)), None)
+
+    def _may_add_child(self) -> bool:
+        limits = self._limits
+        most = limits.baseline
+        if limits.keeps_to_baseline and self.allows_extra:
+            most += MAX_EXTRA_CHILDREN
+        return len(self._pool) < min(most, limits.children())
 
     def _start_failed(self, exc: OSError, profile: Profile) -> None:
         now = time.monotonic()
@@ -297,9 +353,20 @@ class ChildGate(Gate, Middleware):
             if self._limits.sizes is not None and child.usage is not None:
                 self._limits.sizes.measure(request.name, child, time.monotonic())
             child.retired |= self._limits.allowance is not None and self._limits.allowance.is_exceeded
+            if child.is_enlarged and self.placement.table.green_names:
+                self._retire_after_examination(child)
             self._pool.release(child)
-        self._loads.pop(request, None)
+        self._cancel_reservation(request)
         self._wake_acked()
+
+    def _retire_after_examination(self, child: ChildProcess) -> None:
+        """Otherwise one periodic task would keep this child alive, which takes far more memory than a new one."""
+        if child in self._candidates.examiners():
+            return
+        child.is_enlarged = False
+        with suppress(OSError):  # it has exited
+            has_model = describe_holding(child.pid, child.server_pid)
+            child.retired |= not (has_model or child.serves_port)
 
     def _on_sample(self, request: object, seconds: float) -> None:
         """Record the CPU time that a task has used in the worker. This may run in the middle of a greenlet switch."""
@@ -307,3 +374,11 @@ class ChildGate(Gate, Middleware):
             running = self._statistics.on_cpu_sample(request.run, seconds)
             if self.placement.saturation is not None and request.name in self._profiles:
                 self.placement.saturation.add_sample(request.name, seconds, running)
+
+
+def _lasting_load(profile: Profile) -> float:
+    """Return the share of a CPU that a name would take from the other children for longer than a moment."""
+    runs = profile.in_children
+    if not runs.cpu:  # its first run will show that
+        return 0.0
+    return runs.load if profile.has_been_busy or runs.cpu >= BRIEF_RUN else 0.0

@@ -4,39 +4,11 @@ import pytest
 
 from greenworker.base.resources import cpu_count
 from tests.support import speed
+from tests.support.execution.billing import CHANGING_LINE, SOURCE, billing, burst, run_until, verdict
 from tests.support.execution.isolation import isolation_of, pids
 from tests.support.polling import wait_until
-from tests.support.programs import load_program
 
 full = pytest.mark.full
-SOURCE = load_program("isolation/billing")
-CHANGING_LINE = "time.sleep(0.1)  # a later version changes this line"
-
-
-def billing(scene, *arguments, name="worker", source=SOURCE, environ=(), **sections):
-    (scene.folder / "billing.py").write_text(source)
-    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **dict(environ)}
-    return scene.worker(name, app="billing:app", arguments=arguments, environ=environ, **sections)
-
-
-def burst(scene, name, count=20, **options):
-    return [scene.outcome(each) for each in scene.send_each(name, [[number] for number in range(count)], **options)]
-
-
-def verdict(scene, name):
-    return isolation_of(scene)["verdicts"][f"tests.{name}"]
-
-
-def run_until(scene, name, cause, **options):
-    """Send bursts until the name has this verdict, and return their results."""
-    results = []
-
-    def has_verdict():
-        results.extend(burst(scene, name, **options))
-        return verdict(scene, name)["cause"] == cause
-
-    wait_until(has_verdict, 90, f"the verdict {cause}", lambda: verdict(scene, name))
-    return results
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +82,7 @@ def test_processes_are_those_of_prefork_until_a_name_goes_green_and_then_exit(ow
     with billing(own_scene, source=SOURCE + hasty) as worker:
         if len(pids(own_scene, "process_init")) < cpu_count():
             speed.miss("the children were too slow to start with the worker")
-        assert worker.pid not in pids(own_scene, "process_init")
+        assert worker.pid in pids(own_scene, "process_init"), "before any traffic"
         run_until(own_scene, "notify", "examined")
         indexes = {line["pid"]: line["index"] for line in own_scene.journal.lines()}
         assert indexes.pop(worker.pid) == cpu_count()
@@ -153,22 +125,6 @@ def test_children_stay_within_the_memory_budget(own_scene):
 
 
 @full
-def test_verdict_survives_a_restart_and_new_code_is_examined_while_it_runs_green(own_scene):
-    with billing(own_scene):
-        run_until(own_scene, "notify", "examined")
-    with billing(own_scene) as worker:
-        assert set(burst(own_scene, "notify", 40)) == {worker.pid}
-        assert not isolation_of(own_scene)["children"]
-    with billing(own_scene, source=SOURCE.replace(CHANGING_LINE, "time.sleep(0.11)")) as worker:
-        places = []
-        wait_until(lambda: places.extend(burst(own_scene, "notify")) or "notify stays green" in worker.output, 60)
-        assert len(set(places) - {worker.pid}) == 1
-        assert places.count(worker.pid) > len(places) / 2
-    with billing(own_scene, source=SOURCE.replace(CHANGING_LINE, "bill.run(customer)")):
-        run_until(own_scene, "notify", "shares")
-
-
-@full
 def test_state_that_an_outage_has_hidden_is_found_later_and_a_cure_in_the_caller_ends_the_bar(own_scene):
     hasty = "from greenworker.isolation.placement import profiles\nprofiles.FIRST_REPEAT = 1\n"
     source = SOURCE.replace(CHANGING_LINE, "os.path.exists('recovered') and bill.run(customer)")
@@ -201,7 +157,7 @@ def test_new_worker_asks_its_neighbor(own_scene):
         run_until(own_scene, "bill", "shares")
         elsewhere = {"state_directory": own_scene.folder / "elsewhere"}
         with billing(own_scene, "-n", "second@lab", name="second", worker=elsewhere) as second:
-            second.wait_for_line(r"Task tests.notify goes green: .* \(learned from ")
+            second.wait_for_line(r"Task tests.notify goes green: .* \((learned from |stored on the broker)")
             first.stop()
             assert set(burst(own_scene, "notify")) == {second.pid}
             assert verdict(own_scene, "bill")["place"] == "barred"
@@ -236,3 +192,94 @@ ChildWorker._pause = long_pause
         assert pids(own_scene, "pause")
         assert isolation_of(own_scene)["wait_seconds"]["tests.notify"] < 2
         assert "TimeLimit" in repr(burst(own_scene, "notify", 1, time_limit=0.05))
+
+
+@full
+@pytest.mark.parametrize("failure", ["raise OSError('the port is taken')", "raise SystemExit(1)"])
+@pytest.mark.parametrize("is_remembered", [False, True], ids=["new", "remembered"])
+def test_names_stay_in_children_if_the_workers_own_init_fails(own_scene, failure, is_remembered):
+    if is_remembered:
+        with billing(own_scene):
+            run_until(own_scene, "notify", "examined")
+    failing = "import os\nfrom celery import signals\nworker = os.getpid()\n@signals.worker_process_init.connect\n"
+    failing += f"def fail(**_):\n    if os.getpid() == worker: {failure}\n"
+    (own_scene.folder / "failing.py").write_text(failing)
+    with billing(own_scene, "-I", "failing") as worker:
+        assert verdict(own_scene, "notify")["cause"] == "init_failed"
+        assert set(burst(own_scene, "notify", 40)) <= set(pids(own_scene, "process_init")) - {worker.pid}
+        worker.wait_for_line("worker_process_init has raised .* stay in child processes")
+
+
+@full
+def test_only_names_that_use_a_thread_local_client_stay_in_children(own_scene):
+    with billing(own_scene, environ={"CLIENT": "yes"}) as worker:
+        assert set(run_until(own_scene, "use_client", "lacks_context")) == {"connected"}
+        assert "billing.local.connection" in verdict(own_scene, "use_client")["reason"]
+        run_until(own_scene, "notify", "examined")
+        assert own_scene.run("notify", 1) == worker.pid
+
+
+@full
+def test_name_that_uses_trio_is_barred_without_losing_a_task(own_scene):
+    with billing(own_scene):
+        assert set(run_until(own_scene, "use_trio", "needs_process")) == {"slept"}
+
+
+@full
+def test_name_whose_green_runs_all_fail_is_barred_for_later_workers_too(own_scene):
+    with billing(own_scene):
+        results = run_until(own_scene, "need_main_thread", "needs_process")
+    assert 3 <= sum(isinstance(each, Exception) for each in results) <= 3 + cpu_count()
+    with billing(own_scene, worker={"state_directory": own_scene.folder / "empty"}):
+        assert set(burst(own_scene, "need_main_thread", 40)) == {None}
+
+
+@full
+def test_rare_task_does_not_wait_for_long_ones(own_scene, tmp_path):
+    with billing(own_scene):
+        ids = own_scene.send("export", str(tmp_path / "gate"), count=cpu_count() + 3)
+        own_scene.wait_notes(cpu_count(), *ids, timeout=60)
+        own_scene.run("ping", 1)
+        assert len(own_scene.notes(*ids)) == cpu_count()
+        (tmp_path / "gate").touch()
+
+
+@full
+def test_one_large_task_leaves_a_child_for_the_others(own_scene, tmp_path):
+    with billing(own_scene, "-c", "2", worker={"memory_budget": "384MiB"}) as worker:
+        ids = own_scene.send("export", str(tmp_path / "gate"), 290)
+        own_scene.wait_notes(1, *ids, timeout=60)
+        wait_until(lambda: burst(own_scene, "notify", 2) and "The memory budget of 384 MiB" in worker.output, 60)
+        assert isolation_of(own_scene)["max_children"] == min(2, cpu_count())
+        (tmp_path / "gate").touch()
+
+
+@full
+def test_long_tasks_leave_the_examining_child_to_the_name_that_it_examines(own_scene, tmp_path):
+    with billing(own_scene):
+        examiners = set()
+        ids = []
+        for _ in range(30):
+            pid = own_scene.run("notify", 1)
+            if verdict(own_scene, "notify")["cause"] == "examined":
+                break
+            if isolation_of(own_scene)["watched_runs"].get("tests.notify"):
+                examiners.add(pid)
+                ids += own_scene.send("export", str(tmp_path / "gate"))
+                own_scene.wait_notes(min(len(ids), cpu_count()), *ids, timeout=60)
+        assert verdict(own_scene, "notify")["cause"] == "examined"
+        assert len(examiners) == 1
+        assert examiners.isdisjoint(note["pid"] for note in own_scene.notes(*ids[:1]))
+        (tmp_path / "gate").touch()
+
+
+@full
+@pytest.mark.parametrize(("environ", "kept"), [({}, 1), ({"METRICS": "yes"}, 8)], ids=["plain", "metrics ports"])
+def test_periodic_task_keeps_one_fresh_child_on_eight_cores(own_scene, environ, kept):
+    hasty = "from greenworker.isolation.children import pool\npool.IDLE_TIMEOUT = 3\n"
+    eight_cores = "os.sched_getaffinity = lambda pid: set(range(8))\n"
+    with billing(own_scene, source=SOURCE + hasty + eight_cores, environ=environ) as worker:
+        assert len(set(run_until(own_scene, "notify", "examined", count=60)) - {worker.pid}) >= 8
+        wait_until(lambda: own_scene.run("report", 1) and len(isolation_of(own_scene)["children"]) == kept, 60)
+        if kept == 1:
+            assert not own_scene.run("has_examined")

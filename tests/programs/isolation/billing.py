@@ -1,9 +1,11 @@
 """A Celery project that was written for prefork, and sets no isolation."""
 
 import os
+import socket
 import threading
 import time
 import types
+from pathlib import Path
 
 import billiard
 from celery import Celery, signals
@@ -14,6 +16,8 @@ app = Celery("billing", broker=os.environ["BROKER"], backend=os.environ["BACKEND
 client = types.SimpleNamespace(key=None)
 local = threading.local()
 rates = {}
+fees = []
+WORKER = os.getpid()
 locks = types.SimpleNamespace(plain=threading.Lock(), reentrant=threading.RLock())
 
 
@@ -23,9 +27,13 @@ def task(function):
 
 @signals.worker_process_init.connect
 def set_up(**kwargs):
-    global model
+    global model, port
     model = b"x" * int(os.environ.get("MODEL_MIB", "0")) * 2**20
     local.pid = os.getpid()
+    if "CLIENT" in os.environ:
+        local.connection = socket.socket()
+    if "METRICS" in os.environ:
+        port = socket.create_server(("127.0.0.1", 0))
     note(event="process_init", pid=os.getpid(), index=billiard.current_process().index)
 
 
@@ -83,6 +91,61 @@ def refresh_rates():
 @task
 def convert(customer):
     return rates.get("euro"), os.getpid()
+
+
+def fetch_fees():
+    time.sleep(float(os.environ.get("FETCH_SECONDS", "0.3")))
+    return [5]
+
+
+@task
+def charge(customer):
+    if not fees:
+        fees.extend(fetch_fees())
+    time.sleep(0.1)
+    return sum(fees)
+
+
+@task
+def refund(customer):
+    return charge.run(customer)
+
+
+@task
+def use_client(customer):
+    time.sleep(0.05)
+    return local.connection and "connected"
+
+
+@task
+def use_trio(customer):
+    import trio
+
+    trio.run(trio.sleep, 0.1)
+    return "slept"
+
+
+@task
+def need_main_thread(customer):
+    time.sleep(0.05)
+    if os.getpid() == WORKER:
+        raise ValueError("signal only works in main thread")
+
+
+@app.task(name="tests.export", bind=True)
+def export(self, gate, mib=0):
+    data = b"x" * mib * 2**20
+    note(event="start", id=self.request.id, pid=os.getpid())
+    while not Path(gate).exists():
+        time.sleep(0.05)
+    return len(data)
+
+
+@task
+def has_examined():
+    import gc
+
+    return any(type(each).__name__ == "Examiner" for each in gc.get_objects())
 
 
 @task

@@ -18,6 +18,7 @@ COMMITS = {
     "0.6.0": "be3a995b",
     "0.7.0": "4f91fae4",
     "0.8.0": "a1019ce7",
+    "0.9.0": "2bcbfaab",
 }
 RELEASES = tuple(COMMITS)  # oldest first
 

@@ -40,12 +40,8 @@ from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
-from greenworker.green.backends import get_backend
-from greenworker.isolation.placement.candidates import Candidates
-from greenworker.isolation.placement.evidence import ChildLimits, Placement
-from greenworker.isolation.placement.table import Project, VerdictTable
-from greenworker.isolation.placement.verdict_file import VerdictFile
-from greenworker.isolation.placement.verdicts import Cause, Verdict
+from greenworker.isolation.children.limits import ChildLimits
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit
@@ -72,9 +68,9 @@ from greenworker.scheduling.queue import QueueOrder
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.side_queues.listing import SideQueueListing
 from greenworker.scheduling.stats import Statistics
-from greenworker.sharing.hazards import Hazards
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_app, make_executor
+from tests.support.execution.placement import make_placement
 from tests.support.scheduling.dispatch_bench import IdleMover, make_side_queues
 
 HELD, OTHER = "tests.add", "tests.other"
@@ -431,17 +427,11 @@ class Worker:
         return limiter
 
     def _make_child_gate(self) -> Gate:
-        file = VerdictFile(self.world.folder, "key")
-        table = VerdictTable({HELD: Verdict(Cause.SETTING)}, Project(is_prefork=False), file, Hazards())
-        placement = Placement(
-            limits=ChildLimits(lambda: 2, None),
-            table=table,
-            candidates=Candidates(table, 2, None),
-            backend=get_backend("threads"),
-            timer=FakeTimer(self.world.clock),
-        )
+        limits = ChildLimits(lambda: 2, None)
+        timer = FakeTimer(self.world.clock)
+        placement = make_placement({HELD: Cause.SETTING}, limits, self.world.folder, timer, is_prefork=False)
         return ChildGate(
-            pool=SimpleNamespace(acquire=lambda preferred: SimpleNamespace()),
+            pool=SimpleNamespace(acquire=lambda: SimpleNamespace(is_enlarged=False)),
             placement=placement,
             statistics=self.statistics,
             timer=self.world.timer,

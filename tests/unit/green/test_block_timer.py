@@ -2,7 +2,7 @@
 
 import pytest
 
-from greenworker.isolation.placement.profiles import WAITING_RUNS
+from greenworker.isolation.placement.blocks import WAITING_RUNS
 from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program

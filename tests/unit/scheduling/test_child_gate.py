@@ -8,27 +8,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from greenworker.green.backends import get_backend
-from greenworker.isolation.placement.candidates import Candidates
-from greenworker.isolation.placement.evidence import ChildLimits, Placement
-from greenworker.isolation.placement.table import Project, VerdictTable
-from greenworker.isolation.placement.verdict_file import VerdictFile
-from greenworker.isolation.placement.verdicts import Cause, Verdict
+from greenworker.isolation.children.channel import Usage
+from greenworker.isolation.children.limits import ChildLimits
+from greenworker.isolation.children.sizes import ChildSizes
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.pacer import Batch
-from greenworker.scheduling.waits import CHILD
-from greenworker.sharing.hazards import Hazards
+from greenworker.scheduling.waits import CHILD, HEAD_START
 from tests.support.clocks import FakeClock, FakeTimer
+from tests.support.execution.placement import make_placement
 
 
 class Task:
     child = run = stopping = None
 
-    def __init__(self, name: str, parent: Task | None = None) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.id = object()
-        self.started_at = time.monotonic()
-        self.message = SimpleNamespace(task=name, parent_id=parent and parent.id)
+        self.message = SimpleNamespace(task=name)
 
 
 @pytest.fixture
@@ -38,17 +34,10 @@ def gate(tmp_path: Path) -> ChildGate:
 
 def make_gate(tmp_path: Path, limits: ChildLimits) -> ChildGate:
     causes = {"heavy": Cause.BLOCKS, "parent": Cause.NEW, "light": Cause.EXAMINED, "set": Cause.SETTING}
-    verdicts = {name: Verdict(cause) for name, cause in causes.items()}
-    table = VerdictTable(verdicts, Project(is_prefork=True), VerdictFile(tmp_path, "key"), Hazards())
+    causes |= {f"rare{number}": Cause.NEW for number in range(9)}
     statistics = SimpleNamespace(by_name={name: SimpleNamespace(awaits_results=name == "parent") for name in causes})
-    placement = Placement(
-        limits=limits,
-        table=table,
-        candidates=Candidates(table, 1, None),
-        backend=get_backend("threads"),
-        timer=FakeTimer(FakeClock()),
-    )
-    pool = SimpleNamespace(acquire=lambda preferred: SimpleNamespace())
+    placement = make_placement(causes, limits, tmp_path, FakeTimer(FakeClock()), is_prefork=True)
+    pool = SimpleNamespace(acquire=lambda: SimpleNamespace(is_enlarged=False))
     return ChildGate(pool=pool, placement=placement, statistics=statistics, timer=None, restart=pytest.fail)
 
 
@@ -92,16 +81,44 @@ def test_no_estimate_holds_a_task_below_the_baseline(tmp_path: Path) -> None:
     assert [ask(gate, Task("heavy")) for _ in range(7)] == [None] * 6 + [CHILD]
 
 
-def test_without_flags_only_a_setting_gets_more_children_than_prefork(tmp_path: Path) -> None:
+def test_without_flags_only_a_setting_gets_a_name_more_children_than_prefork(tmp_path: Path) -> None:
     gate = make_gate(tmp_path, ChildLimits(lambda: 8, 8, baseline=2, keeps_to_baseline=True))
-    assert [ask(gate, Task(name)) for name in ("heavy", "parent", "heavy", "set")] == [None, None, CHILD, None]
+    answers = [ask(gate, Task(name)) for name in ("heavy", "heavy", "heavy", "set", "set")]
+    assert answers == [None, None, CHILD, None, None]
 
 
-def test_task_that_all_children_may_wait_for_gets_another(gate: ChildGate) -> None:
+def test_name_with_nothing_running_gets_one_extra_child_which_the_others_do_not_lose(tmp_path: Path) -> None:
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 8, baseline=2, keeps_to_baseline=True))
+    batch = Batch(time.monotonic())
+    first = Task("heavy")
+    tasks = [first, Task("heavy"), Task("heavy"), Task("rare0"), Task("rare0")]
+    assert [ask(gate, each, batch) for each in tasks] == [None, None, CHILD, None, CHILD]
+    gate.on_release(first)
+    assert ask(gate, Task("heavy")) is None
+
+
+@pytest.mark.parametrize(
+    ("children", "cpus", "sizes", "started"), [(32, 32, None, 8), (3, 32, None, 3), (8, 2, None, 3), (8, 8, 2, 2)]
+)
+def test_extra_children_are_bounded(tmp_path, children, cpus, sizes, started):
+    limits = ChildLimits(lambda: children, cpus, baseline=2, sizes=sizes and ChildSizes(sizes), keeps_to_baseline=True)
+    gate = make_gate(tmp_path, limits)
+    assert [ask(gate, Task(f"rare{number}")) for number in range(9)].count(None) == started
+
+
+@pytest.mark.parametrize(("seconds", "answer"), [(0.1, None), (30, CHILD)])
+def test_only_a_brief_task_computes_beside_busy_cpus(tmp_path, seconds, answer):
+    gate = make_gate(tmp_path, ChildLimits(lambda: 8, 2, baseline=2, keeps_to_baseline=True))
+    gate.placement.table.profiles["rare0"].in_children.add(Usage(seconds, seconds), is_warm=True)
+    assert [ask(gate, Task(name)) for name in ("heavy", "heavy", "rare0")] == [None, None, answer]
+
+
+def test_task_that_all_children_may_wait_for_gets_one_beyond_the_limit(gate: ChildGate) -> None:
     assert [ask(gate, Task(name)) for name in ("parent", "parent", "heavy", "heavy")] == [None, CHILD, None, CHILD]
 
 
-def test_subtasks_of_subtasks_get_a_limited_number_of_children(gate: ChildGate) -> None:
-    first = Task("parent")
-    second = Task("parent", first)
-    assert [ask(gate, each) for each in (first, second, Task("parent", second))] == [None, None, CHILD]
+def test_first_green_run_has_a_head_start(gate: ChildGate) -> None:
+    stats = SimpleNamespace(waiting=2)
+    gate.on_start(Task("light"), stats, Batch(time.monotonic()))
+    now = time.monotonic()
+    assert [ask(gate, Task("light"), Batch(now + age)) for age in (-0.1, 1)] == [HEAD_START, None]

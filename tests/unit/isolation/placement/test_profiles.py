@@ -5,8 +5,9 @@ import random
 import pytest
 
 from greenworker.isolation.children.channel import Usage
+from greenworker.isolation.placement.blocks import Blocks
 from greenworker.isolation.placement.failures import HANG, REFUSAL, Failures, Symptom
-from greenworker.isolation.placement.profiles import Blocks, ChildRuns, Examination, Profile
+from greenworker.isolation.placement.profiles import ChildRuns, Examination, Profile, WarmUp
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 
 BUG = Symptom("KeyError")
@@ -67,6 +68,26 @@ def test_name_is_busy_with_frequent_tasks_or_a_backlog(interval, waiting, is_bus
     assert profile.has_been_busy == is_busy
 
 
+@pytest.mark.parametrize(("durations", "is_busy"), [([0.1, 100, 0.1], False), ([100] * 3, True)])
+def test_only_runs_that_are_usually_long_make_fewer_tasks_count_as_busy(durations, is_busy):
+    profile = Profile("a", Verdict(Cause.NEW))
+    profile.durations.extend(durations)
+    for number in range(30):
+        profile.add_start(number * 30, 0)
+    assert profile.has_been_busy == is_busy
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "seconds"), [(3.5, [0.5, 0.5], 3.0), (2.0, [2.0], 0.0), (30, [20, 40], 0.5), (1.0, [], None)]
+)
+def test_warm_up_is_what_the_first_run_takes_longer(first, later, seconds):
+    warm_up = WarmUp()
+    warm_up.add(first, is_warm=False)
+    for each in later:
+        warm_up.add(each, is_warm=True)
+    assert warm_up.seconds == seconds
+
+
 @pytest.mark.parametrize(
     ("runs", "seconds", "result"),
     [
@@ -113,3 +134,27 @@ def test_only_errors_right_after_a_move_undo_it(symptom, successes, is_undone):
     failures.on_move(is_green=False)
     proposals = [failures.add_child_run(each) for each in [None] * successes + [symptom] * 30]
     assert ((Cause.FAILS_IN_CHILDREN, symptom.kind) in proposals) == is_undone
+
+
+@pytest.mark.parametrize(
+    ("is_promoted", "green_runs", "in_children", "is_barred"),
+    [
+        (True, 3, [None] * 3, True),
+        (True, 4, [None] * 3, False),
+        (True, 3, [None] * 2, False),
+        (True, 3, [None, BUG, None, None], False),
+        (False, 3, [None] * 3, False),
+    ],
+)
+def test_name_is_barred_if_all_runs_after_its_promotion_fail_and_children_succeed(
+    is_promoted, green_runs, in_children, is_barred
+):
+    failures = Failures()
+    if is_promoted:
+        failures.on_move(is_green=True)
+    for number in 1, 2, 3:
+        failures.add_green_failure(BUG, number)
+    failures.on_move(is_green=False)
+    for symptom in in_children:
+        failures.add_child_run(symptom)
+    assert (failures.fails_only_green(green_runs) is not None) == is_barred

@@ -2,37 +2,55 @@
 
 import json
 import time
+from itertools import permutations
 
 import pytest
 
+from greenworker.isolation.placement import footprints
+from greenworker.isolation.placement.decisions import Setup
+from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.table import Project, VerdictTable
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, Hazards
+from greenworker.sharing.source import ProjectCode
 
 HAZARD = Hazard("a", CHANGED, "shop.client.key", False, False, *NO_LINE)
 OLD_ROW = {"moved": True, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1}
 
 
 @pytest.fixture
-def start(tmp_path):
-    def start(first=Cause.NEW, **options):
-        project = Project(**{"is_prefork": True, "version": "1", **options})
-        table = VerdictTable(dict.fromkeys("ab", Verdict(first)), project, VerdictFile(tmp_path, "key"), Hazards())
+def start(tmp_path, monkeypatch):
+    """Start a worker. Its project has a module for each task name and two others; ``edits`` gives some a new text."""
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(footprints, "STARTED_AT", time.time() + 1_000)
+
+    def start(first=Cause.NEW, edits=(), *, is_prefork=True, machine=".", **options):
+        texts = dict.fromkeys(("shop_a", "shop_b", "shop_helper", "shop_views"), "") | dict(edits)
+        for module, text in texts.items():
+            (tmp_path / f"{module}.py").write_text(text)
+        code = RunningCode(ProjectCode(()), str(texts))
+        code.renew(texts)  # it reads them now, before the next deploy
+        file = VerdictFile(tmp_path / machine, "key")
+        verdicts = dict.fromkeys("ab", Verdict(first))
+        table = VerdictTable(verdicts, Setup(is_prefork), Project(code, **options), file, Hazards())
         table.load()
         return table
 
     return start
 
 
-def learn(table, cause, name="a", **more):
-    table.propose(table.profiles[name], cause, version="1", **more)
+def learn(table, cause, name="a", entered=(), **more):
+    code = table.project.code
+    table.profiles[name].add_start(0.0, 0)
+    table.profiles[name].examination.footprint = code.renew(dict.fromkeys([f"shop_{name}", *entered]))
+    table.propose(table.profiles[name], cause, version=code.version, **more)
     table.sync()
 
 
 def causes(table):
-    return [verdict.cause for verdict in table.verdicts().values()]
+    return [each.verdict.cause for each in table.profiles.values()]
 
 
 def test_processes_share_what_they_learn_and_a_bar_wins(start):
@@ -49,11 +67,90 @@ def test_setting_overrules_a_saved_verdict(start):
     assert causes(start(Cause.SETTING)) == [Cause.SETTING] * 2
 
 
-def test_deploy_keeps_a_green_name_and_reopens_a_finding_without_a_line(start):
-    learn(start(), Cause.SHARES, hazard=HAZARD)
-    learn(start(), Cause.EXAMINED, "b")
-    assert causes(start(Cause.BEGINS_GREEN)) == [Cause.SHARES, Cause.EXAMINED]
-    assert causes(start(Cause.BEGINS_GREEN, version="2")) == [Cause.NEW, Cause.WAS_GREEN]
+@pytest.mark.parametrize(
+    ("module", "options", "expected"),
+    [
+        ("shop_views", {}, [Cause.WAS_GREEN, Cause.WAS_GREEN]),
+        ("shop_a", {}, [Cause.CHANGED, Cause.WAS_GREEN]),
+        ("shop_helper", {}, [Cause.WAS_GREEN, Cause.CHANGED]),
+        ("shop_a", {"first": Cause.BEGINS_GREEN}, [Cause.BEGINS_GREEN, Cause.WAS_GREEN]),
+        ("shop_a", {"first": Cause.BEGINS_GREEN, "is_prefork": False}, [Cause.WAS_GREEN, Cause.WAS_GREEN]),
+    ],
+)
+def test_verdict_belongs_to_the_code_that_its_runs_have_entered(start, module, options, expected):
+    learn(start(), Cause.EXAMINED)
+    learn(start(), Cause.EXAMINED, "b", ["shop_helper"])
+    assert causes(start(edits={module: "new"}, **options)) == expected
+    assert causes(start()) == [Cause.EXAMINED] * 2, "after a rollback"
+
+
+def test_module_that_only_one_examination_has_entered_still_counts(start):
+    learn(start(), Cause.EXAMINED, entered=["shop_helper"])
+    learn(start(edits={"shop_a": "2"}), Cause.EXAMINED)
+    assert causes(start(edits={"shop_a": "2"}))[0] is Cause.EXAMINED
+    assert causes(start(edits={"shop_a": "2", "shop_helper": "2"}))[0] is Cause.CHANGED
+
+
+@pytest.mark.parametrize("first", [Cause.NEW, Cause.BEGINS_GREEN])
+@pytest.mark.parametrize("module", ["shop_a", "shop_helper", "shop_views"])
+def test_no_edit_turns_a_barred_name_green(start, first, module):
+    table = start()
+    learn(table, Cause.EXAMINED)
+    learn(table, Cause.SHARES, entered=["shop_helper"], hazard=HAZARD)
+    assert causes(start(first))[0] is Cause.SHARES
+    for _ in range(2):
+        table = start(first, {module: "new"})
+        table.sync()
+        assert causes(table)[0] is Cause.REOPENED
+    learn(table, Cause.EXAMINED)
+    assert causes(start(first, {module: "new"}))[0] is Cause.EXAMINED
+    assert causes(start(first))[0] is Cause.SHARES
+
+
+def test_old_and_new_code_keep_their_own_verdicts_in_any_order(start):
+    versions = [{}, {"shop_a": "unsafe"}, {"shop_a": "cured"}]
+    tables = [start(edits=edits, machine=f"pod{number}") for number, edits in enumerate(versions)]
+    learn(tables[0], Cause.EXAMINED)
+    learn(tables[1], Cause.SHARES, hazard=HAZARD)
+    learn(tables[2], Cause.EXAMINED)
+    for teller, listener in [*permutations(tables, 2)] * 2:
+        listener.adopt_stored(json.loads(json.dumps(teller.rows())))
+    expected = [Cause.EXAMINED, Cause.SHARES, Cause.EXAMINED]
+    assert [causes(each)[0] for each in tables] == expected
+    assert tables[0].rows() == tables[1].rows() == tables[2].rows()
+    for edits, cause in zip(versions, expected, strict=True):
+        table = start(edits=edits, machine="new")
+        table.adopt_stored(tables[0].rows())
+        assert causes(table)[0] is cause
+
+
+def test_history_is_bounded(start):
+    for number in range(10):
+        learn(start(edits={"shop_a": f"{number}"}), Cause.EXAMINED)
+        learn(start(edits={"shop_a": f"unsafe {number}"}), Cause.SHARES, hazard=HAZARD)
+    assert len(from_rows(start().rows())["a"]) == 6
+
+
+def test_verdict_without_a_footprint_lasts_across_one_upgrade(start, tmp_path):
+    row = {"cause": "examined", "detail": "5 runs", "version": "0.9", "hazard": None}
+    row |= {"since": 1, "returns": 0, "cpu": 0, "waited": 0}
+    (tmp_path / "verdicts-key.json").write_text(json.dumps({"a": row, "b": row}))
+    for _ in range(2):
+        table = start()
+        table.sync()
+        assert causes(table) == [Cause.WAS_GREEN] * 2
+    learn(table, Cause.EXAMINED, "b")
+    table = start(edits={"shop_views": "new"})
+    table.adopt_stored({"a": row})  # from a worker that has not been upgraded yet
+    assert causes(table) == [Cause.CHANGED, Cause.WAS_GREEN]
+
+
+def test_verdict_of_a_worker_that_does_not_examine_makes_no_name_green(start):
+    table = start(is_prefork=False)
+    table.propose(table.profiles["a"], Cause.MAY_GAIN)
+    table.sync()
+    assert causes(start(is_prefork=False))[0] is Cause.MAY_GAIN
+    assert causes(start())[0] is Cause.NEW
 
 
 @pytest.mark.parametrize("project", [{"is_cleared": bool}, {"is_prefork": False}], ids=["cleared", "not prefork"])
@@ -62,16 +159,14 @@ def test_saved_finding_that_does_not_count_bars_nothing(start, project):
     assert start(Cause.BEGINS_GREEN, **project).profiles["a"].is_green
 
 
-def test_name_goes_green_only_once_the_worker_is_prepared_and_if_it_is_not_barred_meanwhile(start):
-    table, calls = start(), []
-    table.prepare_worker = calls.append
-    learn(table, Cause.EXAMINED)
+def test_no_name_goes_green_if_the_worker_would_have_to_load_a_model(start):
+    other = start(machine="other")
+    learn(other, Cause.EXAMINED)
+    table = start()
+    table.setup = table.setup._replace(init_holds="120 MiB")
+    table.adopt_stored(other.rows())
     learn(table, Cause.EXAMINED, "b")
-    learn(table, Cause.FORK)
-    assert causes(table) == [Cause.FORK, Cause.NEW]
-    for call in calls:
-        call()
-    assert causes(table) == [Cause.FORK, Cause.EXAMINED]
+    assert causes(table) == [Cause.NEW] * 2
 
 
 def test_reader_of_a_global_follows_the_task_that_refreshes_it(start):
@@ -96,7 +191,7 @@ def test_reader_of_a_global_follows_the_task_that_refreshes_it(start):
         ({"pinned": "failures"}, Cause.FAILS),
         ({"pinned": "failures", "evidence": 'a run has failed with "reentrant call inside"'}, Cause.SHARING_ERROR),
         ({"pinned": "shared state", "evidence": "an asyncio loop"}, Cause.SHARES),
-        ({"pinned": "shared state", "pinned_at": 1}, Cause.NEW),
+        ({"pinned": "shared state", "pinned_at": 1}, Cause.REOPENED),
     ],
     ids=lambda value: value.value if isinstance(value, Cause) else "",
 )
@@ -117,9 +212,17 @@ def test_damaged_file_is_ignored(start, tmp_path, name, text):
 
 
 @pytest.mark.parametrize(
-    "damage", [{"cause": "later"}, {"cause": "setting"}, {"since": "now"}, {"cpu": float("nan")}, {"hazard": [0] * 11}]
+    "damage",
+    [
+        {"cause": "later"},
+        {"cause": "setting"},
+        {"since": "now"},
+        {"cpu": float("nan")},
+        {"hazard": [0] * 11},
+        {"footprint": 1},
+    ],
 )
 def test_damaged_row_costs_no_other(damage):
-    rows = to_rows(dict.fromkeys("ab", Verdict(Cause.EXAMINED)))
+    rows = to_rows({name: [Verdict(Cause.EXAMINED)] for name in "ab"})
     rows["a"] |= damage
     assert list(from_rows(rows)) == ["b"]

@@ -5,10 +5,12 @@ import random
 import pytest
 
 from greenworker.base.units import DAY, HOUR
+from greenworker.isolation.placement.decisions import Setup, decide
 from greenworker.isolation.placement.verdict_file import from_rows, to_rows
-from greenworker.isolation.placement.verdicts import FIXED, LEARNED, SENT_BACK, UNDONE, Cause, Place, Verdict, decide
+from greenworker.isolation.placement.verdicts import FIXED, LEARNED, SENT_BACK, UNDONE, Cause, Place, Verdict
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard
 
+PREFORK = Setup(is_prefork=True)
 BARS = [cause for cause in Cause if Verdict(cause).place is Place.BARRED]
 OTHERS = [cause for cause in Cause if cause not in BARS]
 
@@ -24,7 +26,7 @@ def steps(is_prefork):
             cause = chance.choice(BARS if chance.random() < 0.08 else OTHERS)
             hazard = Hazard("a", CHANGED, "key", chance.random() < 0.5, False, *NO_LINE)
             proposed = Verdict(cause, "{text}", now, hazard=hazard if cause is Cause.SHARES else None)
-            before, verdict = verdict, decide(verdict, proposed, is_prefork=is_prefork)
+            before, verdict = verdict, decide(verdict, proposed, Setup(is_prefork))
             yield before, proposed, verdict
 
 
@@ -47,7 +49,7 @@ def test_rules_for_all_projects(is_prefork):
         if before.cause is Cause.NEW and proposed.cause in UNDONE:
             assert after is before, "there is no move to undo"
         if after is not before and after.cause in LEARNED:
-            assert from_rows(to_rows({"a": after})) == {"a": after}
+            assert from_rows(to_rows({"a": [after]})) == {"a": [after]}
     assert reached >= LEARNED
 
 
@@ -69,9 +71,9 @@ def test_in_another_project_a_name_that_needs_the_worker_gets_it():
 def delays(green_for, way_back=Cause.MAY_GAIN):
     verdict = Verdict(Cause.EXAMINED, version="1")
     for _ in range(4):
-        verdict = decide(verdict, Verdict(Cause.BLOCKS, since=verdict.since + green_for), is_prefork=True)
+        verdict = decide(verdict, Verdict(Cause.BLOCKS, since=verdict.since + green_for), PREFORK)
         yield verdict.stands_until - verdict.since
-        verdict = decide(verdict, Verdict(way_back, since=verdict.stands_until), is_prefork=True)
+        verdict = decide(verdict, Verdict(way_back, since=verdict.stands_until), PREFORK)
         assert verdict.version == "1", "the same code is not examined again"
 
 
@@ -82,5 +84,5 @@ def test_delay_grows_unless_the_name_has_been_green_for_long_or_the_move_was_wro
 
 def test_undone_move_is_not_repeated_at_once():
     undone = Verdict(Cause.FAILS_IN_CHILDREN, since=0, returns=1)
-    assert decide(undone, Verdict(Cause.BLOCKS, since=599), is_prefork=True) is undone
-    assert decide(undone, Verdict(Cause.BLOCKS, since=600), is_prefork=True).returns == 2
+    assert decide(undone, Verdict(Cause.BLOCKS, since=599), PREFORK) is undone
+    assert decide(undone, Verdict(Cause.BLOCKS, since=600), PREFORK).returns == 2

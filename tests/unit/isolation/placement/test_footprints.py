@@ -1,0 +1,54 @@
+"""What counts as a change of the code that a task's runs have entered."""
+
+import importlib
+import sys
+import time
+
+import pytest
+
+from greenworker.isolation.placement import footprints
+from greenworker.isolation.placement.footprints import RunningCode
+from greenworker.sharing.source import ProjectCode
+
+
+@pytest.fixture
+def packages(tmp_path, monkeypatch):
+    """A folder with the distribution Shop-Client 1.0, whose package ``shopclient`` is imported."""
+    folder = tmp_path / "site-packages"
+    (folder / "shop_client-1.0.dist-info").mkdir(parents=True)
+    (folder / "shop_client-1.0.dist-info/RECORD").write_text("shopclient.py,,\n")
+    (folder / "shopclient.py").touch()
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(footprints, "STARTED_AT", time.time() + 1_000)
+    importlib.import_module("shopclient")
+    yield folder
+    del sys.modules["shopclient"]
+    restart()
+
+
+def restart(*task_modules):
+    footprints._installed.cache_clear()
+    footprints._distributions_of.cache_clear()
+    return RunningCode(ProjectCode(task_modules), "1")
+
+
+def test_package_counts_by_its_version(packages):
+    footprint = restart().footprint_of(["shopclient", "json.decoder", "greenworker.signals", "<generated>"])
+    assert footprint == {"the package shop_client": "1.0"}
+    assert not restart().find_change(footprint)
+    (packages / "shop_client-1.0.dist-info").rename(packages / "shop_client-1.1.dist-info")
+    assert restart().find_change(footprint) == "the package shop_client"
+
+
+def test_installed_project_counts_by_its_files(packages):
+    footprint = restart("shopclient").footprint_of(["shopclient"])
+    assert not restart().find_change(footprint)
+    (packages / "shopclient.py").write_text("key = None")
+    assert restart().find_change(footprint) == "shopclient"
+
+
+def test_worker_with_old_code_does_not_vouch_for_the_files_of_a_later_deploy(packages, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(footprints, "STARTED_AT", time.time() - 60)
+        footprint = restart("shopclient").footprint_of(["shopclient"])
+    assert restart().find_change(footprint) == "shopclient"
