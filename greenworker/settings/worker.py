@@ -195,9 +195,9 @@ class WorkerSettings:
         "Maximum number of child processes, which run the tasks that [task] isolation takes out of the worker's own "
         "process. If this is not set, a concurrency of up to 64 allows that many children, as far as the memory "
         "budget has room. Without a concurrency, isolation = auto uses as many as prefork would, and "
-        "an extra one for a task name that has nothing running. Beyond the number that prefork would start, only one child per core may compute, and a "
-        "Celery project's children must be small. If it is not set and isolation = process, a concurrency that you "
-        "set is the number of children. See docs/how-to/cpu-bound.md.",
+        "an extra one for a task name that has nothing running. Beyond the number that prefork would start, only "
+        "one child per core may compute, and a Celery project's children must be small. If it is not set and "
+        "isolation = process, a concurrency that you set is the number of children. See docs/how-to/cpu-bound.md.",
         flags=("--children",),
         default_note="four per core",
     )

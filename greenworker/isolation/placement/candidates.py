@@ -52,15 +52,20 @@ class Candidates:
             return False
         if self._has_passed(profile) and not profile.examination.is_repeated:
             return False
-        if profile.verdict.cause is Cause.SETTING:  # only for the doctor's advice, which rare tasks need too
-            is_wanted = not profile.has_been_busy or profile.in_children.may_gain(self._max_load)
-        elif not self._must_be_examined(profile):
+        if not self._is_worth_examining(profile):
             return False
-        elif profile.is_green:
-            is_wanted = profile.has_been_busy and _may_leave_worker(profile)
-        else:
-            is_wanted = self._is_candidate(profile)
-        return is_wanted and time.monotonic() >= profile.examination.resume_at
+        return time.monotonic() >= profile.examination.resume_at
+
+    def _is_worth_examining(self, profile: Profile) -> bool:
+        if profile.verdict.cause is Cause.SETTING:  # only for the doctor's advice, which rare tasks need too
+            if not profile.has_been_busy:
+                return True
+            return profile.in_children.may_gain(self._max_load)
+        if not self._must_be_examined(profile):
+            return False
+        if not profile.is_green:
+            return self._is_candidate(profile)
+        return profile.has_been_busy and _may_leave_worker(profile)
 
     def examiner(self, profile: Profile) -> ChildProcess | None:
         """Return the child that examines the name, unless it has exited or is stuck with a long task."""
@@ -72,13 +77,13 @@ class Candidates:
             return None
         return child
 
-    def examiners(self) -> set[ChildProcess]:
-        """Return the children with an unfinished examination, which would start over in another."""
-        children = set()
+    def examiners(self) -> dict[Profile, ChildProcess]:
+        """Return the child of each name with an unfinished examination, which would start over in another."""
+        children = {}
         for profile in self._begun.copy():
             child = self.examiner(profile)
             if child is not None and self.needs_examination(profile):
-                children.add(child)
+                children[profile] = child
             else:
                 self._begun.discard(profile)
         return children
@@ -121,7 +126,7 @@ class Candidates:
         verdict = profile.verdict
         if verdict.version != self._version:
             return False
-        return WHOLE_PROJECT not in (verdict.footprint or ())
+        return WHOLE_PROJECT not in verdict.footprint
 
     def _is_candidate(self, profile: Profile) -> bool:
         verdict = profile.verdict
@@ -130,13 +135,12 @@ class Candidates:
             return False
         if time.time() < verdict.stands_until:
             return False
-        may_gain = profile.in_children.may_gain(self._max_load)
         if setup.is_prefork:
-            is_wanted = profile.has_been_busy or verdict.cause in EDITED
-            return is_wanted and may_gain
-        # Celery would run it in the worker, so it only stays out while it would block again.
-        would_block = verdict.cause is Cause.BLOCKS and profile.in_children.cpu >= MIN_BLOCK
-        return may_gain or not would_block
+            if not (profile.has_been_busy or verdict.cause in EDITED):
+                return False
+        elif verdict.cause is not Cause.BLOCKS or profile.in_children.cpu < MIN_BLOCK:
+            return True  # Celery would run it in the worker, so it only stays out while it would block again
+        return profile.in_children.may_gain(self._max_load)
 
     # --- what the runs have shown -----------------------------------------------------------------------------------
 
@@ -207,7 +211,7 @@ class Candidates:
         """Renew the verdict of a green name, if the examined runs have entered code that it does not cover."""
         if profile.examination.passed < EXAMINED_RUNS:
             return
-        has_entered_more = not profile.examination.footprint.keys() <= (profile.verdict.footprint or {}).keys()
+        has_entered_more = not profile.examination.footprint.keys() <= profile.verdict.footprint.keys()
         if has_entered_more or not self._has_verdict_on_this_code(profile):
             self._propose_examined(profile)
 

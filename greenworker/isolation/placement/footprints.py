@@ -22,7 +22,9 @@ from greenworker.sharing.source import ProjectCode, find_module
 Footprint = Mapping[str, str]
 
 STARTED_AT = time.time()  # a process that is forked later inherits this along with the code
-WHOLE_PROJECT = "the project"  # stands in for the record that a verdict of 0.9.0 lacks
+# Up to 0.9.0, verdicts have no footprint. The first worker that reads one ties it to all of its own code.
+NO_RECORD = "no record"
+WHOLE_PROJECT = "the project"
 PACKAGE = "the package "
 UNKNOWN = ""
 MISSING = "missing"
@@ -36,8 +38,9 @@ def is_same_code(first: Footprint, second: Footprint) -> bool:
 def combine(first: Footprint, second: Footprint) -> Footprint:
     """Return the parts of both. Where they disagree, ``first`` counts."""
     parts = {**second, **first}
-    if len(parts) > 1:
-        parts.pop(WHOLE_PROJECT, None)
+    for stand_in in NO_RECORD, WHOLE_PROJECT:
+        if len(parts) > 1:
+            parts.pop(stand_in, None)
     return parts
 
 

@@ -69,18 +69,25 @@ class LeakGuard:
         if name not in self._warm_names:
             self._warm_names.add(name)
             self._warm_size += max(0, self._growth.pop(name, 0))
-        if self.suspect is not None or self._size <= max(self._limit(), self._reviewed_size + STEP_BYTES):
+        if self.suspect is not None:
+            return
+        if self._size <= max(self._limit(), self._reviewed_size + STEP_BYTES):
             return
         self._reviewed_size = self._size
         for candidate, growth in self._growth.copy().most_common():
-            profile = self._table.profiles.get(candidate)
-            is_excused = self._size < ACQUITTAL_FACTOR * self._healthy_sizes[candidate]
-            can_move = profile is not None and profile.verdict.cause is not Cause.USES_GEVENT
-            if can_move and candidate in self._warm_names and growth >= STEP_BYTES / 2 and not is_excused:
-                self.suspect = profile
+            if growth >= STEP_BYTES / 2 and self._may_suspect(candidate):
+                self.suspect = self._table.profiles[candidate]
                 self._suspected_size = self._size
                 self._suspected_growth = growth
                 return
+
+    def _may_suspect(self, name: str) -> bool:
+        profile = self._table.profiles.get(name)
+        if profile is None or profile.verdict.cause is Cause.USES_GEVENT:  # it cannot move
+            return False
+        if name not in self._warm_names:
+            return False
+        return self._size >= ACQUITTAL_FACTOR * self._healthy_sizes[name]
 
     def judge(self) -> None:
         """Bar or acquit the suspect, once its green runs have ended."""
@@ -100,8 +107,9 @@ class LeakGuard:
     def restart_if_too_large(self, *, is_idle: bool) -> None:
         """Restart the worker as the last resort. A busy one may first use its whole memory budget."""
         limit = max(RESTART_FACTOR * self._limit(), 0 if is_idle else self._budget_bytes)
-        is_too_early = self.suspect is not None or not self._warm_names
-        if self._is_restarting or is_too_early or self._size <= limit:
+        if self._is_restarting or self._size <= limit:
+            return
+        if self.suspect is not None or not self._warm_names:  # it is too early to tell
             return
         self._release_memory()
         if self._size > limit:

@@ -16,19 +16,27 @@ def isolation_modes(app: App) -> dict[str, str]:
     """Return the isolation of each task, by name. Celery's built-in tasks follow the project's."""
     modes = {}
     for task in app.tasks.values():
-        section = find_section(app.settings.tasks, task.name)
-        modes[task.name] = (section and section.isolation) or task.isolation
+        modes[task.name] = _isolation_in_section(app, task.name) or task.isolation
     own = {mode for name, mode in modes.items() if not name.startswith("celery.")}
     if AUTO in own and app.settings.celery_pool == PREFORK:
         return modes
-    return modes | {name: PROCESS if own == {PROCESS} else GREEN for name in modes if name.startswith("celery.")}
+    built_in = [name for name in modes if name.startswith("celery.")]
+    return modes | dict.fromkeys(built_in, PROCESS if own == {PROCESS} else GREEN)
+
+
+def _isolation_in_section(app: App, name: str) -> str | None:
+    section = find_section(app.settings.tasks, name)
+    return None if section is None else section.isolation
 
 
 def has_own_isolation(app: App, name: str) -> bool:
     """Return whether a section or a Celery task's option sets the task's isolation, or it differs from the default."""
-    task, section = app.tasks[name], find_section(app.settings.tasks, name)
-    has_option = hasattr(getattr(task, "celery", None), "isolation") or task.isolation != app.settings.task.isolation
-    return has_option or bool(section and section.isolation)
+    task = app.tasks[name]
+    if _isolation_in_section(app, name):
+        return True
+    if hasattr(getattr(task, "celery", None), "isolation"):
+        return True
+    return bool(task.isolation != app.settings.task.isolation)
 
 
 def first_verdict(app: App, name: str, mode: str) -> Verdict:

@@ -19,6 +19,8 @@ from greenworker.sharing import objects
 from greenworker.sharing.sites import CHANGERS, may_change_state
 from greenworker.sharing.source import ProjectCode
 
+LOOKUPS = ("LOAD_ATTR", "LOAD_METHOD")
+
 Target = tuple[int, str]  # the id of an object or of a module's globals, and a name in it, or "" for all of it
 
 
@@ -75,14 +77,27 @@ def _writes(function: FunctionType) -> Iterator[tuple[Target, str]]:
             value, expression = roots[start]
             if type(value) is ModuleType:
                 expression = value.__name__
-            is_lookup = each.opname in ("LOAD_ATTR", "LOAD_METHOD")
-            fills = is_lookup and each.argval in CHANGERS and issubclass(type(value), dict | list | set | deque)
-            if is_lookup and type(value) is ModuleType and each.argval in vars(value):
+            if _is_member_of_module(each, value):  # as ``table`` in ``rates.table``
                 roots[start] = vars(value)[each.argval], f"{expression}.{each.argval}"
+            elif _changes_items(each, value):
+                yield (id(value), ""), expression
             elif each.opname == "STORE_ATTR" and not objects.is_private(value):
                 yield (_identity(value), each.argval), f"{expression}.{each.argval}"
-            elif fills or (each.opname == "STORE_SUBSCR" and not objects.is_private(value)):
-                yield (id(value), ""), expression
+
+
+def _is_member_of_module(instruction: dis.Instruction, value: Any) -> bool:
+    if instruction.opname not in LOOKUPS or type(value) is not ModuleType:
+        return False
+    return instruction.argval in vars(value)
+
+
+def _changes_items(instruction: dis.Instruction, value: Any) -> bool:
+    """As in ``value[key] = item`` or ``value.append(item)``."""
+    if instruction.opname == "STORE_SUBSCR":
+        return not objects.is_private(value)
+    if instruction.opname not in LOOKUPS:
+        return False
+    return instruction.argval in CHANGERS and issubclass(type(value), dict | list | set | deque)
 
 
 def _identity(value: Any) -> int:

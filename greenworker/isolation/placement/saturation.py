@@ -93,15 +93,21 @@ class Saturation:
         busy, idle = ((new - old) / (now - self._reviewed_at) for old, new in zip(before, self._measured, strict=True))
         self._reviewed_at = now
         could_use_cores = busy >= SATURATED and idle >= IDLE_CORES
-        names = [name for name, runs in sampled.items() if could_use_cores and self._may_gain(name, runs)]
-        if sum(sampled[name].cpu for name in names) < MIN_LOOP_SHARE * sum(runs.cpu for runs in sampled.values()):
-            names = []
+        names = self._names_to_move(sampled) if could_use_cores else []
         self._warm.update(name for name, runs in sampled.items() if runs.count)
         self._advise(now, could_use_cores and not names)
         return names
 
+    def _names_to_move(self, sampled: Mapping[str, RunTotals]) -> list[str]:
+        names = [name for name, runs in sampled.items() if self._may_gain(name, runs)]
+        their_cpu = sum(sampled[name].cpu for name in names)
+        all_cpu = sum(runs.cpu for runs in sampled.values())
+        return names if their_cpu >= MIN_LOOP_SHARE * all_cpu else []
+
     def _may_gain(self, name: str, runs: RunTotals) -> bool:
-        if name not in self._warm or not runs.count or runs.running > MAX_RUNNING * self._children:
+        if name not in self._warm or not runs.count:  # there is too little to judge by
+            return False
+        if runs.running > MAX_RUNNING * self._children:
             return False
         if min(runs.cpu, runs.seconds) < MIN_CPU * runs.count:  # a brief run may get a whole sample
             return False

@@ -33,37 +33,36 @@ REJECTED_MAIL = ("SMTPDataError", "SMTPRecipientsRefused")  # the server's verdi
 def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
     """Return how a run has gone wrong, even if the task has caught the error, or None if it went well."""
     observed = getattr(request.run, "observed", None)  # only green pools observe
-    if observed is None and type(outcome) is Succeeded:
-        return None
+    if observed is None:
+        if type(outcome) is Succeeded:
+            return None
+        observed = Observed()
     if isinstance(outcome, Failed) and outcome.expected:
         return None
-    was_refused = observed is not None and observed.refused_by
-    if was_refused or isinstance(outcome.error, ConnectionRefusedError):
+    if observed.refused_by or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
     symptom = _own_symptom(outcome, observed)
     if symptom is None or symptom.is_sign:
         return symptom
     if request.child is not None and request.child.crashed:
         return symptom._replace(is_contained=True)
-    has_server_error = observed is not None and observed.has_server_error
-    return REFUSAL if has_server_error or symptom.kind in REJECTED_MAIL else symptom
+    is_servers_fault = observed.has_server_error or symptom.kind in REJECTED_MAIL
+    return REFUSAL if is_servers_fault else symptom
 
 
-def _own_symptom(outcome: Outcome, observed: Observed | None) -> Symptom | None:
+def _own_symptom(outcome: Outcome, observed: Observed) -> Symptom | None:
     if isinstance(outcome, Retried) and _is_polling(outcome, observed):
         return None
     if isinstance(outcome, Failed | Retried | TimedOut):
         kind = type(outcome.error).__name__
         return _sign_of(outcome.error) or Symptom(kind, is_contained="TimeLimit" in kind)
-    return None if observed is None else swallowed_symptom(observed)
+    return swallowed_symptom(observed)
 
 
-def _is_polling(outcome: Retried, observed: Observed | None) -> bool:
+def _is_polling(outcome: Retried, observed: Observed) -> bool:
     retry = outcome.retry
     if any(each is not None for each in (retry.exc, retry.__cause__, retry.__context__)):
         return False
-    if observed is None:
-        return True
     return not (observed.caught or observed.has_logged_error)
 
 

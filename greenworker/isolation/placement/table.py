@@ -11,7 +11,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.isolation.placement.decisions import Recall, Saved, Setup, decide
-from greenworker.isolation.placement.footprints import WHOLE_PROJECT, RunningCode, combine
+from greenworker.isolation.placement.footprints import NO_RECORD, WHOLE_PROJECT, RunningCode, combine
 from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.verdict_file import Histories, VerdictFile, from_rows, to_rows
@@ -73,7 +73,7 @@ class VerdictTable:
             cpu=typical.cpu,
             waited=typical.waited,
             hazard=hazard,
-            footprint=combine(profile.verdict.footprint or {}, profile.examination.footprint),
+            footprint=combine(profile.verdict.footprint, profile.examination.footprint),
             warm_up=profile.longest_warm_up,
         )
         if hazard is not None and hazard.checksum:  # the cure may be in the task, and not at the finding's line
@@ -171,7 +171,7 @@ class VerdictTable:
 
     def _with_footprint(self, verdict: Verdict) -> Verdict:
         """Let a verdict of 0.9.0 stand for the code that first reads it, but for no later code."""
-        if verdict.footprint is None and self.setup.requires_examination:
+        if NO_RECORD in verdict.footprint:
             return verdict._replace(footprint={WHOLE_PROJECT: self.project.code.version})
         return verdict
 
@@ -190,11 +190,10 @@ class VerdictTable:
     def _compare(self, name: str, verdict: Verdict) -> Saved:
         """Compare a verdict with the code of this process. Its footprint and finding are brought up to date."""
         code = self.project.code
-        footprint = verdict.footprint or {}
         saved = Saved(
-            verdict._replace(footprint=code.renew(footprint)),
+            verdict._replace(footprint=code.renew(verdict.footprint)),
             is_same_project=verdict.version == code.version,
-            change=code.find_change(footprint),
+            change=code.find_change(verdict.footprint),
         )
         if verdict.hazard is None or not verdict.hazard.checksum:
             return saved

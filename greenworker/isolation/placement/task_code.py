@@ -119,8 +119,11 @@ def names_in(code: CodeType) -> set[str]:
 
 
 def _is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:
-    name, path = scope.get("__name__"), scope.get("__file__")
-    return type(name) is str and type(path) is str and not name.startswith("__") and project.owns_module(name, path)
+    name = scope.get("__name__")
+    path = scope.get("__file__")
+    if type(name) is not str or type(path) is not str:
+        return False
+    return not name.startswith("__") and project.owns_module(name, path)
 
 
 def _own_functions(task: Any) -> Iterator[FunctionType]:
@@ -178,11 +181,15 @@ def _find_use(names: set[str], values: list[Any]) -> str:
             candidates |= {(package, member), *((lazy_name, name) for name in starters)}
         else:  # perhaps a multiprocessing context
             candidates |= {(type(value).__module__, name) for name in starters}
-    found = (
-        f"{library}.{name}"
-        for module, name in candidates
-        if name in _STARTERS and "dummy" not in names and ".dummy" not in str(module)  # those are threads
-        for library, starting in LIBRARIES.items()
-        if name in starting and f"{module}.".startswith(f"{library}.")
-    )
+    if "dummy" in names:  # the pools of multiprocessing.dummy have threads
+        return ""
+    found = [use for module, name in candidates for use in _known_starters(str(module), name)]
     return min(found, default="")
+
+
+def _known_starters(module: str, name: str) -> Iterator[str]:
+    if ".dummy" in module:
+        return
+    for library, starting in LIBRARIES.items():
+        if name in starting and f"{module}.".startswith(f"{library}."):
+            yield f"{library}.{name}"

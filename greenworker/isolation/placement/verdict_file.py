@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from greenworker.isolation.placement.footprints import Footprint
+from greenworker.isolation.placement.footprints import NO_RECORD, Footprint
 from greenworker.isolation.placement.verdict_history import MAX_VERSIONS
 from greenworker.isolation.placement.verdicts import LEARNED, MAX_RETURNS, Cause, Verdict
 from greenworker.sharing.hazards import KINDS, Hazard
@@ -45,11 +45,9 @@ def to_rows(histories: Mapping[str, list[Verdict]]) -> dict[str, dict[str, Any]]
 
 
 def _to_row(verdict: Verdict) -> dict[str, Any]:
-    row = {**verdict._asdict(), "cause": verdict.cause.value}
+    row = {**verdict._asdict(), "cause": verdict.cause.value, "footprint": dict(verdict.footprint)}
     if verdict.hazard is not None:
         row["hazard"] = list(verdict.hazard._replace(needs_restart=False))
-    if verdict.footprint is not None:
-        row["footprint"] = dict(verdict.footprint)
     return row
 
 
@@ -95,9 +93,9 @@ def _from_row(row: Any) -> Verdict:
     )
 
 
-def _footprint(parts: Any) -> Footprint | None:
+def _footprint(parts: Any) -> Footprint:
     if parts is None:
-        return None
+        return {NO_RECORD: ""}
     return {str(part): str(checksum) for part, checksum in parts.items()}
 
 
@@ -114,7 +112,7 @@ def _from_old_row(row: Any) -> Verdict:
         return Verdict(cause, evidence, since, returns, hazard=_hazard(row.get("hazard")))
     if row["moved"]:
         return Verdict(Cause.BLOCKS, f"{1000 * row['blocked'] / max(row['runs'], 1):.0f} ms")
-    return Verdict(Cause.WAS_GREEN, waited=_number(row["waited"]), footprint=None)
+    return Verdict(Cause.WAS_GREEN, waited=_number(row["waited"]), footprint=_footprint(None))
 
 
 def _number(value: Any) -> float:

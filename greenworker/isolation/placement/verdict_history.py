@@ -37,10 +37,10 @@ def _add_bar(newer: list[Verdict], bar: Verdict) -> None:
 
 def _add_other(newer: list[Verdict], verdict: Verdict) -> None:
     for index, successor in enumerate(newer):
-        if not is_same_code(successor.footprint or {}, verdict.footprint or {}):
+        if not is_same_code(successor.footprint, verdict.footprint):
             continue
-        if verdict.footprint and successor.place is not Place.BARRED:  # its runs may have entered other modules
-            newer[index] = successor._replace(footprint=combine(successor.footprint or {}, verdict.footprint))
+        if successor.place is not Place.BARRED:  # its runs may have entered other modules
+            newer[index] = successor._replace(footprint=combine(successor.footprint, verdict.footprint))
         return
     if sum(each.place is not Place.BARRED for each in newer) < MAX_VERSIONS:
         newer.append(verdict)

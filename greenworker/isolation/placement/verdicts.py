@@ -135,7 +135,7 @@ class Verdict(NamedTuple):
     cpu: float = 0.0  # the seconds for which a typical run in a child has computed, or 0 if that is not known
     waited: float = 0.0  # and those for which it has waited
     hazard: Hazard | None = None
-    footprint: Footprint | None = MappingProxyType({})  # empty if no run was examined; None in a verdict of 0.9.0
+    footprint: Footprint = MappingProxyType({})  # empty if no run was examined
     warm_up: float | None = None  # the seconds that its first run in a process takes longer, if that is known
 
     @property

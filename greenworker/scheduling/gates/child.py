@@ -311,17 +311,15 @@ class ChildGate(Gate, Middleware):
         examiners = self._candidates.examiners()
         if not examiners:
             return self._pool.acquire()
-        own = self._candidates.examiner(profile)
-        preferred = own if own in examiners else None
+        preferred = examiners.get(profile)
         if profile.is_green:  # they all share one
-            return self._pool.acquire(preferred or self._examiner_of_green_names())
+            shared = next((child for each, child in examiners.items() if each.is_green), None)
+            return self._pool.acquire(preferred or shared)
+        # The examination of a name with isolation = process is only for advice, and not worth a child.
+        spared = [child for each, child in examiners.items() if each.verdict.cause is not Cause.SETTING]
         is_brief = 0 < profile.failures.longest_success < BRIEF_RUN
         may_share = is_brief and self._candidates.needs_examination(profile)
-        return self._pool.acquire(preferred, examiners, may_add=not may_share and self._may_add_child())
-
-    def _examiner_of_green_names(self) -> ChildProcess | None:
-        profiles = [self._profiles[name] for name in self.placement.table.green_names.copy()]
-        return next(filter(None, map(self._candidates.examiner, profiles)), None)
+        return self._pool.acquire(preferred, spared, may_add=not may_share and self._may_add_child())
 
     def _may_add_child(self) -> bool:
         limits = self._limits
@@ -353,20 +351,21 @@ class ChildGate(Gate, Middleware):
             if self._limits.sizes is not None and child.usage is not None:
                 self._limits.sizes.measure(request.name, child, time.monotonic())
             child.retired |= self._limits.allowance is not None and self._limits.allowance.is_exceeded
-            if child.is_enlarged and self.placement.table.green_names:
-                self._retire_after_examination(child)
+            child.retired |= self.is_spent(child)
             self._pool.release(child)
         self._cancel_reservation(request)
         self._wake_acked()
 
-    def _retire_after_examination(self, child: ChildProcess) -> None:
-        """Otherwise one periodic task would keep this child alive, which takes far more memory than a new one."""
-        if child in self._candidates.examiners():
-            return
-        child.is_enlarged = False
+    def is_spent(self, child: ChildProcess) -> bool:
+        """Return whether a child has finished its examinations, and takes far more memory than a new one would."""
+        if not (child.is_enlarged and self.placement.table.green_names):
+            return False
+        if child.serves_port or child in self._candidates.examiners().values():
+            return False
         with suppress(OSError):  # it has exited
-            has_model = describe_holding(child.pid, child.server_pid)
-            child.retired |= not (has_model or child.serves_port)
+            if describe_holding(child.pid, child.server_pid):  # a new one would have to load that again
+                child.is_enlarged = False
+        return child.is_enlarged
 
     def _on_sample(self, request: object, seconds: float) -> None:
         """Record the CPU time that a task has used in the worker. This may run in the middle of a greenlet switch."""

@@ -13,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+import redis
 
 from greenworker.base.resources import cpu_count
 from greenworker.base.units import MIB
@@ -132,11 +133,14 @@ def test_move_is_reported_survives_a_restart_and_lapses_much_later_with_new_code
     assert f"tests.raises runs in child processes: {reason}" in [each["text"] for each in report["findings"]]
     (path,) = (scene.folder / "state").glob("verdicts-*.json")
     rows = json.loads(path.read_text())
-    rows["tests.raises"]["since"] = 1
+    rows["tests.raises"] |= {"since": 1, "earlier": []}
     path.write_text(json.dumps(rows))
+    with redis.Redis.from_url(scene.url) as broker:
+        assert broker.delete(*broker.keys("*learned*"))
     (scene.folder / "new_feature.py").touch()
     with fragile_shop(scene, *GEVENT_AUTO) as worker:
-        assert scene.run("raises", ftp_port) == worker.pid
+        assert isolation_of(scene)["verdicts"]["tests.raises"]["cause"] == "reopened"
+        wait_until(lambda: scene.run("raises", ftp_port) == worker.pid, 60, "the examination")
         outcomes = run_all(scene, "raises", ftp_port, count=300)
         worker.wait_for_line(MOVES_AT_ONCE)
     assert sum(isinstance(each, Exception) for each in outcomes) <= 10

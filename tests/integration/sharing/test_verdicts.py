@@ -128,6 +128,8 @@ def test_verdict_outlasts_a_deploy_until_its_function_changes(open_scene: OpenSc
         SEARCH.replace('"REGION"] = name', '"REGION"] = name  # greenworker: shared')
     )
     with scene.worker() as worker:
+        assert scene.run("search.export", "eu") != worker.pid, "the new code is examined first"
+        wait_until(lambda: scene.run("search.export", "eu") == worker.pid, 60, "the examination")
         overlap(scene, "search.export", ("eu",), ("us",))
         assert scene.run("search.export", "eu") == worker.pid
 
