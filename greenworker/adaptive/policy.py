@@ -269,6 +269,7 @@ class ConcurrencyPolicy:
         *,
         running_at_start: int,
         number: int = 0,
+        in_child: bool = False,
     ) -> None:
         """Count a run, which ``task.running`` still includes. ``on_started`` has returned its ``number``."""
         task.ended += 1
@@ -286,6 +287,8 @@ class ConcurrencyPolicy:
         limit = task.limit
         if limit is None:
             return
+        if not in_child:
+            limit.is_proof_untested = False
         if verdict is SUCCESS:
             limit.failures.on_success(running_at_start, started_at, now, task.is_experimenting)
             if is_proof:

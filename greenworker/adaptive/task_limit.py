@@ -6,6 +6,7 @@ Rules:
   when their service is overloaded. Neither do runs that end no faster than they would one at a time.
 * A run that is no slower than usual proves the concurrency at its start, and what is proven is kept. The concurrency
   at its end would be no proof: the later runs may all be waiting in the service's queue.
+* The speed and size of a few runs in children say nothing against a restored proof. Their failures do.
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ class TaskLimit:
         self._earned: float = self._floor
         self._proven = 0.0
         self._fitted = 0.0  # as much of that as this process has seen to fit into its memory
+        self.is_proof_untested = False  # from ``restore`` until a green run ends, or as many as were proven succeed
         self._useful = 0  # there is no need to earn more than this
         self._careful_below = 0
         self._lock_cap = math.inf
@@ -119,6 +121,7 @@ class TaskLimit:
     def restore(self, proof: Proof) -> None:
         """Begin with another process's ``proof``. The code may have changed, so the tasks' size is unknown."""
         self._proven = proof.concurrency
+        self.is_proof_untested = True
         self._proof_used_at = proof.used_at - self._clock_offset
         self._succeeded_at = proof.succeeded_at - self._clock_offset
         self._longest = self._times.usual = proof.usual_seconds
@@ -142,6 +145,11 @@ class TaskLimit:
         self._succeeded_at = now
         self._peaks.seconds = max(self._peaks.seconds, now - started_at)
         if started_at < self._lowered_at:
+            return
+        if load >= int(self._proven):
+            self.is_proof_untested = False
+        if self.is_proof_untested:  # a child may be cold, or examine the run
+            self._use_proof(load, now)
             return
         times = self._times
         times.add(now - started_at, now - previous_end, load)
@@ -193,13 +201,16 @@ class TaskLimit:
             self._update()
 
     def _grow(self, load: int, now: float) -> None:
-        if 2 * load >= self._proven:
-            self._proof_used_at = now
         if load > self._fitted and not self._times.slow_streak and SPARE * load <= self.memory_cap:
             self._fitted = load
             self._proven = max(self._proven, load)
         if self._earned - 1 < self.limit < self._useful:
             self._earned += CAREFUL_GROWTH if self.limit < self._careful_below else 1
+        self._use_proof(load, now)
+
+    def _use_proof(self, load: int, now: float) -> None:
+        if 2 * load >= self._proven:
+            self._proof_used_at = now
         self._earned = max(self._earned, SPARE * self._proven)
 
     def _lower(self, limit: float, now: float) -> None:
@@ -228,7 +239,9 @@ class TaskLimit:
         if self.memory_cap >= 2 * sized:  # in a lull, what Python has kept from a burst makes a few tasks look large
             self.memory_cap = max(self.memory_cap, SPARE * self._fitted)
         elif self.memory_cap < SPARE * sized:  # the way up must be measured each time: other names may take the room
-            self._proven = self._fitted = 0
+            self._fitted = 0
+            if not self.is_proof_untested:
+                self._proven = 0
         self._update()
 
     def on_backlog(self, now: float, ages: Sequence[float], computing: float = 0.0) -> None:

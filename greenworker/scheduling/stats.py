@@ -316,5 +316,12 @@ class Statistics(Middleware):
         if not run.ended:  # it was abandoned
             verdict = Verdict.FAILURE
         self.policy.on_ended(
-            task, run.observed, verdict, started_at, now, running_at_start=run.running_at_start, number=run.number
+            task,
+            run.observed,
+            verdict,
+            started_at,
+            now,
+            running_at_start=run.running_at_start,
+            number=run.number,
+            in_child=run.in_child,
         )
