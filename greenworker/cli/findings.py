@@ -17,7 +17,6 @@ from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
-from greenworker.isolation.placement.blocks import LONG_BLOCK, blocks_heavily
 from greenworker.isolation.placement.verdicts import UNDECIDED, Cause
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
@@ -27,8 +26,7 @@ MAX_SKEW = 2.0  # seconds
 CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own
 MAX_CONNECTIONS = 100  # PostgreSQL's default; MySQL's is 151
 FILES_PER_SLOT = 2
-NOTABLE_BLOCK = 0.1  # seconds
-SHORT_RUN = 0.01  # seconds
+NOTABLE_BLOCK = 0.1  # seconds; it only chooses a word in the table
 
 # Part of an error message -> the fix
 _EXHAUSTED = {
@@ -40,12 +38,13 @@ _EXHAUSTED = {
     "too many open files": "raise the open file limit",
 }
 # The cause of a verdict -> the behavior that it shows, and the isolation that suits that
-_BEHAVIORS = {
+_BEHAVIORS: dict[str, tuple[str, str]] = {
     **dict.fromkeys((Cause.COMPUTES, Cause.SATURATES), ("computes", AUTO)),
     **dict.fromkeys((Cause.BLOCKS, Cause.WAITS_IN_C), ("blocks", AUTO)),
     **dict.fromkeys((Cause.FORK, Cause.TERMINAL), ("starts processes", PROCESS)),
     Cause.FAILS: ("fails when green", AUTO),
     Cause.SHARING_ERROR: ("fails when green", PROCESS),
+    Cause.NEEDS_PROCESS: ("fails when green", PROCESS),
     Cause.SHARES: ("shares state", AUTO),  # unless the finding is firm
     Cause.LEAKS: ("keeps memory", PROCESS),
 }
@@ -234,7 +233,7 @@ def _check_blocking(facts: Facts) -> Issues:
             if task.get("refreshes"):
                 fix = f"{task['refreshes']}, so keep it in the worker, and split its work into shorter steps"
             yield WARNING, text, fix
-        elif IMPORTING in (task.get("blocks_at") or "") and task["longest_block"] >= LONG_BLOCK:
+        elif IMPORTING in (task.get("blocks_at") or "") and task.get("has_long_block"):
             text = f"{name} blocked once for {task['longest_block']:.1f}s, at {task['blocks_at']}"
             yield WARNING, text, IMPORT_ADVICE
 
@@ -361,7 +360,7 @@ def _safe_isolation(task: Mapping[str, Any]) -> str:
 def _severity(task: Mapping[str, Any], on_nodes: Sequence[Mapping[str, Any]]) -> tuple[float, ...]:
     """Rank a node's report by the harm that it has seen, and then by how many runs have had its isolation."""
     longest = task["longest_block"] or 0
-    is_harmful = bool(task.get("uses")) or (longest > 0 and _auto_would_move(task))
+    is_harmful = bool(task.get("uses")) or task.get("outlook") == Cause.BLOCKS
     runs_alike = sum(each["runs"] for each in on_nodes if each["isolation"] == task["isolation"])
     return bool(task.get("hangs_at")), _has_moved(task), is_harmful, runs_alike, longest, task["runs"]
 
@@ -380,38 +379,36 @@ def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
 def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
     if task["isolation"] == AUTO and task["in_children"]:  # a few first runs, which also import, would mislead
         return {"behavior": "runs in children", "suits": AUTO}
-    if task["isolation"] == PROCESS and task.get("cpu_seconds") is not None and task["runtime"] is not None:
-        cpu, waited = task["cpu_seconds"], task.get("wait_seconds")  # their sum has no wait for a core
-        return _behavior_in_child(cpu, task["runtime"] if waited is None else cpu + waited)
-    if task["isolation"] == PROCESS or task["longest_block"] is None:  # blocks are measured on the event loop
+    if not _is_measured(task):
         return {"behavior": "not measured", "suits": task["isolation"]}
+    if task["isolation"] == PROCESS:
+        return _behavior_in_child(task)
     return _behavior_in_worker(task)
 
 
+def _is_measured(task: Mapping[str, Any]) -> bool:
+    """Up to 0.9.0, workers report no ``outlook``, which is what ``auto`` would make of a name that it cannot move."""
+    has_outlook = task.get("outlook") is not None
+    if task["isolation"] == PROCESS:
+        return has_outlook and task["runtime"] is not None
+    if task["longest_block"] is None:  # blocks are measured on the event loop
+        return False
+    is_judged_by_auto = task["isolation"] == AUTO and not task.get("is_async")
+    return bool(has_outlook or is_judged_by_auto or not task["longest_block"])
+
+
 def _behavior_in_worker(task: Mapping[str, Any]) -> dict[str, str]:
-    if _auto_would_move(task):
+    if task.get("outlook") == Cause.BLOCKS:
         return {"behavior": "blocks", "suits": PROCESS if task.get("is_async") else AUTO}
     if task["longest_block"] >= NOTABLE_BLOCK:
         return {"behavior": "rarely blocks", "suits": GREEN}
-    if task["runtime"] is None:
+    if task.get("is_short") is None:
         return {"behavior": "has not blocked", "suits": GREEN}
-    return {"behavior": "short" if task["runtime"] < SHORT_RUN else "mostly waits", "suits": GREEN}
+    return {"behavior": "short" if task["is_short"] else "mostly waits", "suits": GREEN}
 
 
-def _auto_would_move(task: Mapping[str, Any]) -> bool:
-    """Apply the rule of ``auto`` to a task that it does not measure itself."""
-    if task["isolation"] == AUTO and not task.get("is_async"):
-        return False
-    longest: float = task["longest_block"]
-    others = task.get("blocked", longest) - longest  # older workers report only the longest
-    may_recur = IMPORTING not in (task.get("blocks_at") or "")
-    return (may_recur and longest >= LONG_BLOCK) or blocks_heavily(others, task["runs"])
-
-
-def _behavior_in_child(cpu_seconds: float, runtime: float) -> dict[str, str]:
-    """Judge by CPU time. A wait in C code looks like any other here, and shows as a block once the task is green."""
-    if cpu_seconds < SHORT_RUN:
-        return {"behavior": "short" if runtime < SHORT_RUN else "mostly waits", "suits": AUTO}
-    if cpu_seconds < runtime / 2:
-        return {"behavior": "mostly waits", "suits": AUTO}
-    return {"behavior": "CPU-bound", "suits": PROCESS}
+def _behavior_in_child(task: Mapping[str, Any]) -> dict[str, str]:
+    """A wait in C code looks like any other here, and shows as a block once the task is green."""
+    if task["outlook"] == Cause.COMPUTES:
+        return {"behavior": "CPU-bound", "suits": PROCESS}
+    return {"behavior": "short" if task["is_short"] else "mostly waits", "suits": AUTO}

@@ -1,7 +1,8 @@
 """The settings and the command line that ``greenworker doctor --write`` proposes.
 
-Rule: the file is added to the worker's present settings, and removes no protection. It never has ``isolation = green``,
-and because only one section applies to a task, a new section repeats the values of the one that it hides.
+Rule: the file is added to the worker's present settings, and removes no protection. It never has ``isolation = green``
+or ``begins_green``, which would outlast the code that was examined. Because only one section applies to a task, a new
+section repeats the values of the one that it hides.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from greenworker.cli.findings import Facts, known_to_share, may_run_green
 from greenworker.cli.output import one_line
 from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
 from greenworker.diagnosis.model import Finding, Row, max_running
-from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 from greenworker.isolation.placement.verdicts import Cause
 from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.table import ROW_BY_NAME
@@ -75,10 +75,9 @@ def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
         yield Proposal(f"task {name}", {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
     may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
     for name, task in tasks.items():
-        if may_go_green and _has_earned_green(task) and Losses(name, facts).share("all") < NOTABLE_SHARE:
+        if may_go_green and _suits_auto(name, task, facts) and Losses(name, facts).share("all") < NOTABLE_SHARE:
             seen = "It computes little, and no shared state was found in the runs that were examined"
-            mode = {} if task["isolation"] == AUTO else {"isolation": AUTO}
-            yield Proposal(f"task {name}", {**mode, "begins_green": "yes"}, seen)
+            yield Proposal(f"task {name}", {"isolation": AUTO}, seen)
         limits = [
             node["tasks"][name]["met_limit"] for node in facts.values() if node["tasks"].get(name, {}).get("tally")
         ]
@@ -87,10 +86,12 @@ def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
             yield Proposal(f"limit {name}", max_running(count), f"It has met a limit: {limits[0]['reason']}")
 
 
-def _has_earned_green(task: Row) -> bool:
-    if not may_run_green(task) or (task["watched_runs"] or 0) < EXAMINED_RUNS:
+def _suits_auto(name: str, task: Row, facts: Facts) -> bool:
+    """Return whether the name has ``isolation = process``, and a worker says that ``auto`` would turn it green."""
+    if not may_run_green(task) or task["isolation"] != PROCESS or task["suits"] != AUTO:
         return False
-    return bool(task["cause"] == Cause.EXAMINED or (task["isolation"] == PROCESS and task["suits"] == AUTO))
+    outlooks = [node["tasks"].get(name, {}).get("outlook") for node in facts.values()]
+    return Cause.EXAMINED in outlooks
 
 
 def as_ini(proposals: Sequence[Proposal], facts: Facts) -> str:

@@ -7,7 +7,7 @@ import re
 import resource
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -18,15 +18,18 @@ from greenworker.app.send.routes import find_pattern
 from greenworker.base.resources import cpu_count
 from greenworker.control.node import Node
 from greenworker.green.patching import GREEN_POOLS, blocking_drivers
+from greenworker.green.stacks import IMPORTING
 from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
+from greenworker.isolation.placement.blocks import HEAVY, LONG_BLOCK, blocks_heavily
 from greenworker.isolation.placement.modes import has_own_isolation, isolation_modes
 from greenworker.isolation.placement.task_code import process_use
+from greenworker.isolation.placement.verdicts import Cause
 from greenworker.scheduling.stats import TaskStats
 from greenworker.settings.baseline import baseline_of, has_fixed_concurrency, has_one_slot
 from greenworker.settings.ini import CONFIG_VARIABLE
-from greenworker.settings.named import GREEN
+from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import MASK, has_password, mask_url
 from greenworker.settings.table import ROWS
@@ -163,7 +166,7 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
     runtimes = node.history.mean_runtimes()
     own = [task for task in node.app.tasks.values() if not task.name.startswith("celery.")]
     may_be_watched = node.settings.celery_pool is not None and set(modes.values()) != {GREEN}
-    return {
+    tasks: dict[str, dict[str, Any]] = {
         task.name: {
             **_limits(node, task.name),
             "acks_late": bool(task.acks_late),
@@ -195,3 +198,31 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
         }
         for task in sorted(own, key=lambda task: -runs.get(task.name, 0))[:MAX_TASKS]
     }
+    for name, row in tasks.items():
+        row["has_long_block"] = (row["longest_block"] or 0) >= LONG_BLOCK
+        row["is_short"] = _is_short(row)
+        row["outlook"] = children["outlook"].get(name) if row["isolation"] == PROCESS else _green_outlook(row)
+    return tasks
+
+
+def _is_short(task: Mapping[str, Any]) -> bool | None:
+    """Return whether a typical run is too short to block heavily, whatever it does, or None if none has succeeded."""
+    if task["runtime"] is None:
+        return None
+    seconds: float = task["runtime"]
+    if task["isolation"] == PROCESS and task["cpu_seconds"] is not None:
+        seconds = task["cpu_seconds"] + task["wait_seconds"]  # their sum has no wait for a core
+    return seconds < HEAVY
+
+
+def _green_outlook(task: Mapping[str, Any]) -> str | None:
+    """Return what ``auto`` would make of a task's blocks, or None if it judges them itself, or they are not known."""
+    is_judged_by_auto = task["isolation"] == AUTO and not task["is_async"]
+    if is_judged_by_auto or task["longest_block"] is None:
+        return None
+    may_recur = IMPORTING not in (task["blocks_at"] or "")
+    if may_recur and task["has_long_block"]:
+        return Cause.BLOCKS.value
+    if blocks_heavily(task["blocked"] - task["longest_block"], task["runs"]):
+        return Cause.BLOCKS.value
+    return Cause.MAY_GAIN.value

@@ -140,7 +140,7 @@ def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
     report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
     assert re.match(r"1 busy task name.*\n  shop.purge: about \d", report)
     assert written(shop)["limit shop.*index"] == ONE_AT_A_TIME
-    assert written(shop)["task shop.purge"] == {"begins_green": "yes"}
+    assert "task shop.purge" not in written(shop), "its verdict is enough"
 
 
 def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):

@@ -86,7 +86,7 @@ def test_doctor_recommends_green_only_for_what_was_examined_without_a_finding(op
     pasted = {name: dict(parser[name]) for name in parser if name.startswith("task ")}
     assert pasted == {
         "task search.build": {"isolation": "process"},
-        "task search.fetch": {"isolation": "auto", "begins_green": "yes"},
+        "task search.fetch": {"isolation": "auto"},
     }
 
     with scene.worker(arguments=["-c", "2", "--isolation", "process"], **pasted) as worker:

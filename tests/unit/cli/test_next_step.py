@@ -2,6 +2,7 @@
 
 import pytest
 
+from greenworker.cli.findings import task_profiles
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.losses import check_losses
@@ -81,6 +82,25 @@ def test_the_worker_section(setups, per_core, expected):
     facts = {str(number): {"setup": SETUP | each, "tasks": {}} for number, each in enumerate(setups)}
     proposals = propose(facts, {"a": {"per_core": per_core, "costs": {"seconds": 9}, "suits": "process"}}, [])
     assert {key: value for each in proposals for key, value in each.values.items()} == expected
+
+
+@pytest.mark.parametrize(
+    ("reported", "expected"),
+    [
+        ({"outlook": "examined"}, [{"isolation": "auto"}]),
+        ({"outlook": "examined", "has_own_isolation": True}, []),
+        ({"outlook": "may_gain"}, []),
+        ({"outlook": "computes"}, []),
+        ({}, []),  # up to 0.9.0
+        ({"isolation": "auto", "in_children": False, "cause": "examined"}, []),
+    ],
+)
+def test_only_an_examined_name_with_isolation_process_gets_a_section(reported, expected):
+    task = {"isolation": "process", "has_own_isolation": False, "in_children": True, "cause": "setting", "shares": {}}
+    task |= {"runs": 9, "watched_runs": 9, "runtime": 1.0, "is_short": False, "longest_block": 0.0, "per_core": None}
+    facts = {"node": {"setup": SETUP, "tasks": {"a": task | reported}}}
+    proposals = propose(facts, task_profiles(facts), [])
+    assert [each.values for each in proposals if each.section == "task a"] == expected
 
 
 @pytest.mark.parametrize(

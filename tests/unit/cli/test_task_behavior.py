@@ -3,6 +3,7 @@
 import pytest
 
 from greenworker.cli.findings import _check_isolation, task_profiles
+from greenworker.control.checkup import _green_outlook
 from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Verdict
 
 
@@ -18,7 +19,35 @@ from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Ve
 )
 def test_behavior(isolation: str, runs: int, longest: float, total: float, behavior: str) -> None:
     task = {"isolation": isolation, "in_children": False, "runs": runs, "longest_block": longest, "blocked": total}
-    assert task_profiles({"node": {"tasks": {"a": task}}})["a"]["behavior"] == behavior
+    task |= {"is_async": False, "blocks_at": "shop.py:7", "has_long_block": longest == 3.0}
+    task["outlook"] = _green_outlook(task)
+    assert profile_of(task)["behavior"] == behavior
+
+
+def profile_of(task):
+    return task_profiles({"node": {"tasks": {"a": task}}})["a"]
+
+
+@pytest.mark.parametrize(
+    ("isolation", "reported", "expected"),
+    [
+        ("process", {"outlook": "computes", "is_short": False}, ("CPU-bound", "process")),
+        ("process", {"outlook": "may_gain", "is_short": False}, ("mostly waits", "auto")),
+        ("process", {"outlook": "examined", "is_short": True}, ("short", "auto")),
+        ("process", {"outlook": None, "is_short": False}, ("not measured", "process")),
+        ("green", {"outlook": "may_gain", "is_short": True}, ("short", "green")),
+        ("auto", {"cause": "needs_process", "in_children": True}, ("fails when green", "process")),
+        ("auto", {"cause": "from a later release", "in_children": True}, ("runs in children", "auto")),
+        # from workers up to 0.9.0
+        ("process", {"cpu_seconds": 0.9, "wait_seconds": 0.1}, ("not measured", "process")),
+        ("green", {"longest_block": 3.0, "blocked": 9.0}, ("not measured", "green")),
+        ("green", {}, ("has not blocked", "green")),
+    ],
+)
+def test_the_worker_judges_and_the_doctor_names_it(isolation, reported, expected):
+    task = {"isolation": isolation, "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
+    profile = profile_of(task | reported)
+    assert (profile["behavior"], profile["suits"]) == expected
 
 
 @pytest.mark.parametrize(
@@ -26,7 +55,7 @@ def test_behavior(isolation: str, runs: int, longest: float, total: float, behav
     [
         ({}, 1, ("mostly waits", "auto")),
         ({}, 1000, ("CPU-bound", "process")),
-        ({"isolation": "green", "longest_block": 3.0}, 1000, ("blocks", "green")),
+        ({"isolation": "green", "longest_block": 3.0, "outlook": "blocks"}, 1000, ("blocks", "green")),
         ({"in_children": True}, 1000, ("runs in children", "auto")),
         ({"in_children": True, "cause": "blocks"}, 1000, ("blocks", "auto")),
         ({"in_children": True, "cause": "new"}, 1000, ("CPU-bound", "process")),
@@ -34,7 +63,8 @@ def test_behavior(isolation: str, runs: int, longest: float, total: float, behav
 )
 def test_most_runs_decide_unless_a_node_has_seen_harm(in_worker, child_runs, expected) -> None:
     task = {"isolation": "auto", "in_children": False, "runs": 186, "longest_block": 0.0, "runtime": 0.1}
-    child = {**task, "isolation": "process", "in_children": True, "runs": child_runs, "cpu_seconds": 0.09}
+    task["is_short"] = False
+    child = {**task, "isolation": "process", "in_children": True, "runs": child_runs, "outlook": "computes"}
     profile = task_profiles({"one": {"tasks": {"a": task | in_worker}}, "two": {"tasks": {"a": child}}})["a"]
     assert (profile["behavior"], profile["isolation"]) == expected
 
