@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from greenworker.adaptive.ceiling import BACKING_OFF, Ceiling
+from greenworker.adaptive.ceiling import BACKING_OFF, OPEN, Ceiling
 from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
 from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.quotas import CUSTOMER_TIME
@@ -33,7 +33,7 @@ from greenworker.base.observations import (
     SshLogin,
     Swallowed,
 )
-from greenworker.protocol.proofs import Proof
+from greenworker.protocol.proofs import Proof, StoredProof
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
@@ -108,6 +108,8 @@ class ConcurrencyPolicy:
         self._services: dict[str, Service] = {}  # the least recently called first
         self._saved_fixed_services: dict[str, str] = {}  # by task name, like the next
         self._saved_proofs: dict[str, Proof] = {}
+        self._borrowed: dict[str, StoredProof] = {}  # by task name: see ``borrow_proof``
+        self._nodes = 1  # that share those
         self._has_logged_memory = False
 
     def add_task(self, name: str, maximum: int) -> TaskState:
@@ -451,25 +453,63 @@ class ConcurrencyPolicy:
         }
 
     def restore(self, learned: Mapping[str, Mapping[str, Any]]) -> None:
-        """Begin with what an earlier process has ``learned``. Each row also has the Unix time ``saved_at``."""
+        """Begin with what an earlier process has ``learned``. Each row also has the Unix time ``saved_at``.
+
+        What this process has already found out comes first.
+        """
         for host, row in learned.items():
-            if row["ceiling"]:
+            if row["ceiling"] and self._service(host).ceiling.state is OPEN:
                 cut_at = row["saved_at"] - self._clock_offset
                 self._service(host).ceiling.restore(row["ceiling"], row["confirmations"], cut_at)
-            self._saved_fixed_services.update(dict.fromkeys(row["mail_senders"], host))
+            for name in row["mail_senders"]:
+                if name not in self._tasks:
+                    self._saved_fixed_services[name] = host
+                elif not self._has_ended(name):
+                    self._set_fixed_service(self._tasks[name], self._service(host))
 
     def proofs(self) -> dict[str, Proof]:
-        """Return the proven concurrency of each task name, as far as its ceilings allow it."""
+        """Return the proven concurrency of each task name, as far as its ceilings allow it.
+
+        A borrowed proof is left out until a run has ended. Otherwise workers that start together would add theirs up.
+        """
         proofs = dict(self._saved_proofs)
         for name, task in list(self._tasks.items()):
             if task.limit is not None:
                 ceilings = (task.limit.failures, *(service.ceiling for service in task.services))
                 if proof := task.limit.proof(min(each.learned or math.inf for each in ceilings)):
                     proofs[name] = proof
+        for name in self._borrowed:
+            if not self._has_ended(name):
+                proofs.pop(name, None)
         return proofs
 
     def restore_proof(self, name: str, proof: Proof) -> None:
         """Let a task name begin with another process's proof, unless its runs have already ended here."""
+        self._borrowed.pop(name, None)
+        self._begin_with(name, proof)
+
+    def borrow_proof(self, name: str, stored: StoredProof) -> None:
+        """Like ``restore_proof``, with a share of a proof from the broker. A restored proof comes first."""
+        task = self._tasks.get(name)
+        has_proof = name in self._saved_proofs
+        if task is not None and task.limit is not None:
+            has_proof = task.limit.proof(math.inf) is not None
+        if not has_proof and not self._has_ended(name):
+            self._borrowed[name] = stored
+            self._begin_with(name, stored.share(self._nodes))
+
+    def share_borrowed_proofs(self, nodes: int) -> None:
+        """Note that at least that many nodes are running, including this one."""
+        if nodes > self._nodes:
+            self._nodes = nodes
+            for name, stored in self._borrowed.items():
+                self._begin_with(name, stored.share(nodes))
+
+    def _has_ended(self, name: str) -> bool:
+        """Return whether a run of that task name has ended in this process."""
+        return name in self._tasks and self._tasks[name].ended > 0
+
+    def _begin_with(self, name: str, proof: Proof) -> None:
         task = self._tasks.get(name)
         if task is None:
             self._saved_proofs[name] = proof

@@ -10,7 +10,8 @@ a node that has finished its own has replied.
 A list of revokes can have 2 MB. So greenworker's nodes reply with only the checksum of a long list, and this node then
 fetches the lists that differ from its own, from a few of them. Celery's nodes always reply with the whole list.
 
-The replies also have each task name's proven concurrency. A node that has none of its own begins with its share.
+The replies also have each task name's proven concurrency. A node that has none of its own begins with its share. It
+also divides the proofs from the broker by the number of nodes that have replied, because those may be starting too.
 
 The request uses a separate connection, because during a resource alarm RabbitMQ stops reading from any connection that
 has published.
@@ -163,11 +164,12 @@ class Mingle(ConsumerStep[Consumer]):
             with self._connect(consumer) as connection:
                 send_command(connection, Broadcast("hello", {**hello, "revoked": unknown}), accept)
 
-    def _take_share(self, consumer: Consumer, rows: Any) -> None:
+    def _take_share(self, consumer: Consumer, rows: Any, nodes: int) -> None:
         """Adopt a share of the concurrency that the nodes have proven, for the task names that have none here."""
         policy = consumer.parts.services.scheduler.statistics.policy
         if not policy.is_limiting:
             return
+        policy.share_borrowed_proofs(nodes)
         own = policy.proofs().keys() - self._proofs.keys()
         for task, proof in parse_proofs(rows, time.time()).items():
             if task in consumer.parts.app.tasks and task not in own:
@@ -207,7 +209,7 @@ class Mingle(ConsumerStep[Consumer]):
                         elif own_name_replies == 2:
                             logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
-                            self._take_share(consumer, answer.get("proven"))
+                            self._take_share(consumer, answer.get("proven"), nodes=len(answered | {name, own}))
                             consumer.parts.services.adopt_verdicts(name, answer.get("verdicts"))
                             self._exchange(consumer, name, answer)
                             answered.add(name)

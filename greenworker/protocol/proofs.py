@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from greenworker.base.units import DAY, HOUR
@@ -25,6 +25,17 @@ class Proof(NamedTuple):
     usual_seconds: float
 
 
+class StoredProof(NamedTuple):
+    """The proof of one node, and the concurrency of all the nodes that were running with it."""
+
+    proof: Proof
+    total: float
+
+    def share(self, nodes: int) -> Proof:
+        """Return what each of that many nodes may begin with."""
+        return self.proof._replace(concurrency=min(self.proof.concurrency, self.total / nodes))
+
+
 def parse_proofs(rows: Any, now: float) -> dict[str, Proof]:
     """Return the proofs that have not expired, from a mapping of task names to their fields. Skip anything else."""
     if not isinstance(rows, dict):
@@ -38,6 +49,16 @@ def parse_proofs(rows: Any, now: float) -> dict[str, Proof]:
             times = min(now, row["used_at"]), min(now, row["succeeded_at"])
             proofs[name] = Proof(row["concurrency"], *times, row["usual_seconds"])
     return proofs
+
+
+def parse_stored_proofs(rows: Mapping[str, Any], now: float) -> dict[str, StoredProof]:
+    """Like ``parse_proofs``, for the rows on the broker, which also have a ``total``."""
+    proofs = parse_proofs(dict(rows), now)
+    return {
+        name: StoredProof(proof, rows[name]["total"])
+        for name, proof in proofs.items()
+        if _is_number(rows[name].get("total"))
+    }
 
 
 def share_of(proofs: Sequence[Proof]) -> Proof:

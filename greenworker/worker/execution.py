@@ -169,7 +169,7 @@ class Execution:
             lambda: worker.consumer.source,
             on_acked=self._on_acked,
         )
-        self.learned_limits = _learned_limits(worker, self._statistics)
+        self.learned_limits = _learned_limits(worker, self._statistics, self.learned_store)
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self._settler, self.replacer)
         scheduler = self._make_scheduler(executor)
@@ -469,13 +469,18 @@ def _task_costs(worker: WorkController) -> TaskCosts:
     return TaskCosts(switch_timer, worker.timer)
 
 
-def _learned_limits(worker: WorkController, statistics: Statistics) -> LearnedLimits | None:
+def _learned_limits(worker: WorkController, statistics: Statistics, store: LearnedStore) -> LearnedLimits | None:
     if not statistics.policy.is_limiting:
         return None
-    directory = state_directory(worker.settings)
-    processes = worker.settings.worker.processes or 1
     return LearnedLimits(
-        directory, inflight_key(worker), statistics.policy, worker.timer, worker.clock, processes=processes
+        state_directory(worker.settings),
+        inflight_key(worker),
+        statistics.policy,
+        worker.timer,
+        worker.clock,
+        processes=worker.settings.worker.processes or 1,
+        store=store,
+        count_nodes=lambda: worker.consumer.cluster.members.count,
     )
 
 

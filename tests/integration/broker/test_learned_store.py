@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
+import redis
 
 from greenworker.app.services import learned_entries
 from greenworker.base.units import DAY, HOUR
@@ -13,7 +14,7 @@ from greenworker.protocol.learned import MAX_ROWS, MAX_STORED_BYTES, MAX_VALUE_B
 from greenworker.settings import load_settings
 from greenworker.worker.learned_store import LearnedStore
 from tests.support.polling import wait_until
-from tests.support.scene import BROKERS
+from tests.support.scene import BROKERS, node
 
 TIMEOUT = 10.0
 
@@ -99,3 +100,68 @@ def test_twenty_workers_that_start_together_get_all_rows_and_lose_none(url):
         for found in threads.map(lambda number: Pod(url).run(**{f"pod{number}": 1}), range(20)):
             assert found.items() >= rows.items()
     wait_until(lambda: len(Pod(url).run()) == 70)
+
+
+def start_containers(scene, *names, **sections):
+    """Start workers one after another, each with an empty state directory."""
+    workers = []
+    for name in names:
+        own = {"queues": f"celery, {name}", "state_directory": scene.folder / f"state-{name}"}
+        workers += scene.start(name, worker={"concurrency": "auto", **own}, **sections)
+    return workers
+
+
+def proven(scene, name):
+    """Return the concurrency that a worker tells a new one."""
+    reply = scene.client.control.inspect(node(name), 20.0).hello("new@elsewhere", False)
+    return reply.get("proven", {}).get("tests.work", {}).get("concurrency")
+
+
+def wait_for_proof(scene, name):
+    wait_until(lambda: proven(scene, name))
+    return proven(scene, name)
+
+
+def test_new_containers_share_the_concurrency_that_the_last_one_has_proven(open_scene):
+    scene = open_scene("redis", results="redis")
+    (first,) = start_containers(scene, "first")
+    for task_id in scene.send("work", 0.2, count=200):
+        scene.outcome(task_id)
+    concurrency = proven(scene, "first")
+    assert concurrency >= 4
+    assert first.stop() == 0
+
+    start_containers(scene, "second", "third")
+    for name in "second", "third":
+        assert proven(scene, name) is None, "only a run makes it a worker's own"
+    for name, expected in ("second", concurrency), ("third", concurrency / 2):
+        scene.run("work", 0.2, queue=name)
+        assert wait_for_proof(scene, name) == expected
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
+def test_without_permission_one_line_says_so_and_the_files_serve(broker, open_scene, request):
+    scene = open_scene(broker, results="redis")
+    user = f"restricted{os.getpid()}"
+    if broker == "rabbitmq":
+        server = request.getfixturevalue("rabbitmq")
+        server.set_password(user, "password")
+        server.allow(user, scene.url.rpartition("/")[2], "^(?!.*learned).*")
+        url = scene.url.replace("guest:guest", f"{user}:password")
+    else:
+        admin = redis.Redis.from_url(scene.url)
+        keys = ["~[^g]*", "~greenworker:[^l]*", "~greenworker:l[^e]*", "~greenworker:lea[^r]*"]
+        admin.execute_command("ACL", "SETUSER", user, "on", ">password", *keys, "&*", "+@all")
+        request.addfinalizer(partial(admin.acl_deluser, user))
+        url = scene.url.replace("//", f"//{user}:password@")
+    (worker,) = start_containers(scene, "first", broker={"url": url})
+    for task_id in scene.send("work", 0.1, count=20):
+        scene.outcome(task_id)
+    concurrency = proven(scene, "first")
+    assert worker.stop() == 0
+    assert worker.output.count("is kept only in [worker] state_directory") == 1
+    assert "Traceback" not in worker.output
+
+    start_containers(scene, "first", broker={"url": url})
+    assert proven(scene, "first") == concurrency >= 1

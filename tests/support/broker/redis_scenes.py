@@ -95,6 +95,6 @@ class Keys:
         return int(self.redis.zcard(PARKED))
 
     def left(self) -> set[str]:
-        """Return the names of all keys except the markers of published batches, which expire."""
+        """Return the names of all keys except the markers of published batches and what was learned, which expire."""
         names = {key.decode() for key in self.redis.keys("*")}
-        return {name for name in names if not name.startswith("greenworker:published:")}
+        return {name for name in names if not name.startswith(("greenworker:published:", "greenworker:learned:"))}
