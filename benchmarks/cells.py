@@ -9,6 +9,7 @@ from typing import Any
 
 from benchmarks import (
     cores,
+    deploys,
     django_tasks,
     fairness,
     fleet,
@@ -54,6 +55,7 @@ THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
 SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children only compete for the cores
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
+NO_DISK = "greenworker (no disk)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
 POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
@@ -98,6 +100,7 @@ class Cell:
     ``tls``: its figures depend on the version of OpenSSL.
     ``conda``: workers run on conda-forge's Python, which has a current OpenSSL.
     ``shown``: the figures that docs/explanation/performance.md has a row for, where one is not enough.
+    ``tall``: it has too many figures for columns, so each is printed as a row.
     ``note``: what a reader has to know to judge its figures.
     """
 
@@ -110,6 +113,7 @@ class Cell:
     tls: bool = False
     conda: bool = False
     shown: Sequence[str] = ()
+    tall: bool = False
     note: str = ""
 
 
@@ -329,6 +333,14 @@ def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arr
     return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS, "celery (-P gevent -c 500)"), (goal,), once=True)
 
 
+def deploy_goal(start: deploys.Start, unit: str, most: float) -> Goal:
+    return Goal(f"{unit} ({start.title})", read(NO_DISK, start.figure(unit)), most=most)
+
+
+def wrong_runs(medians: Medians) -> float:
+    return sum(medians[NO_DISK][start.figure(deploys.WRONG)] for start in deploys.STARTS)
+
+
 def loses(most: float) -> Goal:
     return Goal(hazards.LOST, read(NO_FLAGS, hazards.LOST), most=most)
 
@@ -518,6 +530,25 @@ CELLS = {
         live.steady(8, until=100),
         restart_at=55,
         counted_from=65,
+    ),
+    "deploys": Cell(
+        "Eight task names, four calls of 2 s a second: five starts without a disk, each with 40 tasks queued",
+        deploys.five_starts,
+        (NO_DISK,),
+        (
+            deploy_goal(deploys.FIRST, deploys.CATCH_UP, most=40),
+            deploy_goal(deploys.SAME_CODE, deploys.CATCH_UP, most=15),
+            deploy_goal(deploys.SAME_CODE, deploys.CHILDREN, most=2),
+            deploy_goal(deploys.UNRELATED_EDIT, deploys.CATCH_UP, most=15),
+            deploy_goal(deploys.UNRELATED_EDIT, deploys.CHILDREN, most=2),
+            deploy_goal(deploys.TASK_EDIT, deploys.CATCH_UP, most=30),
+            Goal("wrong runs in all starts", wrong_runs, most=0),
+        ),
+        once=True,
+        tall=True,
+        note="The worker has caught up when the queued tasks have started, and no other has been waiting for more "
+        "than a second. The seconds count from its command. A run is wrong if it used another customer's key, or "
+        "was lost or repeated.",
     ),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",

@@ -124,6 +124,7 @@ CONTENDERS = {
         "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
     ),
     "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
+    "greenworker (no disk)": Contender("greenworker", "greenworker -A partners.celery worker"),
     "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY}"),
     "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
     "greenworker": _GREENWORKER,

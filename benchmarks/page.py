@@ -8,7 +8,7 @@ from html import escape
 
 from packaging.version import Version
 
-from benchmarks import fairness, live, postgresql, record, streams
+from benchmarks import deploys, fairness, live, postgresql, record, streams
 from benchmarks.cells import (
     ALL_CORES,
     BROKERS,
@@ -17,6 +17,7 @@ from benchmarks.cells import (
     DJANGO_POOLS,
     EIGHT_PROCESSES,
     NAMED_WORKERS,
+    NO_DISK,
     NO_FLAGS,
     OURS,
     PREFORK,
@@ -80,7 +81,7 @@ The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for e
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
 A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
 the lead.
-{cores}{named}{kept}{overload}{hazards}{live}{fair}{streams}{postgresql}
+{cores}{named}{kept}{overload}{hazards}{live}{deploys}{fair}{streams}{postgresql}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better, except for tasks/s.
@@ -170,6 +171,19 @@ The warm-up matters for long tasks, because the worker raises its concurrency on
 a worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its
 full `-c`. After the restart, the worker goes on with the concurrency that it had reached.
 """
+DEPLOYS = """
+## Starts and deploys
+
+A Celery project has eight task names in eight modules, which get four tasks of 2 s a second in all. The worker has two
+cores and no flags. It starts five times on one Redis, each time with an empty state directory and {queued} tasks
+queued, after the earlier worker has stopped. The unsafe edit makes one task keep its customer's key in a class
+attribute while it waits.
+
+The worker has caught up when the queued tasks have started, and no other has been waiting for more than a second. The
+seconds count from the worker's command. A run is wrong if it used another customer's key, or was lost or repeated.
+
+{table}
+"""
 FAIR = """
 ## Customers take turns
 
@@ -232,12 +246,14 @@ def _page(cells: Mapping[str, Measured]) -> str:
     chunk_rate = streams.STREAMS / streams.CHUNK_INTERVAL
     on_postgresql = {"postgresql": others.pop("postgresql")} if "postgresql" in others else {}
     postgresql_rows = _overload_rows(on_postgresql, (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU))
+    deployed = others.pop("deploys", None)
     named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
     eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
         live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
+        deploys=_deploys_section(deployed),
         fair=FAIR.format(table="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
         postgresql=POSTGRESQL.format(table="\n".join(postgresql_rows)) if on_postgresql else "",
@@ -312,6 +328,20 @@ def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         rates = {who: number(each[TASKS]) for who, each in cell.medians().items()}
         figures = [rates.get(who, "failed") for who in CELLS[name].contenders]
         yield f"| {_title(name, cell)} | {' | '.join(figures)} | `{name}` |"
+
+
+def _deploys_section(cell: Measured | None) -> str:
+    """The section with a row for each start, or nothing if they have not been measured."""
+    if cell is None or NO_DISK not in cell.medians():
+        return ""
+    medians = cell.medians()[NO_DISK]
+    rows = [f"| Start | {' | '.join(deploys.UNITS)} | `scripts/bench` |", f"|---|{'---:|' * len(deploys.UNITS)}---|"]
+    label = "`deploys`"
+    for start in deploys.STARTS:
+        figures = " | ".join(number(medians[start.figure(unit)]) for unit in deploys.UNITS)
+        rows.append(f"| {start.title.capitalize()} | {figures} | {label} |")
+        label = ""
+    return DEPLOYS.format(table="\n".join(rows), queued=deploys.QUEUED)
 
 
 def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:

@@ -22,6 +22,9 @@ SEND_TIMEOUT = 90.0
 class Stand:
     """One contender with ``slots`` at an empty ``broker``; ``results`` is the URL of a store, where they are wanted.
 
+    Its workers run in the folder ``workplace``. Each finds what earlier ones have learned, in the state directory and
+    on the broker, so a worker that is to know nothing needs a new stand.
+
     ``settle()`` waits until the broker has nothing left to do for what it was sent.
     """
 
@@ -42,11 +45,11 @@ class Stand:
         self.folder = folder
         self.processors = ON_ALL if contender.processes or contender.all_processors else AS_CONTENDER
         self._programs = environments.programs(contender.environment)
-        self._workplace = environments.workplace(contender.environment)
+        self.workplace = environments.workplace(contender.environment)
         self._command = shlex.split(contender.command.format(slots=slots, broker=broker))
         self.environ = {
             **os.environ,
-            "PYTHONPATH": str(self._workplace),
+            "PYTHONPATH": str(self.workplace),
             "BENCH_BROKER": broker,
             "BENCH_SLOTS": str(slots),
             "STATE_DIRECTORY": str(folder / "state"),  # or greenworker would remember what earlier rounds taught it
@@ -66,7 +69,7 @@ class Stand:
         command = [self._programs / "python", "-m", "benchmarks.send", self.contender.app, task, str(count)]
         done = subprocess.run(
             [*AS_CONTENDER, *command, *map(json.dumps, arguments)],
-            cwd=self._workplace,
+            cwd=self.workplace,
             env=self.environ,
             capture_output=True,
             text=True,
@@ -83,4 +86,4 @@ class Stand:
     def run(self, program: str, *arguments: str) -> Session:
         """Start a program of the contender's environment, in the same way."""
         command = [str(self._programs / program), *arguments]
-        return Session(command, self.environ, self.folder / "output", self._workplace, self.processors)
+        return Session(command, self.environ, self.folder / "output", self.workplace, self.processors)

@@ -51,7 +51,10 @@ def against_commits(measured: Measured) -> Iterator[str]:
 
 def show(name: str, measured: Measured, console: Console) -> None:
     """Print a cell: its title, its table, and a line for each goal."""
-    heading, *body = rows(measured)
+    lines = list(rows(measured))
+    if CELLS[name].tall and all(rounds.figures for rounds in measured.contenders.values()):
+        lines = [list(column) for column in zip(*lines, strict=True)]
+    heading, *body = lines
     table = Table(box=None)
     for column in heading:
         table.add_column(column, justify="right" if column else "left", no_wrap=True)
