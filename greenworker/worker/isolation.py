@@ -286,7 +286,7 @@ class Isolation:
         """Return whether an idle child stays. Prometheus may scrape each of the processes that prefork would have."""
         if child.serves_port and child.index < self.own_index:
             return True
-        if self._gate is None or self._gate.is_spent(child):
+        if self._gate is None or self._gate.examiners.is_spent(child):
             return False
         return self.child_count() <= self._kept_children()
 

@@ -7,6 +7,6 @@ Read it in this order:
   deploys.
 * ``evidence`` follows the runs and proposes verdicts, with ``profiles``, ``blocks``, ``failures``, ``leaks`` and
   ``saturation``.
-* ``candidates`` is the way to green threads, and ``head_start`` covers a name's first run there.
+* ``candidates`` and ``examiners`` are the way to green threads, and ``head_start`` covers the first run there.
 * ``modes``, ``task_code`` and ``refreshes`` say what the settings and the code show before any run.
 """

@@ -24,6 +24,7 @@ BUSY_TASKS = 10  # in BUSY_PERIOD, or in the time that so many runs take, make a
 BUSY_PERIOD = MINUTE
 MEASURED_RUNS = 9
 VERY_SHORT = 0.004  # of CPU time; handing such a run to a child costs a good part of that
+BRIEF_RUN = 1.0  # such a run hardly delays others, in their child or on their CPU
 FIRST_RUN_LOAD = 0.6  # below which even a child's first run suggests that the name waits
 USUAL_WARM_UP = 0.5  # is assumed if the runs do not show it
 

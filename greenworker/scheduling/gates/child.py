@@ -18,7 +18,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 from greenworker.base.clock import Timer
@@ -28,7 +27,8 @@ from greenworker.isolation.children.pool import ChildPool
 from greenworker.isolation.children.process import ChildProcess
 from greenworker.isolation.children.sizes import WARM_UP_DELAY, describe_holding
 from greenworker.isolation.placement.evidence import Placement
-from greenworker.isolation.placement.profiles import Profile
+from greenworker.isolation.placement.examiners import Examiners
+from greenworker.isolation.placement.profiles import BRIEF_RUN, Profile
 from greenworker.isolation.placement.verdicts import SENT_BACK, Cause
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
@@ -40,7 +40,6 @@ logger = logging.getLogger(__name__)
 SAMPLE_WEIGHT = 0.3  # the weight of one sample in a running task's load; one short wait must not give its CPU away
 SAMPLE_INTERVAL = 0.1  # seconds between looks at the children, while tasks are waiting
 MAX_EXTRA_CHILDREN = 6
-BRIEF_RUN = 1.0  # seconds; such a run may compute beside busy CPUs, and may be examined in another name's child
 FIRST_CHILDREN_TIMEOUT = 5.0  # seconds of the worker's start; the other children start when tasks need them
 SLOW_START = 1.0  # seconds in worker_process_init; tasks start such children sooner, since they do so in parallel
 START_RETRY_DELAY = 10.0  # seconds until the next attempt, after a child could not be started
@@ -69,6 +68,7 @@ class ChildGate(Gate, Middleware):
         self._pool = pool
         self._limits = placement.limits
         self._candidates = placement.candidates
+        self.examiners = Examiners(pool, placement.candidates, placement.table, self._most_children)
         self._head_starts = placement.head_starts
         self._profiles = placement.table.profiles
         self.names = placement.table.profiles
@@ -147,6 +147,8 @@ class ChildGate(Gate, Middleware):
     def _reserve_child(self, request: Request, profile: Profile, stats: TaskStats, batch: Batch) -> Answer:
         if stats.waiting == 1 and self._candidates.expects_examiner(profile):
             return CHILD
+        if self._would_displace_examination(profile):
+            return CHILD
         if self._is_next(batch) and self._has_room(profile):
             self._loads[request] = profile.in_children.load
             return None
@@ -200,6 +202,23 @@ class ChildGate(Gate, Middleware):
     def _is_next(self, batch: Batch) -> bool:
         """Return whether no more urgent task waits for a child."""
         return not (batch.lacks_child or self._acked)
+
+    def _would_displace_examination(self, profile: Profile) -> bool:
+        if not self._limits.keeps_to_baseline:  # with -c, a more urgent task would lose its slot to the examination
+            return False
+        return self.examiners.would_displace(profile, len(self._loads), self._waits_for_child)
+
+    def _waits_for_child(self, name: str) -> bool:
+        stats = self._statistics.by_name[name]
+        return stats.waiting > 0 and stats.held_by(time.monotonic()) is CHILD
+
+    def _most_children(self) -> int:
+        """Return how many children there may be, including idle examiners."""
+        limits = self._limits
+        most = limits.baseline
+        if limits.keeps_to_baseline and self.allows_extra:
+            most += MAX_EXTRA_CHILDREN
+        return min(most, limits.children())
 
     def _can_examine_green(self, profile: Profile, batch: Batch) -> bool:
         """Green names take turns, so that a deploy starts only one child for all of them. None of them waits for it."""
@@ -293,7 +312,7 @@ class ChildGate(Gate, Middleware):
 
     def _take_child(self, request: Request, profile: Profile) -> bool:
         try:
-            child = self._choose_child(profile)
+            child = self.examiners.acquire(profile)
         except OSError as exc:
             self._start_failed(exc, profile)
             self._cancel_reservation(request)
@@ -301,32 +320,8 @@ class ChildGate(Gate, Middleware):
         request.child = child
         if isinstance(request.run, TaskRun):
             request.run.in_child = True
-        child.examines = self._candidates.is_examined_in(profile, child)
-        child.is_enlarged |= child.examines
         self.placement.start_checking()  # while the child started, the worker may have seemed idle
         return True
-
-    def _choose_child(self, profile: Profile) -> ChildProcess:
-        """Leave the children that examine other names to those, and rather start a new one."""
-        examiners = self._candidates.examiners()
-        if not examiners:
-            return self._pool.acquire()
-        preferred = examiners.get(profile)
-        if profile.is_green:  # they all share one
-            shared = next((child for each, child in examiners.items() if each.is_green), None)
-            return self._pool.acquire(preferred or shared)
-        # The examination of a name with isolation = process is only for advice, and not worth a child.
-        spared = [child for each, child in examiners.items() if each.verdict.cause is not Cause.SETTING]
-        is_brief = 0 < profile.failures.longest_success < BRIEF_RUN
-        may_share = is_brief and self._candidates.needs_examination(profile)
-        return self._pool.acquire(preferred, spared, may_add=not may_share and self._may_add_child())
-
-    def _may_add_child(self) -> bool:
-        limits = self._limits
-        most = limits.baseline
-        if limits.keeps_to_baseline and self.allows_extra:
-            most += MAX_EXTRA_CHILDREN
-        return len(self._pool) < min(most, limits.children())
 
     def _start_failed(self, exc: OSError, profile: Profile) -> None:
         now = time.monotonic()
@@ -351,21 +346,10 @@ class ChildGate(Gate, Middleware):
             if self._limits.sizes is not None and child.usage is not None:
                 self._limits.sizes.measure(request.name, child, time.monotonic())
             child.retired |= self._limits.allowance is not None and self._limits.allowance.is_exceeded
-            child.retired |= self.is_spent(child)
+            child.retired |= self.examiners.is_spent(child)
             self._pool.release(child)
         self._cancel_reservation(request)
         self._wake_acked()
-
-    def is_spent(self, child: ChildProcess) -> bool:
-        """Return whether a child has finished its examinations, and takes far more memory than a new one would."""
-        if not (child.is_enlarged and self.placement.table.green_names):
-            return False
-        if child.serves_port or child in self._candidates.examiners().values():
-            return False
-        with suppress(OSError):  # it has exited
-            if describe_holding(child.pid, child.server_pid):  # a new one would have to load that again
-                child.is_enlarged = False
-        return child.is_enlarged
 
     def _on_sample(self, request: object, seconds: float) -> None:
         """Record the CPU time that a task has used in the worker. This may run in the middle of a greenlet switch."""
