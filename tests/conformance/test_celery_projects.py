@@ -13,7 +13,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,14 +23,17 @@ import pytest
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.celery_compat.celery_worker import CeleryWorker
-from tests.support.celery_compat.configurations import CONFIGURATIONS, FAST, TRACER, Configuration
+from tests.support.celery_compat.configurations import CONFIGURATIONS, FAST, TRACER, Configuration, read_runs
+from tests.support.celery_compat.promotion import causes_of, green_names, promote
 from tests.support.polling import wait_until
+from tests.support.scene import Scene
 from tests.support.servers import rabbitmq, redis_server
 from tests.support.worker import REPOSITORY, Worker, imported_ini
 
 HOOKS = {"before_start", "on_success", "on_retry", "on_failure", "after_return"}
 SIGNALS = {"prerun", "postrun", "success", "failure", "retry", "revoked", "internal_error"}
 PROJECT = "tests.support.projects.everything"
+PROJECT_FILE = "tests/support/projects/everything.py"  # a copy in the worker's folder hides the repository's
 CLIENT = "tests.support.projects.everything_client"
 ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -146,6 +148,39 @@ BETTER = {
     "waits for another, allowed": Better(2, "the same"),
     "waits for another, denied": Better(2, "the same, so nothing speaks against it"),
 }
+# Arguments with which a task succeeds at once, so that its name can go green before the checks
+WARM_UP = {
+    f"{PROJECT}.add": (1,),
+    f"{PROJECT}.total": ([1],),
+    f"{PROJECT}.untyped": (1,),
+    f"{PROJECT}.shared": (1,),
+    f"{PROJECT}.request": (),
+    f"{PROJECT}.outer": (1,),
+    f"{PROJECT}.reports": (),
+    f"{PROJECT}.retries": ("countdown",),
+    f"{PROJECT}.retries_by_itself": ("OSError", 0),
+    f"{PROJECT}.replaced": ("task",),
+    f"{PROJECT}.makes_chord": (1,),
+    f"{PROJECT}.waits_for": (1,),
+    f"{PROJECT}.waits_allowed": (1,),
+    f"{PROJECT}.waits_denied": (1,),
+    f"{PROJECT}.old_errback": ("no task",),
+    f"{PROJECT}.bound_errback": ("no task",),
+    f"{PROJECT}.fails": ("not this time",),
+    f"{PROJECT}.fails_late": ("not this time",),
+    f"{PROJECT}.fails_unacked": ("not this time",),
+    f"{PROJECT}.comes_again": ("not this time",),
+    f"{PROJECT}.sleeps": (0,),
+    f"{PROJECT}.hard_limit": (0,),
+    f"{PROJECT}.soft_limit": (0,),
+    f"{PROJECT}.swallows": (0,),
+    f"{PROJECT}.computes": (0,),
+}
+WARM_UP_WITH_HOOKS = {
+    f"{PROJECT}.annotated": (1,),
+    f"{PROJECT}.has_own_request": ("succeeds",),
+    f"{PROJECT}.has_own_strategy": (1,),
+}
 
 
 @pytest.fixture(scope="module")
@@ -153,11 +188,13 @@ def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
     folder = tmp_path_factory.mktemp("prefork") / "project"
     place = environment(folder, request)
-    return run_checks(CeleryWorker(folder, PROJECT, place, pool="prefork"), place, BETTER)
+    with CeleryWorker(folder, PROJECT, place, pool="prefork"):
+        results = run_client(place, BETTER)
+    return results, journal_of(place)
 
 
 @pytest.mark.quick_cases("fast path, begins green")
-@pytest.mark.timeout(240)  # longer than the client waits, so that a missing result is named
+@pytest.mark.timeout(420)  # longer than the warm-up and the client wait, so that a missing result is named
 @pytest.mark.parametrize(
     ("way", "variant"),
     [
@@ -180,17 +217,51 @@ def test_every_check_matches_celery(
         place["PROJECT_HOOKS"] = variant or "none"
         exempt, absent = (NEED_A_HOOK, HOOKS) if variant else (NEED_A_HOOK + NEED_A_RECEIVER, HOOKS | SIGNALS)
     app = ["-C", str(imported_ini(folder, PROJECT, place))] if variant == "imported settings" else ["-A", PROJECT]
-    arguments = [*app, *way.arguments, "--children", "12"]  # enough for the tasks that wait for others
-    worker = Worker(folder, arguments=arguments, environ=place | way.environ(folder))
-    found, expected = answers(run_checks(worker, place, exempt)), answers(prefork, absent)
-    assert found.keys() == (expected.keys() | BETTER.keys()) - {*exempt}
-    for name, answer in found.items():
-        with subtests.test(name):
-            if name in BETTER:
-                assert answer[0]["value"] == BETTER[name].value
-            else:
-                compare(name, answer, expected[name])
+    children = [] if way.isolation == "auto" else ["--children", "12"]  # enough for the tasks that wait for others
+    worker = Worker(folder, arguments=[*app, *way.arguments, *children], environ=place | way.environ(folder))
+    with worker:
+        way.warm_up(scene_of(place, request), folder, WARM_UP if way.path == FAST else WARM_UP | WARM_UP_WITH_HOOKS)
+        results = run_client(place, exempt)
+    compare_all(subtests, answers((results, journal_of(place))), answers(prefork, absent), exempt)
     way.assert_taken(folder, worker.pid)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_every_check_matches_celery_after_deploys(
+    subtests: pytest.Subtests, request: pytest.FixtureRequest, prefork: Run, tmp_path: Path
+) -> None:
+    """Each release has a folder and a state directory of its own, and starts when the previous one has stopped."""
+    place = environment(tmp_path / "project", request)
+    scene = scene_of(place, request)
+    way = Configuration(TRACER, "auto")
+    calls = WARM_UP | WARM_UP_WITH_HOOKS
+    source = (REPOSITORY / PROJECT_FILE).read_text()
+    results = {}
+
+    def release(name: str, files: Mapping[str, str]) -> Worker:
+        return Worker(tmp_path / name, app=PROJECT, files=files, environ=place | way.environ(tmp_path / name))
+
+    with release("first", {PROJECT_FILE: source}):
+        promote(scene, calls)
+
+    edited = {PROJECT_FILE: f"{source}\nRELEASE = 2\n"}
+    with release("edited", edited) as worker:
+        assert causes_of(scene, calls) == dict.fromkeys(calls, "changed")
+        results["while the names are examined again"] = run_client(place)
+        way.warm_up(scene, worker.folder, calls)
+        results["once they are green again"] = run_client(place)
+        green = green_names(scene) & calls.keys()  # some checks fail or block, which sends their names to children
+    way.assert_taken(worker.folder, worker.pid)
+
+    with release("unrelated", edited | {"tests/support/projects/views.py": "PAGE_SIZE = 20\n"}) as worker:
+        assert f"{PROJECT}.add" in green
+        assert green <= green_names(scene)
+        results["after an edit of another file"] = run_client(place)
+    assert green <= {name for name, _, pid in read_runs(worker.folder / "runs") if pid == worker.pid}
+
+    for moment, found in results.items():
+        compare_all(subtests, answers((found, journal_of(place))), answers(prefork), moment=moment)
 
 
 @pytest.mark.full
@@ -244,6 +315,31 @@ def environment(folder: Path, request: pytest.FixtureRequest) -> dict[str, str]:
     }
 
 
+def scene_of(environ: Mapping[str, str], request: pytest.FixtureRequest) -> Scene:
+    """Return a scene whose client uses the project's broker and result backend."""
+    scene: Scene = request.getfixturevalue("open_scene")(
+        url=environ["PROJECT_BROKER"], results=environ["PROJECT_BACKEND"]
+    )
+    return scene
+
+
+def compare_all(
+    subtests: pytest.Subtests,
+    ours: Mapping[str, Answer],
+    celerys: Mapping[str, Answer],
+    exempt: Collection[str] = (),
+    **labels: str,
+) -> None:
+    """Compare the answers to each check in a subtest with these ``labels``."""
+    assert ours.keys() == (celerys.keys() | BETTER.keys()) - {*exempt}
+    for name, answer in ours.items():
+        with subtests.test(name, **labels):
+            if name in BETTER:
+                assert answer[0]["value"] == BETTER[name].value
+            else:
+                compare(name, answer, celerys[name])
+
+
 def compare(name: str, ours: Answer, celerys: Answer) -> None:
     """Fail if the answers differ, except for DIFFERENCES."""
     for difference in DIFFERENCES:
@@ -254,23 +350,26 @@ def compare(name: str, ours: Answer, celerys: Answer) -> None:
     assert ours == celerys, "first difference: " + " | ".join(text[max(0, at - 100) : at + 100] for text in texts)
 
 
-def run_checks(worker: AbstractContextManager[Any], environ: Mapping[str, str], without: Collection[str]) -> Run:
-    """Run the client program against ``worker``, without the checks that are named."""
+def run_client(environ: Mapping[str, str], without: Collection[str] = ()) -> dict[str, Any]:
+    """Run the client program, without the checks that are named. Return the result of each."""
     journal = Path(environ["PROJECT_JOURNAL"])
     journal.touch()
-    with worker:
-        client = subprocess.run(
-            [sys.executable, "-m", CLIENT, *without],
-            env={**os.environ, **environ},
-            capture_output=True,
-            text=True,
-            timeout=180,
-            check=False,
-        )
-        assert client.returncode == 0, client.stderr[-5000:]
-        (journal.parent / "client.err").write_text(client.stderr)
-    # The journal is only complete now: a client gets its result before the last hook has finished.
-    return json.loads(client.stdout), [json.loads(line) for line in journal.read_text().splitlines()]
+    client = subprocess.run(
+        [sys.executable, "-m", CLIENT, *without],
+        env={**os.environ, **environ},
+        capture_output=True,
+        text=True,
+        timeout=180,
+        check=False,
+    )
+    assert client.returncode == 0, client.stderr[-5000:]
+    (journal.parent / "client.err").write_text(client.stderr)
+    return dict(json.loads(client.stdout))
+
+
+def journal_of(environ: Mapping[str, str]) -> list[Any]:
+    """Return the journal's lines. Stop the worker first: a client gets its result before the last hook has finished."""
+    return [json.loads(line) for line in Path(environ["PROJECT_JOURNAL"]).read_text().splitlines()]
 
 
 def answers(run: Run, absent: Collection[str] = ()) -> dict[str, Answer]:

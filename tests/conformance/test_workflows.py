@@ -30,6 +30,13 @@ from tests.support.worker import environment
 
 APP = "tests.support.celery_compat.workflow_tasks:app"
 TIMEOUT = 30.0
+WARM_UP = {
+    "flow.add": (1, 2),
+    "flow.echo": (1,),
+    "flow.total": ([1, 2],),
+    "flow.fail": ("not this time",),
+    "flow.become": ({"task": "flow.add", "args": [1, 2], "kwargs": {}, "options": {}},),
+}
 
 
 @dataclass
@@ -133,6 +140,7 @@ def test_every_workflow_completes_in_a_celery_project(
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **way.environ(scene.folder)}
     fleet = fleet_of(scene)
     with scene.worker(environ=environ, arguments=way.arguments) as worker:
+        way.warm_up(scene, scene.folder, WARM_UP)
         sent = {case: send(fleet, "celery", case) for case in CASES}
         for case, (result, tag) in sent.items():
             with subtests.test(case):

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.quick_cases("app, green", "fast path, auto")
 APP = "tests.support.task_modules.chord_tasks:app"
 KINDS = ("app", "project")
 KEY = "celery-taskset-meta-"
+WARM_UP = {"echo": (1,), "body": ([1],), "varies": (1,), "fails": ("not this time",), "held": (".",)}
 
 
 class Chords:
@@ -61,7 +62,9 @@ def shared(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iter
     scene, way = open_module_scene("redis", app=APP, results="redis"), request.param
     if isinstance(way, Configuration):
         chords = Chords(scene, "project", **way.environ(scene.folder))
-        worker = chords.start(arguments=[*way.arguments, "--children", "4"])  # two are for slow errbacks
+        children = [] if way.isolation == "auto" else ["--children", "4"]  # two are for slow errbacks
+        worker = chords.start(arguments=[*way.arguments, *children])
+        way.warm_up(scene, scene.folder, WARM_UP)
     else:
         chords = Chords(scene, "app")
         worker = chords.start(arguments=["--isolation", way.removeprefix("app, ")])

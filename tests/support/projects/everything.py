@@ -296,6 +296,8 @@ class FrozenError(Exception):
 def fails(self, how, *_):  # noqa: PLR0912
     """Fail in the way that ``how`` names."""
     match how:
+        case "not this time":
+            return None
         case "expected":
             raise KeyError("expected")
         case "unpicklable":
@@ -355,7 +357,7 @@ def fails_unacked(self, how, *_):
 )  # fmt: skip
 def comes_again(self, how):
     """Fail so that the task's options requeue the message, then succeed on redelivery."""
-    if self.request.delivery_info["redelivered"]:
+    if self.request.delivery_info["redelivered"] or how == "not this time":
         return "came again"
     if how == "exits":
         sys.exit(3)
@@ -534,19 +536,19 @@ def sleeps_late(self):
 
 
 @app.task(time_limit=0.4)
-def hard_limit(*_):
-    time.sleep(30)
+def hard_limit(seconds=30):
+    time.sleep(seconds)
 
 
 @app.task(soft_time_limit=0.3)
-def soft_limit(*_):
-    time.sleep(30)
+def soft_limit(seconds=30):
+    time.sleep(seconds)
 
 
 @app.task(time_limit=0.4)
-def swallows(*_):
+def swallows(times=20):
     """Swallow the time limit and keep running for as long as possible."""
-    for _ in range(20):
+    for _ in range(times):
         try:
             time.sleep(0.1)
         except BaseException:
@@ -554,8 +556,8 @@ def swallows(*_):
 
 
 @app.task(time_limit=0.4)
-def computes(*_):
-    until = time.monotonic() + 30
+def computes(seconds=30):
+    until = time.monotonic() + seconds
     while time.monotonic() < until:
         pass
 

@@ -38,7 +38,8 @@ def varies(value, seconds=0.0):
 
 @app.task(name="fails")
 def fails(*values):
-    raise ValueError("wrong")
+    if values != ("not this time",):
+        raise ValueError("wrong")
 
 
 @app.task(name="unserializable")
