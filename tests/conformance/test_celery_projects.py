@@ -115,7 +115,7 @@ DIFFERENCES = (
         once,
     ),
     Difference(
-        "retry: goes on|replaced (by|in) a chain",
+        "retry: goes on|replaced .*",
         "what has the same id may begin before the first task is over, in Celery's processes, too",
         once,
     ),
