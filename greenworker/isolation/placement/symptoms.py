@@ -55,7 +55,8 @@ def _own_symptom(outcome: Outcome, observed: Observed) -> Symptom | None:
         return None
     if isinstance(outcome, Failed | Retried | TimedOut):
         kind = type(outcome.error).__name__
-        return _sign_of(outcome.error) or Symptom(kind, is_contained="TimeLimit" in kind)
+        is_contained = "TimeLimit" in kind or kind == "WorkerLostError"  # the latter after sys.exit
+        return _sign_of(outcome.error) or Symptom(kind, is_contained=is_contained)
     return swallowed_symptom(observed)
 
 
