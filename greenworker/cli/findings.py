@@ -44,7 +44,7 @@ _BEHAVIORS: dict[str, tuple[str, str]] = {
     **dict.fromkeys((Cause.FORK, Cause.TERMINAL), ("starts processes", PROCESS)),
     Cause.FAILS: ("fails when green", AUTO),
     Cause.SHARING_ERROR: ("fails when green", PROCESS),
-    Cause.NEEDS_PROCESS: ("fails when green", PROCESS),
+    Cause.NEEDS_PROCESS: ("cannot run green", PROCESS),
     Cause.SHARES: ("shares state", AUTO),  # unless the finding is firm
     Cause.LEAKS: ("keeps memory", PROCESS),
 }

@@ -38,6 +38,7 @@ class Losses:
         self.sign = ""
         self.locks: set[str] = set()
         self.is_mostly_locked = False
+        self.needs_process = False  # the worker has found the cause, and has barred it
         for node in facts.values():
             if tally := node["tasks"].get(name, {}).get("tally"):  # 0.8.0 has none
                 self.runs.update(tally["runs"])
@@ -50,6 +51,7 @@ class Losses:
                 self.baseline += node["setup"]["baseline"]
                 self.locks.update(node["tasks"][name]["locks"])
                 self.is_mostly_locked |= node["tasks"][name]["is_mostly_locked"]
+                self.needs_process |= node["tasks"][name].get("cause") == "needs_process"
                 self.sign = self.sign or tally["sign"]
 
     def share(self, condition: str) -> float:
@@ -87,7 +89,10 @@ def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator
     locked = defaultdict(list)
     for name in names:
         task = Losses(name, facts)
-        if task.sign:
+        if task.needs_process and task.bad["green"]:
+            text = f"{task.describe('green', 'children')}. It now stays in child processes"
+            yield _finding(text, "to keep it there for good, set", {f"task {name}": {"isolation": "process"}})
+        elif task.sign:
             text = f'{task.describe("green")}. "{task.sign}" is a sign that its runs share a client'
             yield _finding(text, "give each run its own client, or set", {f"task {name}": {"isolation": "process"}})
         elif f"limit {name}" not in limited and not (task.lock and task.gives_up_at_lock):

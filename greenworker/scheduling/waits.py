@@ -34,7 +34,7 @@ DATABASE = Wait("database", "its turn in the database", looks_ahead=False, is_ad
 PROJECT_POOL = Wait("pool", "a connection pool or asyncio loop of the project")
 CHILD = Wait("child", "a child process")
 SPARE_CORE = Wait("child", "a child process", looks_ahead=False)  # such short tasks would delay others no less here
-HEAD_START = Wait("limit", "the first green run, which may be setting up a client or a cache")
+HEAD_START = Wait("limit", "the first green run, which may be setting up a client or a cache", looks_ahead=False)
 RATE = Wait("rate", "its rate limit")
 PERMIT = Wait("max_running", "a permit of its limits")
 LIMIT_STORE = Wait("limit_store", "the limit store, which does not answer")

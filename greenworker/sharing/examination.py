@@ -17,6 +17,7 @@ from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import WatchedRun
 from greenworker.sharing.sessions import check_session
 from greenworker.sharing.source import ProjectCode
+from greenworker.sharing.threads import following_threads
 from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 
 MAX_CALLS, FEW_CALLS = 200_000, 15_000  # to follow in a run, at about 2 microseconds each
@@ -56,16 +57,23 @@ class Examiner:
             run.max_events = FEW_CALLS
         compared = ComparedRun(self._watch, history, self._pause)
         try:
-            with compared.comparing(is_warm=is_warm), self._watch.watching(run):
+            with self._following_threads(history), compared.comparing(is_warm=is_warm), self._watch.watching(run):
                 yield
         finally:
             self._run = None
             self.result = compared.verdict(run, found.all(), self._cleared)
 
-    def preparing(self, task: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def preparing(self, task: str) -> Iterator[None]:
         """Only note which code a run enters, so that the next can be compared. That is cheaper than ``examining``."""
         self.result = False, []
-        return ComparedRun(self._watch, self.history(task)).preparing()
+        history = self.history(task)
+        with self._following_threads(history), ComparedRun(self._watch, history).preparing():
+            yield
+
+    def _following_threads(self, history: TaskHistory) -> AbstractContextManager[None]:
+        """Enter this before the comparison, which would otherwise see its hooks come and go."""
+        return following_threads(partial(history.add_function, project=self._watch.rules.project))
 
     def history(self, task: str) -> TaskHistory:
         """Return the code that the examined runs of a task name have entered."""

@@ -220,6 +220,7 @@ class Execution:
 
     def connected(self) -> None:
         """Prepare for a new connection, just before the consumer loop runs on it."""
+        self.learned_store.catch_up()
         self.early_acks.record_session()
         self.recover()
         if not self._worker.handover.is_standby:

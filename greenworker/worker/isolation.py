@@ -210,14 +210,17 @@ class Isolation:
 
     def _bar_all(self, cause: Cause, detail: str) -> None:
         assert self._table is not None
+        self._table.announce()
         for profile in self._profiles.values():
             self._table.propose(profile, cause, detail)
-        self._table.announce()
+        self._table.unannounced.clear()  # an error has been logged, and a project may have hundreds of names
 
     def on_withheld(self, values: Sequence[str]) -> None:
         """Keep the names that use these thread-locals or context variables in children, if those have them."""
         if self._gate is not None and self._baseline.is_prefork:
             self._gate.placement.candidates.withheld = values
+            self.code.add_startup_values(values)
+            self._gate.placement.table.reconsider()
 
     def learned_verdicts(self) -> dict[str, Any]:
         """Return what this worker tells a new one."""

@@ -189,7 +189,7 @@ class LearnedLimits:
         except OSError as exc:
             if not self._has_warned:
                 logger.info(
-                    "Cannot save the concurrency limits, so they will be learned again after a restart: %s. "
+                    "Cannot save the concurrency limits in a file, so a restart depends on the broker's copy: %s. "
                     "Set [worker] state_directory to a writable directory",
                     exc,
                 )

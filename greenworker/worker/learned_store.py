@@ -48,6 +48,7 @@ class LearnedStore:
         self._own: dict[tuple[str, str], str] = {}  # the packed value of each key's latest put
         self._unwritten: set[tuple[str, str]] = set()
         self._is_started = False
+        self._has_failed = False  # its last attempt
         self._has_tried = threading.Event()
         self._thread = LoopThread("learned", self._serve)
 
@@ -66,6 +67,13 @@ class LearnedStore:
         if self._subscribers and not self._is_started:
             self._is_started = True
             self._thread.start()
+            self._has_tried.wait(WAIT_TIMEOUT)
+
+    def catch_up(self) -> None:
+        """Like ``load``, if the broker was away at the last attempt. Call when it is back, before taking tasks."""
+        if self._has_failed and self._is_started:
+            self._has_tried.clear()
+            self._thread.notify()
             self._has_tried.wait(WAIT_TIMEOUT)
 
     def stop(self) -> None:
@@ -91,10 +99,12 @@ class LearnedStore:
                     logger.info("%s. To keep it for new containers too, set [cluster] store_url", ONLY_FILES)
                     return
                 self._read(store)
+                self._has_failed = False
                 self._has_tried.set()
                 self._write(store)
                 delays = None
             except GreenworkerError as exc:  # the files still work, and a later attempt catches up
+                self._has_failed = True
                 if delays is None:
                     logger.info("%s, until the broker can store it: %s", ONLY_FILES, exc)
                     delays = backoff(*RETRY_DELAYS)
@@ -105,7 +115,7 @@ class LearnedStore:
             if delays is None:
                 self._wait_until_due()
             else:
-                self._thread.pause(next(delays))
+                self._thread.wait(next(delays))
 
     def _wait_until_due(self) -> None:
         deadline = time.monotonic() + READ_INTERVAL * random.uniform(0.9, 1.1)  # workers often start together

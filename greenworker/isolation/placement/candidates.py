@@ -169,7 +169,8 @@ class Candidates:
             self._confirm(profile)
 
     def _act_on_findings(self, profile: Profile, examined: Examined) -> None:
-        profile.examination.footprint = combine(profile.examination.footprint, examined.footprint)
+        footprint = combine(examined.footprint, self._table.project.code.startup_parts)
+        profile.examination.footprint = combine(profile.examination.footprint, footprint)
         for hazard in examined.hazards:
             self._report(hazard)
         for module, library in UNPATCHED_ONLY.items():

@@ -100,8 +100,6 @@ class Placement(Middleware):
             profile.in_children.started += 1
         else:
             profile.green_running += 1
-            if profile in self.head_starts.cold:
-                self.head_starts.on_start(profile, time.monotonic())
         if not self._is_checking:
             self.start_checking()
 

@@ -1,6 +1,6 @@
 """A footprint has a checksum for each of the project's modules and each package whose code a task's runs have entered.
 
-    {"shop.tasks": "5c1f09ab", "shop.api": "0e77d2c4", "the package requests": "2.32.3"}
+    {"shop.tasks": "5c1f09ab", "shop.api": "0e77d2c4", "the package requests": "2.32.3 91b07f5e"}
 
 Rule: a checksum stands for the code that this process runs. A deploy may have replaced the files since it started, so
 a file that is younger than the process has no checksum, and never counts as unchanged.
@@ -26,6 +26,7 @@ STARTED_AT = time.time()  # a process that is forked later inherits this along w
 NO_RECORD = "no record"
 WHOLE_PROJECT = "the project"
 PACKAGE = "the package "
+STARTUP_VALUE = "the startup code that sets "
 UNKNOWN = ""
 MISSING = "missing"
 
@@ -49,8 +50,14 @@ class RunningCode:
 
     def __init__(self, project: ProjectCode, version: str) -> None:
         self.version = version
+        self.startup_parts: Footprint = {}  # every examination in this process depends on these
         self._project = project
         self._checksums = {WHOLE_PROJECT: version}
+
+    def add_startup_values(self, names: Iterable[str]) -> None:
+        """Note the thread-locals that green runs would lack. An earlier examination may not have looked for them."""
+        self.startup_parts = {STARTUP_VALUE + name: "set" for name in names}
+        self._checksums.update(self.startup_parts)
 
     def footprint_of(self, modules: Iterable[str]) -> Footprint:
         """Return the footprint of runs that have entered these modules."""
@@ -61,7 +68,7 @@ class RunningCode:
         for part, checksum in sorted(footprint.items()):
             if checksum == UNKNOWN or checksum != self._checksum(part):
                 return part
-        return ""
+        return min(self.startup_parts.keys() - footprint.keys(), default="")
 
     def renew(self, footprint: Footprint) -> Footprint:
         """Return the same parts with their present checksums. The next examination may not enter all of them."""
@@ -101,8 +108,19 @@ def _read_checksum(part: str) -> str:
     if path.stat().st_ctime > STARTED_AT:  # unlike the modification time, no archive or copy can set this one
         return UNKNOWN
     if part.startswith(PACKAGE):
-        return path.stem.partition("-")[2]  # from "requests-2.32.3.dist-info"
+        return _package_checksum(path)
     return f"{zlib.crc32(path.read_bytes()):08x}"
+
+
+def _package_checksum(metadata: Path) -> str:
+    """A package from git, or a team's own, may change without a new version. Its scripts differ in each environment."""
+    version = metadata.stem.partition("-")[2]  # from "requests-2.32.3.dist-info"
+    try:
+        rows = (metadata / "RECORD").read_bytes().splitlines()
+    except FileNotFoundError:  # Debian's packages have no such list
+        return version
+    modules = sorted(row for row in rows if b".py," in row and not row.startswith(b".."))
+    return f"{version} {zlib.crc32(b''.join(modules)):08x}"
 
 
 @functools.cache

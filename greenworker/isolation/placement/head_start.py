@@ -7,8 +7,12 @@ A task that was written for prefork may set things up lazily, and expects nobody
 
 The examination cannot object to that, because only a process's first run does it.
 
-Rule: a head start ends with the first success, or when the set-up should be over, judging by the runs in children. It
-need not cover the whole run. The others reach the same line that much later, wherever in the task it is.
+Rules:
+
+* A head start ends with the first success. If runs are short, it waits for that, which is cheap and needs no estimate.
+* For long runs, it only covers the set-up that the children have shown. The others then reach the same line that much
+  later, wherever in the task it is.
+* The first runs of different names take turns too, because they may fill the same global.
 """
 
 from __future__ import annotations
@@ -17,13 +21,14 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
-from greenworker.isolation.placement.profiles import USUAL_WARM_UP, Profile
+from greenworker.isolation.placement.profiles import BRIEF_RUN, USUAL_WARM_UP, Profile
 
 MARGIN = 2  # times the measured warm-up
 # In seconds
 USUAL_HEAD_START = MARGIN * USUAL_WARM_UP
+SUCCESS_TIMEOUT = 5.0  # for the first of short runs, which may hang
 MIN_GAP = 0.1  # between the first runs of two names
-MAX_HEAD_START = 10.0
+MAX_HEAD_START = 10.0  # also the longest wait of a name for all others together
 
 MAX_ATTEMPTS = 3  # a run that fails may not have got as far as the set-up
 
@@ -35,26 +40,38 @@ class HeadStarts:
         self.cold = set(profiles.values())  # the names whose head start is not over
         self._profiles = profiles
         self._deadlines: dict[Profile, float] = {}  # of the first runs that have started
+        self._held_since: dict[Profile, float] = {}  # by other names
         self._attempts: Counter[Profile] = Counter()
-        self._latest: Profile | None = None  # the name whose first run has started last
+        self._latest: tuple[Profile, str] | None = None  # the first run that has started last, with its task id
         self._others_wait_until = -math.inf
 
-    def holds(self, profile: Profile, now: float) -> bool:
+    def holds(self, profile: Profile, parent_id: str | None, now: float) -> bool:
         """Return whether a green run of a ``cold`` name has to wait."""
         deadline = self._deadlines.get(profile)
-        if deadline is None:  # two names may fill the same global
-            return now < self._others_wait_until
-        return now < deadline
+        if deadline is not None:
+            return now < deadline
+        if self._latest is None or now >= self._others_wait_until:
+            return False
+        _, latest_id = self._latest
+        if parent_id == latest_id:  # that run may be waiting for this one
+            return False
+        return now < self._held_since.setdefault(profile, now) + MAX_HEAD_START
 
-    def on_start(self, profile: Profile, now: float) -> None:
+    def on_start(self, profile: Profile, task_id: str, now: float) -> None:
         """Note the start of a green run of a ``cold`` name."""
         if profile in self._deadlines:
             self.cold.discard(profile)
             return
-        needed = _needed_by(profile)
-        self._deadlines[profile] = now + max(USUAL_HEAD_START, needed)
-        self._latest = profile
-        self._others_wait_until = now + max(MIN_GAP, needed, self._hidden_set_up())
+        own = max(USUAL_HEAD_START, _needed_by(profile))
+        gap = max(MIN_GAP, _needed_by(profile), self._hidden_set_up())
+        usual_run = profile.verdict.cpu + profile.verdict.waited or math.inf
+        if usual_run < SUCCESS_TIMEOUT:
+            own = max(own, SUCCESS_TIMEOUT)
+        if usual_run < BRIEF_RUN:
+            gap = own
+        self._deadlines[profile] = now + own
+        self._latest = profile, task_id
+        self._others_wait_until = now + gap
 
     def on_end(self, profile: Profile, *, has_succeeded: bool) -> None:
         """Note the end of a green run of a ``cold`` name."""
@@ -62,8 +79,8 @@ class HeadStarts:
         self._attempts[profile] += 1
         if has_succeeded or self._attempts[profile] >= MAX_ATTEMPTS:
             self.cold.discard(profile)
-        if profile is self._latest:
-            self._others_wait_until = -math.inf
+        if self._latest is not None and self._latest[0] is profile:
+            self._latest = None
 
     def _hidden_set_up(self) -> float:
         """In the children, another name may have come first and done a set-up that this one needs too."""

@@ -149,6 +149,12 @@ class VerdictTable:
             if name in self.profiles and self._add_to_history(name, history):
                 self._recall(self.profiles[name], note)
 
+    def reconsider(self) -> None:
+        """Compare the saved verdicts with the code once more, because more is known about it."""
+        for name in self._histories.copy():
+            self._recall(self.profiles[name], "")
+        self.announce()
+
     def adopt_stored(self, rows: Mapping[str, Any]) -> None:
         """Adopt the rows on the broker, and have it store what it lacks."""
         self.adopt(from_rows(rows), "stored on the broker")

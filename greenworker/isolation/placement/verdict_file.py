@@ -157,7 +157,7 @@ class VerdictFile:
         except OSError as exc:
             if not self._has_warned:
                 logger.info(
-                    "Cannot save where tasks run, so it will be learned again after a restart: %s. "
+                    "Cannot save where tasks run in a file, so a restart depends on the broker's copy: %s. "
                     "Set [worker] state_directory to a writable directory",
                     exc,
                 )

@@ -30,9 +30,14 @@ def _add_bar(newer: list[Verdict], bar: Verdict) -> None:
     """A later green verdict does not remove a bar: it may come from a worker that has not met the problem yet."""
     if bar.cause is Cause.SHARING_ERROR and any(each.cause is Cause.NO_BETTER for each in newer):
         return
-    bars = [(each.cause, each.version) for each in newer if each.place is Place.BARRED]
-    if len(bars) < MAX_VERSIONS and (bar.cause, bar.version) not in bars:
+    bars = [_barred_code(each) for each in newer if each.place is Place.BARRED]
+    if len(bars) < MAX_VERSIONS and _barred_code(bar) not in bars:
         newer.append(bar)
+
+
+def _barred_code(bar: Verdict) -> tuple[Cause, str, int]:
+    function = 0 if bar.hazard is None else bar.hazard.checksum
+    return bar.cause, bar.version, function
 
 
 def _add_other(newer: list[Verdict], verdict: Verdict) -> None:

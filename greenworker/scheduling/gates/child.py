@@ -140,9 +140,10 @@ class ChildGate(Gate, Middleware):
             return self._reserve_child(request, profile, stats, batch)
         if self._candidates.needs_examination(profile) and self._can_examine_green(profile, batch):
             self._loads[request] = profile.in_children.load
-        elif profile in self._head_starts.cold and self._head_starts.holds(profile, batch.now):
-            return HEAD_START
-        return None
+            return None
+        if profile not in self._head_starts.cold:
+            return None
+        return HEAD_START if self._head_starts.holds(profile, request.message.parent_id, batch.now) else None
 
     def _reserve_child(self, request: Request, profile: Profile, stats: TaskStats, batch: Batch) -> Answer:
         if stats.waiting == 1 and self._candidates.expects_examiner(profile):
@@ -166,9 +167,11 @@ class ChildGate(Gate, Middleware):
         return int(self._has_room(profile))
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
-        self.placement.on_placed(
-            self._profiles[request.message.task], stats.waiting - 1, in_child=request in self._loads
-        )
+        profile = self._profiles[request.message.task]
+        in_child = request in self._loads
+        self.placement.on_placed(profile, stats.waiting - 1, in_child=in_child)
+        if not in_child and profile in self._head_starts.cold:
+            self._head_starts.on_start(profile, request.id, batch.now)
 
     def on_wait(self, request: Request) -> None:
         self._cancel_reservation(request)

@@ -1,6 +1,7 @@
 """What workers have learned is kept on each broker: bounded, expiring, checked, and apart for each project."""
 
 import os
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -12,6 +13,7 @@ from greenworker.app.services import learned_entries
 from greenworker.base.units import DAY, HOUR
 from greenworker.protocol.learned import MAX_ROWS, MAX_STORED_BYTES, MAX_VALUE_BYTES, LearnedRow, pack_value
 from greenworker.settings import load_settings
+from greenworker.worker import learned_store
 from greenworker.worker.learned_store import LearnedStore
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, node
@@ -165,3 +167,22 @@ def test_without_permission_one_line_says_so_and_the_files_serve(broker, open_sc
 
     start_containers(scene, "first", broker={"url": url})
     assert proven(scene, "first") == concurrency >= 1
+
+
+def test_worker_that_has_started_during_an_outage_reads_the_rows_before_it_takes_tasks(open_scene, monkeypatch):
+    url = open_scene("redis").url
+    Pod(url).run(a=1)
+    monkeypatch.setattr(learned_store, "RETRY_DELAYS", (600.0, 600.0))
+    monkeypatch.setattr(learned_store, "WAIT_TIMEOUT", 30.0)
+    pod = Pod(url)
+    closed = socket.socket()
+    closed.bind(("127.0.0.1", 0))
+    stores = iter([Pod(f"redis://127.0.0.1:{closed.getsockname()[1]}/0").open(), pod.open()])
+    store = LearnedStore(stores.__next__)
+    store.subscribe("verdicts", partial(setattr, pod, "rows"))
+    store.load()
+    assert pod.rows is None
+    store.catch_up()
+    store.stop()
+    closed.close()
+    assert pod.rows == {"a": 1}

@@ -111,6 +111,64 @@ def test_verdict_of_0_9_stays_green_across_the_upgrade_only(scene, tmp_path):
         assert verdict(scene, "notify")["cause"] == "changed"
 
 
+IN_THREAD = """
+import asyncio, helper
+from concurrent.futures import ThreadPoolExecutor
+executor = ThreadPoolExecutor(50)
+@task
+def in_executor(customer):
+    return executor.submit(helper.call, customer).result()
+@task
+def in_asyncio(customer):
+    return asyncio.run(asyncio.to_thread(helper.call, customer))
+@task
+def in_thread(customer):
+    results = []
+    thread = threading.Thread(target=lambda: results.append(helper.call(customer)))
+    thread.start()
+    thread.join()
+    return results[0]
+"""
+HELPER = (
+    "import time\nclass Api: key = None\ndef call(customer):\n    {0} = customer\n    time.sleep(0.1)\n    return {0}\n"
+)
+
+
+@full
+def test_unsafe_edit_of_a_helper_that_runs_in_another_thread_is_found(scene):
+    names = "in_executor", "in_asyncio", "in_thread"
+    (scene.folder / "helper.py").write_text(HELPER.format("key"))
+    with pod(scene, source=SOURCE + IN_THREAD):
+        for name in names:
+            assert scene.run(name, 1) == 1  # so the executor has its thread before the examination
+            run_until(scene, name, "examined")
+    (scene.folder / "helper.py").write_text(HELPER.format("Api.key"))
+    with pod(scene, source=SOURCE + IN_THREAD):
+        for name in names:
+            assert burst(scene, name, 40) == list(range(40))
+            assert verdict(scene, name)["cause"] == "shares"
+
+
+@full
+def test_new_thread_local_client_ends_a_verdict_although_no_file_has_changed(scene):
+    with pod(scene):
+        for name in "use_client", "notify":
+            run_until(scene, name, "examined")
+    with pod(scene, environ={"CLIENT": "yes"}):
+        assert set(run_until(scene, "use_client", "lacks_context")) == {"connected"}
+        run_until(scene, "notify", "examined")
+    with pod(scene, environ={"CLIENT": "yes"}) as worker:
+        assert scene.run("notify", 1) == worker.pid
+        assert set(burst(scene, "use_client")) == {"connected"}
+
+
+@full
+def test_lazy_set_up_runs_once_although_a_rare_name_has_done_it_in_the_children(scene):
+    with pod(scene, "-c", "2", environ={"FETCH_SECONDS": "2"}):
+        assert burst(scene, "refund", 2) == [5, 5]
+        assert set(run_until(scene, "charge", "examined", count=60) + burst(scene, "charge")) == {5}
+
+
 @full
 @pytest.mark.parametrize(("flags", "seconds"), [(["-c", "4"], "0.3"), ([], "2")])
 def test_lazy_set_up_runs_once_at_a_promotion_and_at_a_restart(scene, flags, seconds):

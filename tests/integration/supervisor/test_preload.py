@@ -96,7 +96,7 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
     assert len(set(project.pids("worker_shutting_down"))) == 3
     initialized = project.pids("worker_process_init")
     assert {each["pid"] for each in described} <= set(initialized)
-    in_each_worker = 2 if mode in ("default", "children") else 1
+    in_each_worker = {"default": 3, "children": 2}.get(mode, 1)  # by default, two children and the worker itself
     assert len(initialized) == len(set(initialized)) <= 3 * in_each_worker
     assert not set(initialized) & set(project.pids("import"))
     for name in NODES:

@@ -114,7 +114,7 @@ def refund(customer):
 @task
 def use_client(customer):
     time.sleep(0.05)
-    return local.connection and "connected"
+    return getattr(local, "connection", None) and "connected"
 
 
 @task

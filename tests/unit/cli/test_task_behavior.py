@@ -36,7 +36,7 @@ def profile_of(task):
         ("process", {"outlook": "examined", "is_short": True}, ("short", "auto")),
         ("process", {"outlook": None, "is_short": False}, ("not measured", "process")),
         ("green", {"outlook": "may_gain", "is_short": True}, ("short", "green")),
-        ("auto", {"cause": "needs_process", "in_children": True}, ("fails when green", "process")),
+        ("auto", {"cause": "needs_process", "in_children": True}, ("cannot run green", "process")),
         ("auto", {"cause": "from a later release", "in_children": True}, ("runs in children", "auto")),
         # from workers up to 0.9.0
         ("process", {"cpu_seconds": 0.9, "wait_seconds": 0.1}, ("not measured", "process")),

@@ -24,7 +24,8 @@ class Task:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.message = SimpleNamespace(task=name)
+        self.message = SimpleNamespace(task=name, parent_id=None)
+        self.id = name
 
 
 @pytest.fixture

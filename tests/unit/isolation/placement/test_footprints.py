@@ -34,10 +34,20 @@ def restart(*task_modules):
 
 def test_package_counts_by_its_version(packages):
     footprint = restart().footprint_of(["shopclient", "json.decoder", "greenworker.signals", "<generated>"])
-    assert footprint == {"the package shop_client": "1.0"}
+    assert list(footprint) == ["the package shop_client"]
     assert not restart().find_change(footprint)
     (packages / "shop_client-1.0.dist-info").rename(packages / "shop_client-1.1.dist-info")
     assert restart().find_change(footprint) == "the package shop_client"
+
+
+@pytest.mark.parametrize(
+    ("record", "is_changed"),
+    [("shopclient.py,sha256=new,9\n", True), ("../../bin/shop.py,sha256=x,9\nshopclient.py,,", False)],
+)
+def test_package_may_change_without_a_new_version(packages, record, is_changed):
+    footprint = restart().footprint_of(["shopclient"])
+    (packages / "shop_client-1.0.dist-info/RECORD").write_text(record)
+    assert bool(restart().find_change(footprint)) == is_changed
 
 
 def test_installed_project_counts_by_its_files(packages):

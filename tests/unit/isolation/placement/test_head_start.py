@@ -7,18 +7,21 @@ from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 
 
-def begin(*warm_ups):
+def begin(*warm_ups, seconds=0.0):
     """Start the first run of the first name at time 0."""
-    profiles = [Profile(str(number), Verdict(Cause.EXAMINED, warm_up=each)) for number, each in enumerate(warm_ups)]
+    profiles = [
+        Profile(str(number), Verdict(Cause.EXAMINED, warm_up=each, waited=seconds))
+        for number, each in enumerate(warm_ups)
+    ]
     head_starts = HeadStarts({each.name: each for each in profiles})
-    head_starts.on_start(profiles[0], 0.0)
+    head_starts.on_start(profiles[0], "first", 0.0)
     return head_starts, profiles
 
 
 def wait(head_starts, profile):
     if profile not in head_starts.cold:
         return 0
-    return next(tenths / 10 for tenths in range(1_000) if not head_starts.holds(profile, tenths / 10))
+    return next(tenths / 10 for tenths in range(1_000) if not head_starts.holds(profile, None, tenths / 10))
 
 
 @pytest.mark.parametrize(
@@ -28,6 +31,24 @@ def wait(head_starts, profile):
 def test_head_start_follows_the_warm_up_in_children(warm_ups, own, other):
     head_starts, profiles = begin(*warm_ups)
     assert [wait(head_starts, each) for each in profiles[:2]] == [own, other]
+
+
+@pytest.mark.parametrize(("seconds", "own", "other"), [(0.1, 5, 5), (2, 5, 0.1), (30, 1, 0.1)])
+def test_short_first_run_is_awaited_although_the_children_have_shown_no_set_up(seconds, own, other):
+    head_starts, profiles = begin(0, 0, seconds=seconds)
+    assert [wait(head_starts, each) for each in profiles] == [own, other]
+
+
+def test_subtask_of_the_first_run_does_not_wait_for_it():
+    head_starts, (_, other) = begin(3, 0)
+    assert [head_starts.holds(other, parent, 0.0) for parent in ("first", "another")] == [False, True]
+
+
+def test_name_waits_ten_seconds_for_all_others_together():
+    head_starts, (_, second, third) = begin(4, 4, 0)
+    assert head_starts.holds(third, None, 0.0)
+    head_starts.on_start(second, "second", 8.0)
+    assert [head_starts.holds(third, None, now) for now in (9.0, 10.0)] == [True, False]
 
 
 def test_success_ends_it():
@@ -42,6 +63,6 @@ def test_after_a_failure_the_next_run_has_it_but_not_for_ever():
     for _ in range(3):
         head_starts.on_end(profile, has_succeeded=False)
         assert wait(head_starts, profile) == 0
-        head_starts.on_start(profile, 0.0)
+        head_starts.on_start(profile, "next", 0.0)
         waits.append(wait(head_starts, profile))
     assert waits == [1, 1, 0]

@@ -12,6 +12,7 @@ from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.table import Project, VerdictTable
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
+from greenworker.isolation.placement.verdict_history import merge
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, Hazards
 from greenworker.sharing.source import ProjectCode
@@ -122,6 +123,11 @@ def test_old_and_new_code_keep_their_own_verdicts_in_any_order(start):
         table = start(edits=edits, machine="new")
         table.adopt_stored(tables[0].rows())
         assert causes(table)[0] is cause
+
+
+def test_each_barred_version_of_a_helper_keeps_its_bar():
+    bars = [Verdict(Cause.SHARES, since=each, version="1", hazard=HAZARD._replace(checksum=each)) for each in (2, 1)]
+    assert merge(bars * 2) == bars
 
 
 def test_history_is_bounded(start):
