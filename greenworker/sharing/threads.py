@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import ContextVar
 from types import FrameType, SimpleNamespace
 from typing import Any
 
@@ -18,6 +19,8 @@ from greenworker.green.backends import is_patched
 from greenworker.sharing.source import module_of
 
 MAX_CALLS = 200_000  # in all threads of a run together
+# In a child, a new thread inherits this from its starter. So the threads of a metrics server, for one, lack it.
+FOLLOWER: ContextVar[ThreadFollower | None] = ContextVar("greenworker_thread_follower", default=None)
 
 
 class ThreadFollower:
@@ -27,6 +30,13 @@ class ThreadFollower:
         # By the id of their code. Real frames would keep the run's objects alive.
         self.functions: dict[int, SimpleNamespace] = {}
         self.calls_left = MAX_CALLS
+
+    def on_new_thread(self, frame: FrameType, event: str, argument: Any) -> None:
+        if FOLLOWER.get() is self:
+            sys.settrace(self.on_call)
+            self.on_call(frame, event, argument)
+        else:
+            sys.settrace(None)
 
     def on_call(self, frame: FrameType, event: str, argument: Any) -> None:
         self.calls_left -= 1
@@ -55,15 +65,17 @@ def following_threads(on_function: Callable[[Any], object]) -> Iterator[None]:
     def submit(executor: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return original(executor, functools.partial(follower.run_job, job), *args, **kwargs)
 
-    threading.settrace(follower.on_call)
+    FOLLOWER.set(follower)
+    threading.settrace(follower.on_new_thread)
     ThreadPoolExecutor.submit = submit  # type: ignore[assignment,method-assign]
     try:
         yield
     finally:
         follower.calls_left = 0
+        FOLLOWER.set(None)
         if ThreadPoolExecutor.submit is submit:  # otherwise the run has set up an agent, which has wrapped ours
             ThreadPoolExecutor.submit = original  # type: ignore[method-assign]
-        if threading.gettrace() == follower.on_call:
+        if threading.gettrace() == follower.on_new_thread:
             threading.settrace(None)
         for function in list(follower.functions.values()):
             on_function(function)

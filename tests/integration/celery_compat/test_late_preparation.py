@@ -1,4 +1,4 @@
-"""Web projects and their instruments work in a worker that is only prepared for tasks when a name goes green."""
+"""Web projects and their instruments work in a worker that is prepared for tasks after its first children."""
 
 import json
 import os
@@ -59,7 +59,7 @@ def test_a_project_works_after_a_name_has_earned_green_threads(open_scene, serve
     with make_worker(scene, server, app, save) as worker:
         [(child, _)] = sell(1)
         failed = fail(2)
-        assert worker.pid not in [line["pid"] for line in noted(scene, "init")]
+        assert worker.pid in [line["pid"] for line in noted(scene, "init")]
         wait_until(lambda: [worker.pid, "eu"] in sell(8), 90, "a green run", lambda: worker.output)
         worker.wait_for_line("tests.sell goes green: nothing found")
         assert sell(8) == [[worker.pid, "eu"]] * 8

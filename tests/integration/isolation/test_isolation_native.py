@@ -38,7 +38,8 @@ def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
 
 
 def test_nothing_is_patched(scene: Scene) -> None:
-    assert scene.run("patched_names") == []
+    """The first runs are examined, which hooks into new threads meanwhile."""
+    wait_until(lambda: scene.run("patched_names") == [], 90, "no patches", lambda: scene.run("patched_names"))
 
 
 @pytest.mark.parametrize(
