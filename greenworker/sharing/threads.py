@@ -59,11 +59,11 @@ def following_threads(on_function: Callable[[Any], object]) -> Iterator[None]:
         yield
         return
     follower = ThreadFollower()
-    original: Any = ThreadPoolExecutor.submit
+    original = vars(ThreadPoolExecutor)["submit"]  # getattr would bind the wrapper of a tracing agent to the class
 
     @functools.wraps(original)
     def submit(executor: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return original(executor, functools.partial(follower.run_job, job), *args, **kwargs)
+        return original.__get__(executor, type(executor))(functools.partial(follower.run_job, job), *args, **kwargs)
 
     FOLLOWER.set(follower)
     threading.settrace(follower.on_new_thread)

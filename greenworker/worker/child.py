@@ -143,7 +143,7 @@ class ChildWorker:
         self._pending: list[tuple[int, BaseException]] = []  # job number, and an exception to raise in that job
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._current: ChildRun | None = None
-        self._is_paused = False
+        self._is_paused = self._has_long_jobs = False
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
@@ -228,6 +228,8 @@ class ChildWorker:
     def _execute(self, job: Job, request: Request) -> JobResult:
         run = request.run = self._current = ChildRun(self, job, request)
         hooks = self._middleware.new
+        if self._has_long_jobs:  # the wait for a CPU between two jobs is part of neither
+            self._cpu_wait = cpu_wait()
         request.started_at = time.monotonic()
         self._cpu_at_start = time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
@@ -241,7 +243,8 @@ class ChildWorker:
         run.ended = True
         seconds = time.monotonic() - request.started_at
         core_wait = 0.0
-        if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
+        self._has_long_jobs = seconds > SHORT_RUN
+        if self._has_long_jobs:  # on a busy machine, CPU time alone would understate what the task wants
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
             core_wait = self._cpu_wait - before
         usage = Usage(seconds, self._cpu_time() + core_wait, core_wait)

@@ -1,7 +1,8 @@
 """Chooses the child for each task, so that examinations finish and their children then leave.
 
 An *examiner* is a child with an unfinished examination. It needs several runs of the same name, so other names leave
-it alone if they can. It also ends up far larger than other children, so it exits when it is done.
+it alone if they can. It also ends up far larger than other children. So when it is done, it is *spent*: tasks avoid
+it, and it exits after its idle minute. Not at once, because threads that its runs have left may still be working.
 """
 
 from __future__ import annotations
@@ -28,24 +29,30 @@ class Examiners:
         self._candidates = candidates
         self._table = table
         self._most_children = most_children
+        self._spent: set[ChildProcess] = set()
 
     def acquire(self, profile: Profile) -> ChildProcess:
         """Return a child for a task, and tell it whether to examine the run. Raise OSError if none can be started."""
         child = self._choose(profile)
         child.examines = self._candidates.is_examined_in(profile, child)
-        child.is_enlarged |= child.examines
+        if child.examines:
+            child.is_enlarged = True
+            self._spent.discard(child)
         return child
 
     def _choose(self, profile: Profile) -> ChildProcess:
         examiners = self._candidates.examiners()
-        if not examiners:
+        if not (examiners or self._spent):
             return self._pool.acquire()
+        self._spent -= {child for child in self._spent.copy() if child.retired}
         own = examiners.get(profile)
         if profile.is_green:  # they all share one
             shared = next((child for each, child in examiners.items() if each.is_green), None)
-            return self._pool.acquire(own or shared)
+            return self._pool.acquire(own or shared or next(iter(self._spent.copy()), None))
         # The examination of a name with isolation = process is only for advice, and not worth a child.
         spared = [child for each, child in examiners.items() if each.verdict.cause is not Cause.SETTING]
+        if not self._candidates.needs_examination(profile):
+            spared += self._spent
         return self._pool.acquire(own, spared, may_add=self._may_add_child(profile))
 
     def _may_add_child(self, profile: Profile) -> bool:
@@ -70,6 +77,11 @@ class Examiners:
         if not wanted:
             return False
         return busy + len(wanted) >= self._most_children()
+
+    def on_release(self, child: ChildProcess) -> None:
+        """Note that a child's task has ended."""
+        if child not in self._spent and self.is_spent(child):
+            self._spent.add(child)
 
     def is_spent(self, child: ChildProcess) -> bool:
         """Return whether a child has finished its examinations, and a new one would be better."""

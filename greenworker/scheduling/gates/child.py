@@ -349,7 +349,8 @@ class ChildGate(Gate, Middleware):
             if self._limits.sizes is not None and child.usage is not None:
                 self._limits.sizes.measure(request.name, child, time.monotonic())
             child.retired |= self._limits.allowance is not None and self._limits.allowance.is_exceeded
-            child.retired |= self.examiners.is_spent(child)
+            if child.is_enlarged:
+                self.examiners.on_release(child)
             self._pool.release(child)
         self._cancel_reservation(request)
         self._wake_acked()

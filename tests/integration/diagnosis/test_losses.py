@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from benchmarks.services import Service
+from greenworker.base.resources import cpu_count
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -144,6 +145,8 @@ def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
 
 
 def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):
-    start(shop, "-c", "8", worker={"memory_budget": "64MiB"})
+    start(shop, "-c", str(4 * cpu_count()), worker={"memory_budget": "64MiB"})
     run_all(shop, *[("purge",)] * 9)
-    assert "allows 1 of the 8 children" in wait_for_value(lambda: warnings(doctor(shop), "isolation"))
+    assert f"allows {cpu_count()} of the {4 * cpu_count()} children" in wait_for_value(
+        lambda: warnings(doctor(shop), "isolation")
+    )

@@ -235,6 +235,13 @@ def test_name_whose_green_runs_all_fail_is_barred_for_later_workers_too(own_scen
 
 
 @full
+def test_threads_that_examined_runs_have_left_finish_their_work(own_scene):
+    with billing(own_scene):
+        count = len(run_until(own_scene, "send_later", "examined"))
+        wait_until(lambda: len(pids(own_scene, "sent")) == count, 30, "all threads to finish")
+
+
+@full
 def test_rare_task_does_not_wait_for_long_ones(own_scene, tmp_path):
     with billing(own_scene):
         ids = own_scene.send("export", str(tmp_path / "gate"), count=cpu_count() + 3)

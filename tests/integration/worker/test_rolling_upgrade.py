@@ -41,8 +41,7 @@ def start(scene: Scene, version: str, kind: str, begins_green: bool = True, **se
     if version == "old":
         folders = (released(RELEASES[-1], scene.folder), scene.folder, REPOSITORY)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
-    else:
-        environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
+    environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
     [worker] = scene.start(version, environ=environ, **sections)
     return worker
 

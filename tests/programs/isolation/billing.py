@@ -142,6 +142,12 @@ def export(self, gate, mib=0):
 
 
 @task
+def send_later(customer):
+    threading.Timer(2, note, kwargs={"event": "sent", "pid": os.getpid()}).start()
+    time.sleep(0.1)
+
+
+@task
 def has_examined():
     import gc
 
