@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from greenworker.broker.delivery import Delivery
+from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError
 from greenworker.execution.outcome import Revoked
@@ -62,6 +62,12 @@ class DebouncingDispatcher(Dispatcher):
         request.move(Move.DEFER)
         if len(self._questions) == 1:
             self._client.call(self._ask_store)
+
+    def requeue_pending(self, settlement: Settlement = Settlement.REQUEUE) -> None:
+        """Mark the calls in their quiet time as redelivered. A new call with a known id would run at once."""
+        for request in self._cancel_pending(lambda request: request in self._keys or request in self._asking):
+            self._requeue(request)
+        super().requeue_pending(settlement)
 
     def _may_wait(self, request: Request, rule: Debounce) -> bool:
         message = request.message

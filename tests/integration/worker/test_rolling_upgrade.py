@@ -34,12 +34,17 @@ SECTIONS = {
 }
 
 
-def start(scene: Scene, version: str, kind: str, begins_green: bool = True, **sections: object) -> Worker:
-    """Start the "old" or the "new" version, for a project of the kind "celery" or "own"."""
+def start(
+    scene: Scene, version: str, kind: str, begins_green: bool = True, release: str = RELEASES[-1], **sections: object
+) -> Worker:
+    """Start the "old" or the "new" version, for a project of the kind "celery" or "own".
+
+    The old one is ``release``, or this version if that is empty.
+    """
     (scene.folder / "shop.py").write_text(load_program("rolling_upgrade/shop"))
     environ = {"KIND": kind, "BROKER": scene.url, "BACKEND": scene.results_url}
-    if version == "old":
-        folders = (released(RELEASES[-1], scene.folder), scene.folder, REPOSITORY)
+    if version == "old" and release:
+        folders = (released(release, scene.folder), scene.folder, REPOSITORY)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
     environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
     [worker] = scene.start(version, environ=environ, **sections)
@@ -147,14 +152,18 @@ def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broke
 
 @pytest.mark.parametrize("broker", BROKERS)
 @pytest.mark.parametrize("kind", ["celery", "own"])
-def test_debounced_calls_run_once_across_an_upgrade(kind: str, broker: str, open_scene: OpenScene) -> None:
+@pytest.mark.parametrize("release", ["0.8.0", ""], ids=["0.8.0", "restart"])
+def test_debounced_calls_run_once_across_an_upgrade(
+    release: str, kind: str, broker: str, open_scene: OpenScene
+) -> None:
+    """A worker of 0.9.0 returns these calls without a mark, so its successor runs them before their time."""
     limit = {"limit shop.debounced*": {"debounce": f"{DEBOUNCE}s per argument account"}}
     scene = open_scene(broker, app="shop:app", results="redis", **SECTIONS, **limit)
 
     def wait_until_superseded(ids: list[str]) -> None:
         wait_until(lambda: {scene.client.AsyncResult(each).state for each in ids} == {"REVOKED"}, 60.0, "revocations")
 
-    old = start(scene, "old", kind)
+    old = start(scene, "old", kind, release=release)
     sent_at = time.time()
     superseded = send(scene, "debounced", 1, kwargs={"account": "acme"})
     held_by_old = send(scene, "debounced", 1, kwargs={"account": "acme"})
