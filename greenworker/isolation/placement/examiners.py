@@ -20,15 +20,15 @@ from greenworker.isolation.placement.verdicts import Cause
 
 
 class Examiners:
-    """``most_children`` returns up to which number a new child is started instead of taking an idle examiner."""
+    """``max_children`` returns up to which number a new child is started instead of taking an idle examiner."""
 
     def __init__(
-        self, pool: ChildPool, candidates: Candidates, table: VerdictTable, most_children: Callable[[], int]
+        self, pool: ChildPool, candidates: Candidates, table: VerdictTable, max_children: Callable[[], int]
     ) -> None:
         self._pool = pool
         self._candidates = candidates
         self._table = table
-        self._most_children = most_children
+        self._max_children = max_children
         self._spent: set[ChildProcess] = set()
 
     def acquire(self, profile: Profile) -> ChildProcess:
@@ -59,7 +59,7 @@ class Examiners:
         is_brief = 0 < profile.failures.longest_success < BRIEF_RUN
         if is_brief and self._candidates.needs_examination(profile):  # it can share an examiner
             return False
-        return len(self._pool) < self._most_children()
+        return len(self._pool) < self._max_children()
 
     def would_displace(self, profile: Profile, busy: int, waits_for_child: Callable[[str], bool]) -> bool:
         """Return whether all children beyond the ``busy`` ones are the examiners of other names whose tasks wait.
@@ -76,7 +76,7 @@ class Examiners:
                 wanted.add(child)
         if not wanted:
             return False
-        return busy + len(wanted) >= self._most_children()
+        return busy + len(wanted) >= self._max_children()
 
     def on_release(self, child: ChildProcess) -> None:
         """Note that a child's task has ended."""
