@@ -69,6 +69,11 @@ def test_functions_in_native_threads_share_locks_sockets_and_queues(pool: str) -
 
 
 @green_pools
+def test_cached_property_in_native_thread_does_not_block_hub(pool: str) -> None:
+    loop_scene(pool, load_program("event_loops/native_thread_property"))
+
+
+@green_pools
 def test_blocking_function_in_native_thread_does_not_block_hub(pool: str) -> None:
     loop_scene(pool, load_program("event_loops/native_thread_blocks"))
 
