@@ -46,7 +46,8 @@ def start(
     if version == "old" and release:
         folders = (released(release, scene.folder), scene.folder, REPOSITORY)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
-    environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
+    if release != "0.8.0" or version == "new":  # in 0.8.0, every task begins green, and there is no such setting
+        environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
     [worker] = scene.start(version, environ=environ, **sections)
     return worker
 
