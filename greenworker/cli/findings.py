@@ -11,7 +11,7 @@ from greenworker.base.units import MINUTE, format_duration
 from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.broker.postgresql import schema
 from greenworker.diagnosis.errors import NO_EVICTION
-from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing
+from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing, section_for
 from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
 from greenworker.integrations.catalog import INTEGRATIONS
@@ -226,7 +226,7 @@ def _check_blocking(facts: Facts) -> Issues:
         if task["behavior"] == "blocks" and task["isolation"] == GREEN:
             text = f"{name} kept other tasks from running for {task['longest_block']:.1f}s, at {task['blocks_at']}"
             isolation = AUTO if task["suits"] == UNKNOWN else task["suits"]
-            fix = f"set isolation = {isolation} in its options or in [task {name}]"
+            fix = f"set isolation = {isolation} in its options or in [{section_for('task', name)}]"
             fix += (
                 ", unless it fills a cache in memory for other tasks. A child takes about as much memory as the worker"
             )
@@ -261,7 +261,8 @@ def _check_hangs(facts: Facts) -> Issues:
     for name, task in task_profiles(facts).items():
         if task.get("hangs_at") and not task.get("uses_gevent"):
             text = f"A run of {name} has hung in the worker, at {task['hangs_at']}"
-            fix = f"add a time_limit; if its runs share a client, set isolation = process in [task {name}]"
+            section = section_for("task", name)
+            fix = f"add a time_limit; if its runs share a client, set isolation = process in [{section}]"
             yield WARNING, text, fix
 
 
@@ -326,6 +327,8 @@ def known_to_share(facts: Facts) -> dict[str, str]:
 def may_run_green(task: Mapping[str, Any]) -> bool:
     """Return whether neither the worker's evidence nor the task's own setting keeps it in children."""
     if task["suits"] == PROCESS or task["shares"] or task["behavior"] == "blocks":
+        return False
+    if task.get("cause") == Cause.LARGE:
         return False
     return not (task.get("has_own_isolation") if task["isolation"] == PROCESS else _has_moved(task))
 

@@ -8,17 +8,18 @@ section repeats the values of the one that it hides.
 from __future__ import annotations
 
 import argparse
-import fnmatch
 import math
 import shlex
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from greenworker.base import patterns
 from greenworker.cli.findings import Facts, known_to_share, may_run_green
 from greenworker.cli.output import one_line
+from greenworker.diagnosis.holds import LOGINS
 from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
-from greenworker.diagnosis.model import Finding, Row, max_running
+from greenworker.diagnosis.model import Finding, Row, max_running, section_for
 from greenworker.isolation.placement.verdicts import Cause
 from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.table import ROW_BY_NAME
@@ -28,9 +29,12 @@ HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and 
 
 
 class Proposal(NamedTuple):
+    """Without ``values``, it is only a remark. With a ``doubt``, they are written as a comment."""
+
     section: str
     values: Mapping[str, object]
     seen: str
+    doubt: str = ""
 
 
 def propose(facts: Facts, tasks: Mapping[str, Row], results: Sequence[Finding]) -> list[Proposal]:
@@ -38,7 +42,7 @@ def propose(facts: Facts, tasks: Mapping[str, Row], results: Sequence[Finding]) 
     cures = [Proposal(*pair, each.text) for each in results for pair in each.sections.items()]
     chosen: list[Proposal] = []
     for each in *cures, *_for_tasks(facts, tasks):
-        if not any(fnmatch.fnmatchcase(each.section, earlier.section) for earlier in chosen):
+        if not any(patterns.matches(each.section, earlier.section) for earlier in chosen):
             chosen.append(each)
     return [*_for_worker(facts, tasks), *sorted(chosen, key=lambda each: each.section)]
 
@@ -53,7 +57,11 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
         return
     waiting = [task for task in tasks.values() if task["per_core"]]
     if not (waiting and setup["may_grow"]):
-        seen = "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that" if waiting else "no busy task waits"
+        seen = (
+            "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
+            if waiting
+            else "no task has so far been busy and mostly waited"
+        )
         yield Proposal("worker", {}, f"The concurrency stays as it is, because {seen}")
         return
     if setup["is_fixed"]:
@@ -72,18 +80,28 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
 def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
     for name, seen in known_to_share(facts).items():
         advice = "If it refreshes that for other tasks, they need the same isolation"
-        yield Proposal(f"task {name}", {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
+        yield Proposal(section_for("task", name), {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
     may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
     for name, task in tasks.items():
-        if may_go_green and _suits_auto(name, task, facts) and Losses(name, facts).share("all") < NOTABLE_SHARE:
+        losses = Losses(name, facts)
+        if may_go_green and _suits_auto(name, task, facts) and losses.share("all") < NOTABLE_SHARE:
             seen = "It computes little, and no shared state was found in the runs that were examined"
-            yield Proposal(f"task {name}", {"isolation": AUTO}, seen)
+            yield Proposal(section_for("task", name), {"isolation": AUTO}, seen)
         limits = [
             node["tasks"][name]["met_limit"] for node in facts.values() if node["tasks"].get(name, {}).get("tally")
         ]
-        if limits and all(limits) and not task["max_running"]:
+        if limits and all(limits) and losses.has_failed_repeatedly and not task["max_running"]:
             count = sum(each["limit"] for each in limits)
-            yield Proposal(f"limit {name}", max_running(count), f"It has met a limit: {limits[0]['reason']}")
+            yield Proposal(section_for("limit", name), max_running(count), f"It has met a limit: {limits[0]['reason']}")
+        if task["per_core"] and task.get("login_limit"):
+            yield _more_logins(name, task["login_limit"])
+
+
+def _more_logins(name: str, limit: Row) -> Proposal:
+    count = max(LOGINS[limit["cause"]], 2 * limit["limit"])
+    seen = f"Each worker runs only {limit['limit']} at once, because runs that {limit['host']} refused would be lost"
+    doubt = f"only you know whether that server accepts {count} connections from each worker"
+    return Proposal(section_for("limit", name), {"max_running": count}, seen, doubt)
 
 
 def _suits_auto(name: str, task: Row, facts: Facts) -> bool:
@@ -94,14 +112,25 @@ def _suits_auto(name: str, task: Row, facts: Facts) -> bool:
     return Cause.EXAMINED in outlooks
 
 
+def changes(proposals: Sequence[Proposal], facts: Facts) -> list[Proposal]:
+    """Return the proposals that would change a setting. Those that cannot safely be set have a ``doubt``."""
+    found = []
+    for each in proposals:
+        present, obstacle = _present_values(each, facts)
+        is_set = all(present.get(key) == str(value) for key, value in each.values.items())
+        if not is_set:
+            found.append(each._replace(doubt=obstacle or each.doubt))
+    return found
+
+
 def as_ini(proposals: Sequence[Proposal], facts: Facts) -> str:
     """Return the file, without what is set already. What cannot safely be set is a comment."""
     lines = [HEADER]
-    for each in proposals:
-        present, obstacle = _present_values(each, facts)
-        values = {key: str(value) for key, value in each.values.items()}
-        if values and values.items() <= present.items() and not obstacle:
-            continue
+    remarks = [each for each in proposals if not each.values]
+    for each in *remarks, *changes(proposals, facts):
+        present, _ = _present_values(each, facts)
+        values = each.values
+        obstacle = each.doubt
         mark = "# " if obstacle else ""
         header = f"{mark}[{one_line(each.section)}]"
         if header not in lines:
@@ -118,12 +147,13 @@ def _present_values(proposal: Proposal, facts: Facts) -> tuple[dict[str, str], s
     """Return the section that applies to a proposal's tasks at present, and any reason against replacing it."""
     kind, _, pattern = proposal.section.partition(" ")
     count = proposal.values.get("max_running")
+    is_for_cluster = proposal.values.get("running_scope") == "cluster"
     present = None
     for node in facts.values():
-        if count and not node["setup"]["has_limit_store"]:
+        if is_for_cluster and not node["setup"]["has_limit_store"]:
             return {}, "it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server"
         given = [(*name.rsplit(".", 1), value) for name, value in node["setup"]["task_settings"].items()]
-        for name in fnmatch.filter(node["tasks"], pattern):
+        for name in patterns.matching(node["tasks"], pattern):
             own = node["tasks"][name]["max_running"]
             if own and count and (own["has_key"] or own["count"] < count):
                 return {}, "it would replace the task's present max_running"

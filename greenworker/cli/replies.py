@@ -115,7 +115,11 @@ def _rows(reply: Mapping[str, Any], width: int) -> Renderable:
     """Render a mapping as name-value rows, and any verdicts below them. Nested names are joined with dots."""
     if reply.keys() >= {"verdicts", *CHILD_FIELDS}:
         verdicts = [(name, each["place"], each["reason"]) for name, each in reply["verdicts"].items()]
-        children = _rows({key: reply[key] for key in CHILD_FIELDS}, width)
+        fields = {key: reply[key] for key in CHILD_FIELDS}
+        if reply.get("usual_children", reply["max_children"]) < reply["max_children"]:
+            extra = f"{reply['max_children']} if tasks with other names would have to wait"
+            fields["max_children"] = f"{reply['usual_children']}, or {extra}"
+        children = _rows(fields, width)
         return Group(children, "", verdict_table(verdicts)) if verdicts else children
     table = Table("", "", gap=2)
     rows = list(_flat(reply))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-import fnmatch
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.send.routes import find_pattern
+from greenworker.base import patterns
 from greenworker.base.introspection import signature_of
 from greenworker.beat.timetable import TYPO_SIMILARITY
 from greenworker.cli.django_project import uses_django_tasks
@@ -50,7 +50,7 @@ def _wrong_arguments(app: App, name: str, task: Any) -> Iterator[str]:
 def _unmatched(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
     names = list(app.tasks)
     for pattern, section in sections.items():
-        if pattern in names or fnmatch.filter(names, pattern):
+        if pattern in names or patterns.matching(names, pattern):
             continue
         similar = difflib.get_close_matches(pattern, names, n=1)
         advice = f"did you mean {similar[0]}?" if similar else "`greenworker inspect registered` lists the names"
@@ -61,7 +61,7 @@ def _hiding(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
     chosen = {name: pattern for name in sorted(app.tasks) if (pattern := find_pattern(sections, name))}
     for pattern, section in sections.items():
         overridden: dict[str, list[str]] = {}  # the names that this section matches, by the pattern that applies
-        for name in fnmatch.filter(chosen, pattern):
+        for name in patterns.matching(chosen, pattern):
             overridden.setdefault(chosen[name], []).append(name)
         for winner, names in overridden.items():
             hidden = [key for key in _keys(section) if key not in (*_keys(sections[winner]), *INHERITED)]

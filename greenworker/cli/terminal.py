@@ -130,19 +130,32 @@ class Table:
             lines += self._render_row(row, widths)
         return lines
 
-    def _fit(self, available: int) -> list[int]:
-        """Return the columns' widths, after narrowing the widest until all fit."""
+    def fits(self, width: int) -> bool:
+        """Return whether it can be rendered without breaking a word."""
+        gaps = self.gap * (len(self.columns) - 1)
+        return sum(self._needed(_widest_word)) + gaps <= width
+
+    def _needed(self, measure: Callable[[Text], int]) -> list[int]:
+        """Return the largest measure of a line in each column."""
         widths = [0] * len(self.columns)
         for row in [[column.header for column in self.columns], *self._rows]:
             for index, cell in enumerate(row):
-                needed = max((line.width for line in Group(cell).render(sys.maxsize)), default=0)
-                widths[index] = max(widths[index], min(needed, max(available, MIN_COLUMN_WIDTH)))
+                widths[index] = max([widths[index], *map(measure, Group(cell).render(sys.maxsize))])
+        return widths
+
+    def _fit(self, available: int) -> list[int]:
+        """Return the columns' widths, after narrowing the widest until all fit. Words are broken last."""
+        widths = [min(each, max(available, MIN_COLUMN_WIDTH)) for each in self._needed(lambda line: line.width)]
+        if sum(widths) <= available:
+            return widths
+        words = self._needed(_widest_word)
         while sum(widths) > available:
             wide = [index for index, width in enumerate(widths) if width > MIN_COLUMN_WIDTH]
             if not wide:
                 break
             wrapping = [index for index in wide if not self.columns[index].no_wrap]
-            widths[max(reversed(wrapping or wide), key=lambda index: widths[index])] -= 1
+            at_spaces = [index for index in wrapping if widths[index] > words[index]]
+            widths[max(reversed(at_spaces or wrapping or wide), key=lambda index: widths[index])] -= 1
         return widths
 
     def _render_row(self, row: Sequence[Renderable], widths: Sequence[int]) -> Iterator[Text]:
@@ -153,6 +166,10 @@ class Table:
                 spaces = Text(" " * (width - part.width))
                 padded.append(spaces + part if column.justify == "right" else part + spaces)
             yield Text(" " * self.gap).join(padded)
+
+
+def _widest_word(line: Text) -> int:
+    return max((Text(word).width for word in line.plain.split()), default=0)
 
 
 Renderable = str | Text | Group | Table

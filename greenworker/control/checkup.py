@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from greenworker.adaptive.fixed_limits import FIXED_SHARE
+from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.resources import cpu_count
@@ -106,11 +106,20 @@ def _limits(node: Node, name: str) -> dict[str, Any]:
         "sections": {"task": find_pattern(settings.tasks, name), "limit": find_pattern(settings.limits, name)},
         "max_running": own and {"count": own.count, "has_key": own.key.kind != "task"},
         "met_limit": stats and _met_limit(node, stats),
+        "login_limit": stats and _login_limit(node, stats),
         "locks": stats and sorted(stats.task.locks),
         # Both times are 0 if every run has given up.
         "is_mostly_locked": stats and stats.task.fixed_seconds >= FIXED_SHARE * stats.task.seconds,
         "tally": stats and stats.tally.describe(),
     }
+
+
+def _login_limit(node: Node, stats: TaskStats) -> dict[str, Any] | None:
+    """Describe the limit that a mail or SSH server gives a name."""
+    server = stats.task.fixed_service
+    if server is None or server.fixed_limit is LOCK:
+        return None
+    return {"cause": server.fixed_limit.cause, "host": server.host, "limit": baseline_of(node.settings).concurrency}
 
 
 def _met_limit(node: Node, stats: TaskStats) -> dict[str, Any] | None:

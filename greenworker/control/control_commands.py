@@ -5,7 +5,6 @@ file order. Keyword-only parameters follow ``destination`` in the client method,
 """
 
 import dataclasses
-import fnmatch
 import logging
 from collections import Counter
 from signal import SIGUSR1
@@ -32,6 +31,7 @@ from greenworker.app.remote.commands import (
 )
 from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.send.unique import lock_claim
+from greenworker.base import patterns
 from greenworker.base.clock import SystemClock
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError
@@ -141,13 +141,13 @@ def resume_task(node: Node, task_pattern: TaskPattern) -> Any:
     """Undo pause_task with the same pattern. The messages return to the end of their queues."""
     node.task_controls.set_paused(task_pattern, False)
     paused = dict(node.task_controls.paused)
-    if others := sorted({paused[name] for name in fnmatch.filter(paused, task_pattern)}):
+    if others := sorted({paused[name] for name in patterns.matching(paused, task_pattern)}):
         raise GreenworkerError(f"still paused by {', '.join(others)}: send resume_task with each of these patterns")
     return {"ok": f"{task_pattern} resumed"}
 
 
 def _matching(node: Node, pattern: str, advice: str = "") -> list[str]:
-    names = fnmatch.filter(node.app.tasks, pattern)
+    names = patterns.matching(node.app.tasks, pattern)
     if not names:
         raise GreenworkerError(f"no task on this node matches {pattern!r} (see inspect registered){advice}")
     return names

@@ -356,6 +356,7 @@ def queue_overview(node: Node) -> Any:
     return {
         "known_queues": node.app.known_queues(),
         "delayed": dict(delayed),
+        "prefetched": dict(node.dispatcher.prefetched()),
         "demand": dict(node.dispatcher.demand()),
         "key_rates": node.key_counts.rates,
         "worker_limits": node.task_controls.worker_limits,

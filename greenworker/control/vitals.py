@@ -22,6 +22,7 @@ import greenworker
 from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, resident_bytes
+from greenworker.control.holds import Holds
 from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
@@ -71,6 +72,7 @@ class Vitals:
         self._timer = timer
         self._long_runs = LongRuns(node)
         self._isolation: Callable[[], Mapping[str, Any]] | None = None
+        self._holds: Holds | None = None
         self._points: deque[Point] = deque(maxlen=MAX_POINTS)
         self._recorded_at = time.time()  # of the last point, as of which the next three are
         self._ended: Counter[str] = Counter()  # by queue
@@ -83,6 +85,7 @@ class Vitals:
     def start(self, isolation: Callable[[], Mapping[str, Any]]) -> None:
         """Start recording, until the timer stops. ``isolation`` is ``Isolation.info``."""
         self._isolation = isolation
+        self._holds = Holds(self._node, self._timer, isolation, self._depths)
         self._points.append(Point(time.monotonic(), time.process_time() + cpu_wait(), Counter(), Counter()))
         self._timer.call_later(INTERVAL, self._record)
 
@@ -121,16 +124,20 @@ class Vitals:
         return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
 
     def _add_depths(self, point: Point) -> None:
-        settings, queues = self._node.settings, self._queues()
         try:
-            with closing(driver_for(settings).purger(publisher_options(settings))) as broker:
-                depths = dict(zip(queues, broker.count(queues), strict=True))
-            for queue, depth in depths.items():
-                point.backlog[queue] += depth or 0
-        except (GreenworkerError, OSError) as exc:  # the consumer reports an outage
-            logger.debug("Cannot count the queues: %s", exc)
+            point.backlog.update(self._depths(self._queues()))
         finally:
             self._is_counting = False
+
+    def _depths(self, queues: Sequence[str]) -> dict[str, int]:
+        """Ask the broker how many tasks wait in these queues. Return nothing if it does not answer."""
+        settings = self._node.settings
+        try:
+            with closing(driver_for(settings).purger(publisher_options(settings))) as broker:
+                return {queue: depth or 0 for queue, depth in zip(queues, broker.count(queues), strict=True)}
+        except (GreenworkerError, OSError) as exc:  # the consumer reports an outage
+            logger.debug("Cannot count the queues: %s", exc)
+            return {}
 
     def _record_memory(self, runs: Mapping[str, int]) -> None:
         assert self._isolation is not None
@@ -160,7 +167,7 @@ class Vitals:
         that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately,
         and ``spare_cpus`` the number of CPUs beyond one for each worker process.
         """
-        assert self._isolation is not None
+        assert self._isolation is not None and self._holds is not None
         node, now, children = self._node, time.monotonic(), self._isolation()
         points = list(self._points)[::-1]
         ended, ended_at, longest = self._read_history()
@@ -185,7 +192,8 @@ class Vitals:
             "tasks": self._tasks(ended_at, longest, children["tasks"]),
             "leaks": self._leaks(),
             "shared_state": children["shared_state"][:MAX_TASKS],
-            "swallowed": node.scheduler.statistics.policy.swallowed(now),
+            "holds": self._holds.report(),
+            "swallowed": self._swallowed(now),
             "outages": self._outages(now),
             "has_limit_store": self.has_limit_store,
         }
@@ -196,6 +204,13 @@ class Vitals:
         if store is not None:
             store.close()
         return store is not None
+
+    def _swallowed(self, now: float) -> dict[str, dict[str, Any]]:
+        statistics = self._node.scheduler.statistics
+        swallowed: dict[str, dict[str, Any]] = statistics.policy.swallowed(now)
+        for row in swallowed.values():
+            row["bursts"] = max(statistics.by_name[task].tally.bursts.total for task in row["runs"])
+        return swallowed
 
     def _outages(self, now: float) -> dict[str, dict[str, Any]]:
         outages = self._node.scheduler.statistics.policy.outages(now)

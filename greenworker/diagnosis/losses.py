@@ -5,13 +5,25 @@ Rule: a retry and a caught error count like a failure, because the project may d
 
 from __future__ import annotations
 
-import fnmatch
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from os.path import commonprefix
 
+from greenworker.base.patterns import matching, pattern_for
 from greenworker.diagnosis.costs import BUSY_RUNS
-from greenworker.diagnosis.model import OK, WARNING, Finding, Row, Sections, format_sections, listing, max_running
+from greenworker.diagnosis.model import (
+    MIN_BURSTS,
+    OK,
+    ONE_BURST,
+    WARNING,
+    Finding,
+    Row,
+    Sections,
+    format_sections,
+    listing,
+    max_running,
+    section_for,
+)
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
@@ -33,6 +45,7 @@ class Losses:
         self.name = name
         self.runs: Counter[str] = Counter()
         self.bad: Counter[str] = Counter()
+        self.bursts: Counter[str] = Counter()  # on the node with the most, because one outage hits them all
         self.errors: Counter[str] = Counter()
         self.caught = self.for_customer = self.baseline = self.met_limit = 0
         self.sign = ""
@@ -43,6 +56,7 @@ class Losses:
             if tally := node["tasks"].get(name, {}).get("tally"):  # 0.8.0 has none
                 self.runs.update(tally["runs"])
                 self.bad.update(tally["bad"])
+                self.bursts |= Counter(tally.get("bursts", tally["bad"]))  # 0.9.0 does not count them
                 self.errors.update(tally["errors"])
                 self.caught += tally["caught"]
                 self.for_customer += tally["for_customer"]
@@ -63,6 +77,16 @@ class Losses:
     def is_clearly_worse(self, condition: str, other: str) -> bool:
         expected = self.share(condition) * self.runs[other]
         return self.is_worse(condition, other) and min(expected, self.bad[condition]) >= MIN_EXPECTED
+
+    @property
+    def fails_under_load(self) -> bool:
+        """Whether the runs at the baseline would have had some bursts too, if the concurrency did not matter."""
+        expected = self.bursts["above"] * self.runs["within"] / max(1, self.runs["above"])
+        return self.is_worse("above", "within") and min(expected, self.bursts["above"]) >= MIN_BURSTS
+
+    @property
+    def has_failed_repeatedly(self) -> bool:
+        return self.bursts["all"] >= MIN_BURSTS
 
     @property
     def gives_up_at_lock(self) -> bool:
@@ -89,13 +113,14 @@ def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator
     locked = defaultdict(list)
     for name in names:
         task = Losses(name, facts)
+        in_children = {section_for("task", name): {"isolation": "process"}}
         if task.needs_process and task.bad["green"]:
             text = f"{task.describe('green', 'children')}. It now stays in child processes"
-            yield _finding(text, "to keep it there for good, set", {f"task {name}": {"isolation": "process"}})
+            yield _finding(text, "to keep it there for good, set", in_children)
         elif task.sign:
             text = f'{task.describe("green")}. "{task.sign}" is a sign that its runs share a client'
-            yield _finding(text, "give each run its own client, or set", {f"task {name}": {"isolation": "process"}})
-        elif f"limit {name}" not in limited and not (task.lock and task.gives_up_at_lock):
+            yield _finding(text, "give each run its own client, or set", in_children)
+        elif section_for("limit", name) not in limited and not (task.lock and task.gives_up_at_lock):
             yield from _compare(task)
         if task.for_customer > NOTABLE_SHARE * task.runs["all"]:
             text = f"{task.for_customer:,} of {task.runs['all']:,} runs of {name} got an error for one account or host"
@@ -115,19 +140,21 @@ def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator
 
 def _compare(task: Losses) -> list[Finding]:
     found = []
-    limit = {f"limit {task.name}": max_running(task.baseline)}
+    limit = {section_for("limit", task.name): max_running(task.baseline)}
     if task.gives_up_at_lock:
         fix = "if the task does not retry such runs, add retries or give the lock a longer timeout"
         if task.bad["above"]:
             return [_finding(task.describe("above", "within"), f"{fix}. Or run fewer at once", limit)]
         return [Finding(WARNING, "losses", task.describe("all"), f"{fix}. Or run fewer at once, with max_running")]
-    if task.met_limit and task.share("all") >= NOTABLE_SHARE:
-        met = {f"limit {task.name}": max_running(task.met_limit)}
+    if task.met_limit and task.has_failed_repeatedly and task.share("all") >= NOTABLE_SHARE:
+        met = {section_for("limit", task.name): max_running(task.met_limit)}
         return [_finding(task.describe("all"), "set the limit that the worker has found, to stay below it", met)]
-    if task.is_clearly_worse("above", "within") and not task.lock:
+    if task.fails_under_load and not task.lock:
         found.append(_finding(task.describe("above", "within"), "run fewer at once", limit))
     if task.is_clearly_worse("green", "children"):
-        fix = f"unless an outage or the load explains that, set isolation = process in [task {task.name}]"
+        fix = (
+            f"unless an outage or the load explains that, set isolation = process in [{section_for('task', task.name)}]"
+        )
         found.append(Finding(WARNING, "losses", task.describe("green", "children"), fix))
     if task.is_clearly_worse("children", "green"):
         fix = "unless an outage explains that, look for a cache or connection that only the worker's own process has"
@@ -135,9 +162,10 @@ def _compare(task: Losses) -> list[Finding]:
     if found or task.share("all") < NOTABLE_SHARE:
         return found
     if task.is_worse("above", "within") and not task.lock:
-        fix = (
-            f"these are too few runs to blame the concurrency, but if the error is new, try:\n{format_sections(limit)}"
-        )
+        fix = f"check whether their work was done. {ONE_BURST}"
+        if task.has_failed_repeatedly:
+            fix = "check whether their work was done. Too few runs were at the baseline to tell if the concurrency "
+            fix += f"is to blame. If no outage explains the errors, try:\n{format_sections(limit)}"
         return [Finding(WARNING, "losses", task.describe("above", "within"), fix)]
     return [Finding(WARNING, "losses", task.describe("all"), "fix the cause, and check whether their work was done")]
 
@@ -145,10 +173,10 @@ def _compare(task: Losses) -> list[Finding]:
 def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
     """The names share a limit if a pattern matches only them."""
     suffix = commonprefix([name[::-1] for name in group])[::-1]  # noqa: RUF071 - these are not paths
-    pattern = f"{commonprefix(group)}*{suffix}"  # noqa: RUF071
-    if fnmatch.filter(names, pattern) == group:
+    pattern = f"{pattern_for(commonprefix(group))}*{pattern_for(suffix)}"  # noqa: RUF071
+    if matching(names, pattern) == group:
         return {f"limit {pattern}": {"shared": "yes", **max_running(1)}}
-    return {f"limit {name}": max_running(1) for name in group}
+    return {section_for("limit", name): max_running(1) for name in group}
 
 
 def _finding(text: str, fix: str, sections: Sections) -> Finding:

@@ -6,11 +6,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from typing import Any
 
+from greenworker.base.patterns import pattern_for
 from greenworker.base.records import record
 from greenworker.base.units import DAY, HOUR, MINUTE
 
 OK, UNKNOWN, WARNING, PROBLEM = LEVELS = "ok", "unknown", "warning", "problem"
 MAX_NAMES = 3
+MIN_BURSTS = 2  # of failures, before a limit is advised. One may have been an outage
+ONE_BURST = "They came in one burst, as in an outage, which does not show whether fewer at once would help"
 RECENT = 10 * MINUTE  # for which a killed process, an eviction or a retry storm is reported
 
 Row = Mapping[str, Any]
@@ -83,6 +86,11 @@ def listing(names: Iterable[str]) -> str:
 
 def max_running(count: int) -> Row:
     return {"max_running": max(1, count), "running_scope": "cluster"}
+
+
+def section_for(kind: str, task: str) -> str:
+    """Return the header of a section for one task name, such as "limit shop.mail"."""
+    return f"{kind} {pattern_for(task)}"
 
 
 def format_sections(sections: Sections) -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from fnmatch import fnmatchcase
 from itertools import pairwise, takewhile
 
+from greenworker.base.patterns import matches
 from greenworker.base.units import MINUTE
 from greenworker.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Row, listing, span
 from greenworker.diagnosis.stuck import level_of
@@ -30,7 +31,7 @@ History = Sequence[Sequence[float]]  # seconds ago and a depth, latest first
 # The bottleneck and its fix, by what a node says that the tasks wait for
 BOTTLENECKS = {
     "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
-    "rate": ("the rate_limit of {task}", "set a higher RATE with: greenworker control rate_limit {task} RATE"),
+    "rate": ("the rate_limit of {task}", "set a higher RATE with: greenworker control rate_limit {quoted} RATE"),
     "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
     "memory": (
         "the memory budget, which has no room for more of {task}",
@@ -149,7 +150,7 @@ def _drain_time(found: Deployment, queue: str, parked: Mapping[str, int]) -> flo
     running = 0
     is_rate_limited = False
     for pattern, count in parked.items():
-        tasks = [task for name, task in reported if fnmatchcase(name, pattern)]
+        tasks = [task for name, task in reported if matches(name, pattern)]
         work += count * min((task["usual"] for task in tasks if task["usual"]), default=0.0)
         running += sum(task["running"] for task in tasks)
         is_rate_limited |= any(task["held_by"] == "rate" for task in tasks)
@@ -224,7 +225,7 @@ def _bottleneck(found: Deployment, queue: str, tasks: Mapping[str, int]) -> tupl
     if not causes:
         return "", "add workers; greenworker inspect stacks shows what the running tasks wait for"
     key, task, line = causes.most_common(1)[0][0]
-    cause, fix = (text.format(task=task) for text in BOTTLENECKS[key])
+    cause, fix = (text.format(task=task, quoted=shlex.quote(task)) for text in BOTTLENECKS[key])
     return f". The bottleneck is {cause}" + (
         f", in {task} at {line}" if line and key in {"pool", "database", "both"} else ""
     ), fix

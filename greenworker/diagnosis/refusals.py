@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from greenworker.diagnosis.model import (
+    MIN_BURSTS,
+    ONE_BURST,
     WARNING,
     Deployment,
     Finding,
@@ -14,6 +16,7 @@ from greenworker.diagnosis.model import (
     format_sections,
     listing,
     max_running,
+    section_for,
 )
 
 HEADROOM = 0.8  # of what the service has accepted
@@ -59,7 +62,7 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
 
 
 def _breaker_section(task: str, outage: Row) -> str:
-    section = f"[limit {task}]\npause_after = 5 failures in 1m"
+    section = f"[{section_for('limit', task)}]\npause_after = 5 failures in 1m"
     if not outage.get("is_one_of_many"):
         return section
     key = outage.get("keys", {}).get(task) or "per argument NAME"  # without one, it would pause every customer
@@ -89,11 +92,13 @@ def _fix(found: Deployment, tasks: Sequence[str], rows: Sequence[Row]) -> tuple[
     per_minute = sum(row["per_minute"] or 0 for row in rows)
     if per_minute >= 1:
         keys: Row = {"rate_limit": f"{max(1, int(share * per_minute))}/m", "rate_scope": "cluster"}
+    elif at_once and max(row.get("bursts", MIN_BURSTS) for row in rows) < MIN_BURSTS:  # 0.9.0 does not count them
+        return f". {ONE_BURST}", {}
     elif at_once:
         keys = max_running(int(share * at_once))
     else:
         return ". No limit would help: the service also refuses with few calls at once", {}
-    sections = {f"limit {task}": keys for task in tasks}
+    sections = {section_for("limit", task): keys for task in tasks}
     text = format_sections(sections)
     if per_minute < 1:  # without a store, workers divide a rate among them
         text = _with_store(found, text)

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from typing import Any
 
 from greenworker.diagnosis.errors import check_breakers, check_failures, check_retries, check_room
+from greenworker.diagnosis.holds import check_holds
 from greenworker.diagnosis.memory import check_memory
 from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deployment, Finding, Row, span
 from greenworker.diagnosis.queues import check_queues
@@ -19,6 +20,7 @@ from greenworker.diagnosis.task_controls import check_task_controls
 
 RULES = (
     check_stuck,
+    check_holds,
     check_queues,
     check_breakers,
     check_retries,

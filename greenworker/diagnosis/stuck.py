@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping
 
+from greenworker.base.patterns import pattern_for
 from greenworker.base.units import MINUTE
 from greenworker.diagnosis.model import PROBLEM, UNKNOWN, WARNING, Deployment, Finding, Row, span
 
@@ -76,7 +78,8 @@ def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], q
                 f"{state} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task['running']:,} run(s) of "
                 f"{name} have lasted {_describe(task, usual)}"
             )
-            fix = f"add a timeout there, or a time_limit; to stop them now: greenworker control terminate_task {name}"
+            quoted = shlex.quote(pattern_for(name))
+            fix = f"add a timeout there, or a time_limit; to stop them now: greenworker control terminate_task {quoted}"
             kind, fix = ("stuck", fix) if level == PROBLEM else ("busy", f"if that is too long, {fix}")
             return Finding(level, "stuck", text, fix, kind, f"{name} on {node}", ("stack", task["id"], node))
     return None

@@ -6,11 +6,11 @@ slot discards the late outcome.
 
 from __future__ import annotations
 
-import fnmatch
 import logging
 import threading
 from collections.abc import Collection
 
+from greenworker.base import patterns
 from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import with_traceback
 from greenworker.execution.interruption import interrupt
@@ -58,7 +58,7 @@ class RunningTasks:
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """Like ``terminate``, for the tasks whose names match. With ``requeue``, they run again from the start."""
-        running = [each for each in self._ledger.at(RUNNING) if fnmatch.fnmatchcase(each.name, pattern)]
+        running = [each for each in self._ledger.at(RUNNING) if patterns.matches(each.name, pattern)]
         return self._terminate(running, Requeued(terminated=True) if requeue else Revoked("terminated"))
 
     def _terminate(self, running: Collection[Request], outcome: Outcome, error: type[Exception] | None = None) -> int:

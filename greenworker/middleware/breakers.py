@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fnmatch
 import logging
 import threading
 import time
@@ -12,6 +11,7 @@ from dataclasses import replace
 from greenworker.app.limits import limits_of
 from greenworker.app.remote.breakers import count_held, open_breakers
 from greenworker.app.services import limit_store
+from greenworker.base import patterns
 from greenworker.base.clock import Timer
 from greenworker.base.records import record
 from greenworker.base.units import format_duration
@@ -133,7 +133,7 @@ class Breakers:
         closed = []
         for name, text in self._store.open_breakers().items():
             old = Breaker.of(text)
-            if not fnmatch.fnmatchcase(old.budget, pattern) or key not in {None, old.key}:
+            if not patterns.matches(old.budget, pattern) or key not in {None, old.key}:
                 continue
             stored = text
             for _ in range(MAX_SWAPS):

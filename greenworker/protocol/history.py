@@ -7,12 +7,12 @@ by itself. A search for one of those therefore reads only the chunks that may ha
 
 from __future__ import annotations
 
-import fnmatch
 import json
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from greenworker.base import patterns
 from greenworker.base.records import record
 from greenworker.base.units import DAY, HOUR, MINUTE
 from greenworker.protocol.costs import CostsByName
@@ -107,7 +107,7 @@ class Query:
             self.id in ("", entry["id"])
             and self.family in ("", entry["id"], entry.get("parent"))
             and self.state in ("", entry["state"])
-            and (not self.task or fnmatch.fnmatchcase(entry["name"], self.task))
+            and (not self.task or patterns.matches(entry["name"], self.task))
             and (self.since is None or entry["at"] >= self.since)
             and (self.until is None or entry["at"] <= self.until)
             and all(key in keys for key in self.keys)

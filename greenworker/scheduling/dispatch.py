@@ -10,13 +10,13 @@ Rules:
 
 from __future__ import annotations
 
-import fnmatch
 import functools
 import logging
 import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
+from greenworker.base import patterns
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing
@@ -207,7 +207,7 @@ class Dispatcher:
         """Delete and return the requests from ``queues`` that have not started, and whose names match ``pattern``."""
 
         def matches(request: Request) -> bool:
-            return request.delivery.queue in queues and fnmatch.fnmatchcase(request.name, pattern)
+            return request.delivery.queue in queues and patterns.matches(request.name, pattern)
 
         self._side_queues.deliver_held()
         dropped = []
@@ -380,6 +380,10 @@ class Dispatcher:
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """See RunningTasks.terminate_all."""
         return self._running.terminate_all(pattern, requeue=requeue)
+
+    def prefetched(self) -> Counter[str]:
+        """Count the requests that are due but have not started, by queue."""
+        return Counter(request.delivery.queue for request in self._ledger.at(WAITING))
 
     def demand(self) -> Counter[str]:
         """Count the requests that run or could run now, by queue, without those that wait for a cluster-wide rate."""

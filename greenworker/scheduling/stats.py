@@ -285,12 +285,8 @@ class Statistics(Middleware):
             stats.ended += 1
             is_above = run.is_above_baseline or self._running > self.baseline
             stats.tally.runs[run.in_child][is_above] += 1
-            seen = run.observed if run.verdict is SUCCESS else None
-            if run.symptom is not None:
-                is_customers = run.observed is not None and run.observed.has_customer_error
-                stats.tally.add_bad(run.symptom, in_child=run.in_child, is_above=is_above, is_customers=is_customers)
-            elif seen and (seen.caught or seen.has_logged_error or seen.refused_by or seen.has_server_error):
-                stats.tally.add_if_caught(seen, in_child=run.in_child, is_above=is_above)
+            if run.symptom is not None or run.observed is not None or request.started_at > stats.tally.bursts.began_at:
+                _count_if_bad(run, request.started_at, now, is_above=is_above)
             if task.limit is not None or run.observed is not None:
                 self._tell_policy(run, request.started_at, now)
             if stats.uses_database:
@@ -325,3 +321,18 @@ class Statistics(Middleware):
             number=run.number,
             in_child=run.in_child,
         )
+
+
+def _count_if_bad(run: TaskRun, started_at: float, now: float, *, is_above: bool) -> None:
+    tally = run.stats.tally
+    seen = run.observed if run.verdict is SUCCESS else None
+    is_bad = False
+    if run.symptom is not None:
+        is_customers = run.observed is not None and run.observed.has_customer_error
+        is_bad = tally.add_bad(run.symptom, in_child=run.in_child, is_above=is_above, is_customers=is_customers)
+    elif seen and (seen.caught or seen.has_logged_error or seen.refused_by or seen.has_server_error):
+        is_bad = tally.add_if_caught(seen, in_child=run.in_child, is_above=is_above)
+    if is_bad:
+        tally.bursts.add_bad_run(started_at, now, is_above=is_above)
+    elif run.verdict is SUCCESS:
+        tally.bursts.add_good_run(started_at, now)

@@ -2,12 +2,37 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from typing import Any
 
 from greenworker.adaptive.policy import Observed
 from greenworker.isolation.placement.failures import MAX_KINDS, REFUSAL, Symptom
 from greenworker.isolation.placement.symptoms import swallowed_symptom
+
+
+class Bursts:
+    """Counts the bursts of bad runs. An outage fails all runs for a while, but is only one piece of evidence.
+
+    A burst is over when a run that has started during it succeeds. The runs that were running then may still fail.
+    """
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.above = 0  # those that began above the baseline
+        self.began_at = math.inf  # when the first run of the present burst ended, if there is one
+        self._ended_at = -math.inf
+
+    def add_bad_run(self, started_at: float, now: float, *, is_above: bool) -> None:
+        if self.began_at == math.inf and started_at > self._ended_at:
+            self.began_at = now
+            self.total += 1
+            self.above += is_above
+
+    def add_good_run(self, started_at: float, now: float) -> None:
+        if started_at > self.began_at:
+            self.began_at = math.inf
+            self._ended_at = now
 
 
 class RunTally:
@@ -19,34 +44,39 @@ class RunTally:
 
     def __init__(self) -> None:
         self.runs = [[0, 0], [0, 0]]  # Statistics adds to it directly, which saves each run a call
+        self.bursts = Bursts()
         self._bad = [[0, 0], [0, 0]]
         self._caught = 0
         self._for_customer = 0
         self._errors: Counter[str] = Counter()
         self._sign = ""  # of sharing
 
-    def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool, is_customers: bool = False) -> None:
+    def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool, is_customers: bool = False) -> bool:
+        """Count a run, and return whether it is a bad one."""
         if is_customers and not symptom.is_sign:
             self._for_customer += 1
-            return
+            return False
         self._bad[in_child][is_above] += 1
         if symptom.kind in self._errors or len(self._errors) < MAX_KINDS:
             self._errors[symptom.kind] += 1
         if symptom.is_sign and not in_child:
             self._sign = symptom.kind
+        return True
 
-    def add_if_caught(self, observed: Observed, *, in_child: bool, is_above: bool) -> None:
-        """Count a successful run as bad, unless it has only repeated a refused call until that was accepted."""
+    def add_if_caught(self, observed: Observed, *, in_child: bool, is_above: bool) -> bool:
+        """Like ``add_bad`` for a successful run, unless it has only repeated a refused call until that was accepted."""
         is_refused = observed.has_server_error or any(observed.last_refused.values())
         symptom = REFUSAL if is_refused else swallowed_symptom(observed)
-        if symptom is not None:
-            self._caught += 1
-            self.add_bad(symptom, in_child=in_child, is_above=is_above, is_customers=observed.has_customer_error)
+        if symptom is None:
+            return False
+        self._caught += 1
+        return self.add_bad(symptom, in_child=in_child, is_above=is_above, is_customers=observed.has_customer_error)
 
     def describe(self) -> dict[str, Any]:
         counts = {"runs": _by_condition(self.runs), "bad": _by_condition(self._bad)}
         return {
             **counts,
+            "bursts": {"all": self.bursts.total, "above": self.bursts.above},
             "caught": self._caught,
             "for_customer": self._for_customer,
             "errors": dict(self._errors),

@@ -175,10 +175,12 @@ def _queue(section: str, name: str, queue: QueueSettings) -> Iterator[Violation]
 
 
 def _pattern(named: table.Section, pattern: str) -> Iterator[Violation]:
-    if any(character.isspace() for character in pattern):
+    if ", " in pattern:
         section = f"{named.name} {pattern}"
         names = tuple((section, key) for key in named.keys)
-        yield Violation(names, f"[{section}] expected a single task name pattern without spaces, such as shop.*")
+        yield Violation(
+            names, f"[{section}] expected a single task name or pattern, such as shop.*; write a section for each"
+        )
 
 
 def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:

@@ -22,6 +22,8 @@ CONFIG_VARIABLE = "GREENWORKER_CONFIG"
 DROP_IN_DIRECTORY = "conf.d"
 
 _SECTION = re.compile(r"\[\s*([^\[\]\s][^\[\]]{0,300}?)\s*\]")
+# A task name may contain brackets, but "] #" is a comment in the wrong place.
+_TASK_SECTION = re.compile(r"\[\s*((?:task|limit|route|beat)\s(?!.*\]\s+[#;]).{1,300}?)\s*\]")
 _KEY = re.compile(r"[A-Za-z0-9_.\-]{1,80}")
 _COLON = re.compile(r"([A-Za-z0-9_.\-]{1,80})\s*:(?:\s|$)")
 COMMENT = re.compile(r"\s[#;]")  # looks like the start of an inline comment in a value
@@ -164,7 +166,7 @@ class _IniParser:
             self._problem(number, "indented line, but there is no value above it to continue; remove the indentation")
 
     def _start_section(self, number: int, stripped: str) -> None:
-        header = _SECTION.fullmatch(stripped)
+        header = _SECTION.fullmatch(stripped) or _TASK_SECTION.fullmatch(stripped)
         if header is None:
             self._section = None
             self._problem(number, "expected a section such as [worker] or [queue NAME] on its own line")

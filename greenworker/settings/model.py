@@ -102,8 +102,10 @@ class TaskSettings:
     begins_green: bool = setting(
         False,
         Boolean(),
-        "With isolation = auto, run tasks green from the start, although the project was written for prefork. Unlike "
-        "with isolation = green, the worker still examines them, and moves them to child processes if need be.",
+        "Say that the tasks are thread-safe. With isolation = auto, they then run green from the start, although the "
+        "project was written for prefork. Unlike with isolation = green, the worker still examines them, and moves "
+        "them to child processes if need be.",
+        flags=("--thread-safe",),
     )
     time_limit: float | None = optional(
         _DELAY,

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Any
 
 from greenworker import schedules
-from greenworker.base import units
+from greenworker.base import patterns, units
 from greenworker.base.records import record
 from greenworker.schedules import Schedule
 from greenworker.settings.kinds import (
@@ -332,7 +332,7 @@ class LimitSettings:
 class PeriodicSettings:
     """A periodic task that beat sends. [beat NAME] sections can only be set in INI files."""
 
-    task: str | None = optional(one_word("NAME", "a task name"), "Task to send. Required.")
+    task: str | None = optional(Text("NAME", "a task name", patterns.NAME), "Task to send. Required.")
     schedule: Schedule | None = optional(  # noqa: RUF009 - ruff cannot see that Schedule is immutable
         ScheduleText(),
         "When to send the task. Required. Intervals (every DURATION) are counted from 1970-01-01 00:00 UTC, so every "

@@ -32,8 +32,8 @@ from greenworker.settings.kinds import (
 POOLS = ("gevent", "eventlet", "threads", "solo")
 PROCESS_POOLS = ("prefork", "processes")  # Celery's
 NO_PREFORK_POOL = (
-    "greenworker has no prefork pool. One process runs thousands of tasks at once, and those that block move to child "
-    "processes; -P threads --isolation process patches nothing and runs every task in a child, as prefork does"
+    "greenworker has no prefork pool, and needs none: without -P, a Celery project's tasks start in child processes. "
+    "To keep them there, as prefork does, pass --isolation process"
 )
 _CLASSES = Names(
     "MODULE:CLASS,...",
@@ -149,7 +149,7 @@ class WorkerSettings:
         Lines(
             "PLACE",
             "one place on each line, such as shop.api.session.headers, without wildcards, files or line numbers",
-            mistake=r"^[^[(\n]*[,*]|,\s*$| at \S+:\d+",
+            mistake=r"^[^[(\n]*[,*]|,\s*$|^\S+\.py:\d+| at \S+:\d+",
         ),
         "Places that tasks are meant to share, such as a token that they refresh, one on each line and as a finding "
         "prints them. A change there, or in anything below, is no finding.",

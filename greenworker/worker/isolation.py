@@ -368,17 +368,25 @@ class Isolation:
 
     def info(self) -> dict[str, Any]:
         """Return the children, the verdicts and the findings, as JSON-compatible data."""
-        no_children = {"children": [], "max_children": 0, "busy": 0, "waiting": 0}
+        no_children = {"children": [], "busy": 0, "waiting": 0}
         hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
-        known = {name: each for name, each in self._profiles.items() if each.starts or each.verdict.cause not in UNSEEN}
+        known = {name: each for name, each in self._profiles.items() if _is_worth_listing(each)}
+        reasons = {}
+        computing = []
+        if self._gate is not None:
+            candidates = self._gate.placement.candidates
+            reasons = {name: candidates.reason(each) for name, each in known.items()}
+            computing = [name for name, each in known.items() if not each.is_green and candidates.computes(each)]
         in_children = {name: each.in_children for name, each in known.items() if not each.is_green}
         examined = Counter({name: each.examination.passed for name, each in known.items()})
         allowance = self._gate and self._gate.placement.limits.allowance
         typical = {name: each.typical_run for name, each in known.items()}
         return (no_children if self._gate is None else self._gate.info()) | {
-            "verdicts": {name: each.verdict.describe() for name, each in known.items()},
+            **self._child_numbers(),
+            "computing": computing,
+            "verdicts": {name: each.verdict.describe() | {"reason": reasons[name]} for name, each in known.items()},
             "outlook": self._outlook(),
-            "tasks": {name: known[name].verdict.reason for name in in_children},
+            "tasks": {name: reasons[name] for name in in_children},
             "cpu_seconds": {name: round(runs.cpu, 4) for name, runs in in_children.items() if runs.cpu},
             "wait_seconds": {name: round(runs.waited, 4) for name, runs in in_children.items() if runs.cpu},
             "typical_runs": {name: [run.cpu, run.waited] for name, run in typical.items() if run.cpu},
@@ -389,6 +397,20 @@ class Isolation:
             "use_gevent": [name for name, each in known.items() if each.verdict.cause is Cause.USES_GEVENT],
             "shared_state": [self._describe(hazard) for hazard in hazards],
             "watched_runs": {} if self.watch is None else dict(self.watch.runs() + examined),
+        }
+
+    def _child_numbers(self) -> dict[str, int]:
+        """Return how many children there may be. Beyond ``usual_children``, they are for names that have none."""
+        if self._gate is None:
+            return {"max_children": 0, "usual_children": 0}
+        limits = self._gate.placement.limits
+        total = limits.children() if limits.allowance is None else limits.allowance.final
+        total = min(total, self.settings.worker.slots.maximum) if limits.cpus is not None else total
+        if not limits.keeps_to_baseline or PROCESS in self.modes.values():
+            return {"max_children": total, "usual_children": total}
+        return {
+            "max_children": min(total, limits.baseline + self._gate.extra_children),
+            "usual_children": min(total, limits.baseline),
         }
 
     def _outlook(self) -> dict[str, str]:
@@ -433,10 +455,17 @@ class Isolation:
         automatic = "tasks that have not moved to green threads" if self._starts_in_children else "tasks that block"
         uses = {PROCESS: "tasks with isolation = process", AUTO: f"{automatic} (isolation = auto)"}
         tasks = ", and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
-        most = self._prefork_children or self.info()["max_children"]
-        if self._gate is not None and self._gate.placement.limits.keeps_to_baseline and not counts[PROCESS]:
-            most = self._baseline.processes
-        return f"up to {min(most, self.settings.worker.slots.maximum)} process(es), for {tasks}"
+        numbers = self._child_numbers()
+        text = f"up to {numbers['usual_children']} process(es), for {tasks}"
+        if numbers["max_children"] > numbers["usual_children"]:
+            text += f"; up to {numbers['max_children']} if tasks with other names would have to wait"
+        return text
+
+
+def _is_worth_listing(profile: Profile) -> bool:
+    if profile.starts:
+        return True
+    return profile.verdict.cause not in UNSEEN and not profile.name.startswith("celery.")
 
 
 def _has_batches(app: App) -> bool:

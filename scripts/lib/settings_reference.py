@@ -39,7 +39,8 @@ Lists are separated by commas or whitespace. Comments must be on their own line.
 `@ : / ? %`.
 
 In a PATTERN, `*` matches any characters and `?` matches one. If several patterns match, the one with the most literal
-characters wins, or the first in case of a tie.
+characters wins, or the first in case of a tie. A task name may contain spaces and brackets. For a `*`, `?` or `[`
+that is part of the name, write `[*]`, `[?]` or `[[]`.
 
 Where a description ends with *Celery* and a setting, a Celery project's value of that setting replaces the default.
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
+from greenworker.base import patterns
 from greenworker.base.introspection import signature_of
 from greenworker.base.records import record
 from greenworker.errors import AppError, GreenworkerError
@@ -71,8 +72,8 @@ def stamps(pairs: Sequence[str]) -> dict[str, list[str]]:
 
 # The value types of command-line arguments.
 ID = Text("ID", "a task id without spaces", r"[^\s,]{1,255}")
-TASK = Text("TASK", "the name of a task, such as shop.tasks.add", r"\S{1,255}")
-PATTERN = Text("PATTERN", "a task name, in which * matches any text", r"\S{1,255}")
+TASK = Text("TASK", "the name of a task, such as shop.tasks.add", patterns.NAME)
+PATTERN = Text("PATTERN", "a task name, in which * matches any text", patterns.NAME)
 QUEUE = Text("QUEUE", "a queue name without spaces", r"\S{1,255}")
 RATE = Text("RATE", "a rate such as 100/s, 10/m or 1/h, or 0 for no limit", r"[0-9]{1,9}(\.[0-9]{1,9})?(/[smh])?")
 SIGNAL = Text("SIGNAL", "the name of a signal, such as TERM or KILL", r"[A-Z0-9]{2,12}")

@@ -9,7 +9,6 @@ purge repeats until a round finds nothing.
 
 from __future__ import annotations
 
-import fnmatch
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ from greenworker.app.remote.commands import DEFAULT_TIMEOUT, NO_COMMAND
 from greenworker.app.send.stale_locks import record_purged, record_revoked
 from greenworker.app.send.unique import claim_in
 from greenworker.app.services import connect, driver_for, limit_store, publisher_options, stored_commands
+from greenworker.base.patterns import matches
 from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.drivers import connection_driver_class
@@ -174,7 +174,7 @@ class Purge:
                 name = decode_task(envelope, self._settings.broker.accept, Limits.of(self._settings.worker)).task
             except MalformedMessage:
                 return False  # a worker will dead-letter it
-        if not fnmatch.fnmatchcase(str(name), self._task or ""):
+        if not matches(str(name), self._task or ""):
             return False
         if (claim := claim_in(envelope)) is not None:
             self._unique_ids.append(claim.holder)

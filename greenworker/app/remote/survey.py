@@ -65,6 +65,7 @@ class NodeReport:
     worker_limits: Sequence[str] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)
     key_rates: Mapping[str, tuple[float, bool]] = field(default_factory=dict)
+    prefetched: Mapping[str, int] = field(default_factory=dict)  # by queue; they are due, but have not started
 
 
 @record
@@ -348,4 +349,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("worker_limits", ()),
         overview.get("max_running", {}),
         overview.get("key_rates", {}),
+        overview.get("prefetched", {}),
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import fnmatch
 import functools
 import itertools
 import json
@@ -23,6 +22,7 @@ from greenworker.app.remote.dead_letters import (
     find_dead_letters,
     requeue_dead_letters,
 )
+from greenworker.base import patterns
 from greenworker.broker.dead_letters import DeadQueue
 from greenworker.cli.output import confirm_delete, one_line
 from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app, use_project_zone
@@ -166,7 +166,7 @@ def matches(info: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: 
     """Return whether a message has one of ``ids``, if there are any, and passes --task and --reason."""
     if ids and not info.id.startswith(tuple(ids)):
         return False
-    if task is not None and not fnmatch.fnmatchcase(info.task or "", task):
+    if task is not None and not patterns.matches(info.task or "", task):
         return False
     death = info.last_death
     return reason is None or reason == death.kind or reason.lower() in death.reason.lower()

@@ -29,13 +29,15 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.replies import verdict_table
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.control.checkup import mask_arguments
-from greenworker.diagnosis.costs import computes, explain, runs_per_core
+from greenworker.diagnosis.costs import BUSY_RUNS, computes, explain, runs_per_core
 from greenworker.diagnosis.errors import check_room
+from greenworker.diagnosis.holds import HELD
 from greenworker.diagnosis.losses import Losses, check_losses
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.diagnosis.rules import check_deployment
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError, UsageError
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 from greenworker.protocol.costs import describe_tasks, sum_by_name
 from greenworker.settings.command_line import config_files
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -47,11 +49,14 @@ SUMMARY = "Check the broker, the result backend and the workers, and suggest fix
 EXIT_PROBLEM = 1
 PROBE_ID = "00000000-0000-0000-0000-000000000000"  # a task id that has no result; some backends accept only UUIDs
 MAX_TASKS = 30  # rows
+FIGURES = ("Task", "Runs", "Failed", "Retried", "Caught", "Average")
+JUDGEMENT = ("Behavior", "Isolation", "Suits")
 MAX_NOT_RUN = 12
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
 ALL_CLEAR = {
     "stuck": "No hanging tasks keep others from starting",
+    HELD: "No worker holds back a backlog out of caution",
     "backlog": "No consumed queue is falling behind",
     "retries": "No task keeps retrying without success",
     "memory": "No worker's memory keeps growing",
@@ -62,7 +67,7 @@ ON_SCHEDULE = {"schedule": "No periodic task is overdue"}
 DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
 list which tasks mostly wait, block or share state, the isolation that suits each, and where their time goes. This
-changes nothing in the deployment. With --write, it proposes the settings for the next step in a new file."""
+changes nothing in the deployment. With --write, it proposes the settings for the next step, if any, in a new file."""
 
 EPILOG = """\
 exit codes:
@@ -108,19 +113,27 @@ def run(namespace: argparse.Namespace) -> int:
     _add_costs(tasks, facts)
     _add_losses(tasks, facts)
     not_run = findings.not_run(facts)
-    commands = _write(namespace.write, facts, tasks, results) if namespace.write and code is None else []
+    can_propose = bool(facts) and all("setup" in node for node in facts.values())
+    proposals = next_step.propose(facts, tasks, results) if can_propose else []
+    changes = next_step.changes(proposals, facts)
+    should_write = namespace.write and code is None
+    if should_write and not can_propose:
+        got = "an older one's: upgrade it" if facts else "none: start a worker, or raise --timeout"
+        raise UsageError(f"--write: expected replies from workers of this version, got {got}")
+    commands = _write(namespace.write, proposals, facts) if should_write and changes else []
     if namespace.json:
         rows = [asdict(finding) for finding in results]
         print_json({"findings": rows, "tasks": tasks, "not_run": not_run, "commands": commands})
     else:
-        _print_gain(tasks, flags, has_written=bool(commands))
+        _print_holds(results)
+        _print_gain(tasks, flags, suggests_writing=bool(changes) and not commands)
         _print_tasks(tasks, not_run)
         _print(results, tasks, flags)
         if commands:
-            print(f"\nWrote {namespace.write}. Review it, and restart the worker in its usual directory with:")
-            print("\n".join(map(one_line, commands)))
-            if any(MASK in each for each in commands):
-                print(f"Put your secret in the place of {MASK}.")
+            _print_restart(namespace.write, changes, commands)
+        elif should_write:
+            remarks = [f"{each.seen}." for each in proposals if not each.values]
+            Console().print("", "There is no setting to propose, so no file was written.", *remarks)
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
 
 
@@ -139,12 +152,8 @@ def _with_flags(text: str, flags: str) -> str:
     return ADVISED_COMMAND.sub(lambda command: command[0] + flags, text)
 
 
-def _write(path: Path, facts: Facts, tasks: Mapping[str, Mapping[str, Any]], results: Sequence[Finding]) -> list[str]:
+def _write(path: Path, proposals: Sequence[next_step.Proposal], facts: Facts) -> list[str]:
     """Create the file, and return the workers' new command lines."""
-    if not facts or not all("setup" in node for node in facts.values()):
-        got = "an older one's: upgrade it" if facts else "none: start a worker, or raise --timeout"
-        raise UsageError(f"--write: expected replies from workers of this version, got {got}")
-    proposals = next_step.propose(facts, tasks, results)
     text = next_step.as_ini(proposals, facts)
     try:
         with path.open("x", encoding="utf-8") as file:
@@ -152,6 +161,16 @@ def _write(path: Path, facts: Facts, tasks: Mapping[str, Mapping[str, Any]], res
     except OSError as exc:
         raise UsageError(f"--write: expected a new file, got {path}: {exc.strerror}. Choose another name") from None
     return sorted({next_step.command_line(node["setup"], proposals, str(path)) for node in facts.values()})
+
+
+def _print_restart(path: Path, changes: Sequence[next_step.Proposal], commands: Sequence[str]) -> None:
+    if all(each.doubt for each in changes):
+        print(f"\nWrote {path}, in which everything is a comment. Only if you enable a setting there, restart with:")
+    else:
+        print(f"\nWrote {path}. Review it, and restart the worker in its usual directory with:")
+    print("\n".join(map(one_line, commands)))
+    if any(MASK in each for each in commands):
+        print(f"Put your secret in the place of {MASK}.")
 
 
 def _add_losses(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
@@ -178,6 +197,7 @@ def _add_costs(tasks: Mapping[str, dict[str, Any]], facts: Facts) -> None:
     green_rows = [row for row in rows if row["name"] not in in_children]
     for name, task in tasks.items():
         task["costs"] = by_name.get(name)
+        task["ended"] = task["costs"]["runs"] if task["costs"] else 0
         task["limited_by"] = task["costs"] and explain(task["costs"], green_rows)
         if task["costs"] and task["behavior"] == "mostly waits" and not task["in_children"] and computes(task["costs"]):
             task["behavior"] = "computes and yields"
@@ -273,38 +293,44 @@ def _check_backend(app: App, timeout: float) -> list[Finding]:
     return [*findings.check_server("backend", url, health), *check_room("backend", asdict(health), time.time())]
 
 
-def _print_gain(tasks: Mapping[str, Mapping[str, Any]], flags: str, *, has_written: bool) -> None:
+def _print_holds(results: Sequence[Finding]) -> None:
+    for each in results:
+        if each.kind == HELD:
+            Console().print(Text(f"{each.text}.", "bold"), Group(multiline(f"Fix: {each.fix}."), indent=2), "")
+
+
+def _print_gain(tasks: Mapping[str, Mapping[str, Any]], flags: str, *, suggests_writing: bool) -> None:
     console = Console()
-    waiting = [f"{name}: about {task['per_core']:,}" for name, task in tasks.items() if task["per_core"]]
+    waiting = [_describe_gain(name, task) for name, task in tasks.items() if task["per_core"]]
+    too_few = [name for name, task in tasks.items() if task["ended"] < BUSY_RUNS]
     if waiting:
         console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
-        if not has_written:
-            console.print(f"For the settings, run: greenworker doctor{flags} --write next.ini", soft_wrap=True)
-        console.print()
-    elif tasks:
+    elif too_few:
         console.print(
-            "No gain is in sight so far. That needs a task which runs often, mostly waits and can run green.", ""
+            f"It is too early to say what {listing(too_few)} would gain from green threads. That takes {BUSY_RUNS} "
+            "finished runs of a task."
         )
+    elif tasks:
+        console.print("No task has so far both mostly waited and been able to run in green threads.")
+    if suggests_writing:
+        console.print(f"For the settings, run: greenworker doctor{flags} --write next.ini", soft_wrap=True)
+    if tasks:
+        console.print()
+
+
+def _describe_gain(name: str, task: Mapping[str, Any]) -> str:
+    text = f"{name}: about {task['per_core']:,}"
+    if limit := task.get("login_limit"):
+        return f"{text}, but only {limit['limit']} connect to {limit['host']} at once until you set its max_running"
+    return text
 
 
 def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str]) -> None:
     console = Console()
     shown = dict(list(tasks.items())[:MAX_TASKS])
     if tasks:
-        table = Table("Task", "Runs", "Failed", "Retried", "Caught", "Average", "Behavior", "Isolation", "Suits")
-        for column in table.columns[1:6]:
-            column.justify = "right"
-        for name, task in shown.items():
-            costs = task["costs"]  # unlike ``runtime``, they include the runs that have failed
-            seconds = costs["seconds"] / costs["runs"] if costs else task["runtime"]
-            average = "" if seconds is None else f"{seconds:.3f}s"
-            suits = task["suits"] + _describe_watch(task)
-            counts = task["runs"], costs and costs["failed"], costs and costs["retried"], task.get("caught")
-            table.add_row(
-                name, *(f"{count or 0:,}" for count in counts), average, task["behavior"], task["isolation"], suits
-            )
-        console.print(table)
+        console.print(_task_table(shown, console.width))
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has all")
         console.print()
@@ -315,15 +341,48 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
         console.print(f"Not run yet, so not checked for shared state: {', '.join(not_run[:MAX_NOT_RUN])}{more}", "")
 
 
-def _describe_watch(task: Mapping[str, Any]) -> str:
+def _task_table(tasks: Mapping[str, Mapping[str, Any]], width: int) -> Table | Group:
+    """In a narrow terminal, return the figures and the judgement as two tables."""
+    figures = [[name, *_figures(task)] for name, task in tasks.items()]
+    judgements = [[task["behavior"], task["isolation"], _describe_suits(task)] for task in tasks.values()]
+    whole = _table(FIGURES + JUDGEMENT, [left + right for left, right in zip(figures, judgements, strict=True)])
+    if whole.fits(width):
+        return whole
+    named = [[name, *judgement] for name, judgement in zip(tasks, judgements, strict=True)]
+    return Group(_table(FIGURES, figures), "", _table(("Task", *JUDGEMENT), named))
+
+
+def _table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
+    table = Table(*headers, gap=2)
+    for column in table.columns:
+        if column.header in FIGURES[1:]:
+            column.justify = "right"
+    for row in rows:
+        table.add_row(*row)
+    return table
+
+
+def _figures(task: Mapping[str, Any]) -> list[str]:
+    costs = task["costs"]  # unlike ``runtime``, they include the runs that have failed
+    seconds = costs["seconds"] / costs["runs"] if costs else task["runtime"]
+    counts = task["runs"], costs and costs["failed"], costs and costs["retried"], task.get("caught")
+    return [*(f"{count or 0:,}" for count in counts), "" if seconds is None else f"{seconds:.3f}s"]
+
+
+def _describe_suits(task: Mapping[str, Any]) -> str:
+    suits: str = task["suits"]
     runs = task["watched_runs"]
     if task["shares"]:
-        return " (shares state)"
-    if runs is None and task["suits"] == GREEN:
-        return " (not watched)"
-    if runs is None or task["suits"] == PROCESS or task["isolation"] == AUTO:
-        return ""
-    return f" (nothing found in {runs:,} run{'s' * (runs > 1)})" if runs else " (not watched)"
+        return f"{suits} (shares state)"
+    if runs is None and suits == GREEN:
+        return f"{suits} (not checked for shared state)"
+    if runs is None or suits == PROCESS or task["isolation"] == AUTO:
+        return suits
+    if not runs:
+        return f"{suits} (not checked for shared state)"
+    if runs < EXAMINED_RUNS:
+        return f"{suits} (being checked for shared state: {runs} of {EXAMINED_RUNS} runs)"
+    return f"{suits} (no shared state in {runs:,} runs)"
 
 
 def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]], flags: str) -> None:
@@ -343,7 +402,8 @@ def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]], f
         grid.add_row(Text(each.level.ljust(level_width), STYLES[each.level]), each.check.ljust(check_width), each.text)
         console.print(grid, soft_wrap=bool(ADVISED_COMMAND.search(each.text)))  # a command must stay on one line
         if each.fix:
-            fix = Group(multiline(f"Fix: {each.fix}"), indent=level_width + check_width + 2 * grid.gap)
+            text = "see the top of this report" if each.kind == HELD else each.fix
+            fix = Group(multiline(f"Fix: {text}"), indent=level_width + check_width + 2 * grid.gap)
             console.print(fix, soft_wrap=bool(ADVISED_COMMAND.search(each.fix)))
     counts = Counter(each.level for each in results)
     console.print("", f"{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")

@@ -49,6 +49,14 @@ usage: greenworker worker [-A APP] [-C FILE] [OPTIONS]
 
 {SUMMARY}
 
+two ways to start a Celery project:
+  greenworker worker -A proj
+      Let the worker find out. It starts with one child process per core, and
+      runs more tasks at once as it sees that they are safe and go well.
+  greenworker worker -A proj --thread-safe -c 100
+      Your tasks are thread-safe, and your service takes 100 calls at once.
+      A task that turns out to share state still moves to child processes.
+
 common options:
   -A, --app MODULE[:NAME]   the app; Django's tasks need none beside manage.py
   -C, --config FILE         an INI file with settings, which flags override

@@ -43,6 +43,11 @@ class ChildAllowance:
         return max(self._least, min(self._most, self._trusted, self._fitting))
 
     @property
+    def final(self) -> int:
+        """How many may run at once when their number has grown, if they keep their present size."""
+        return self.fitting or self._most
+
+    @property
     def fitting(self) -> int | None:
         """How many the budget has room for at their present size, or None if all."""
         return max(self._least, self._fitting) if self._fitting < self._most else None

@@ -152,6 +152,24 @@ class Candidates:
             return Cause.EXAMINED
         return Cause.MAY_GAIN
 
+    def computes(self, profile: Profile) -> bool:
+        """Return whether the name's runs in children compute too much to gain from more at once."""
+        return not profile.in_children.may_gain(self._max_load)
+
+    def reason(self, profile: Profile) -> str:
+        """Return why the name runs where it does. For a name that is undecided, say what the worker is waiting for."""
+        verdict = profile.verdict
+        progress = f"{profile.examination.progress} of {EXAMINED_RUNS} runs"
+        if verdict.cause in EDITED:
+            return f"{verdict.reason}: {progress}"
+        if verdict.cause is not Cause.NEW:
+            return verdict.reason
+        if not profile.has_been_busy:
+            return "it has been rare so far, and only busy tasks move to green threads"
+        if self.needs_examination(profile):
+            return f"it is being examined for shared state: {progress}"
+        return "it is being measured, to see whether its runs mostly wait"
+
     def after_run(self, profile: Profile, child: ChildProcess, seconds: float, *, has_succeeded: bool) -> None:
         """Act on a run in a child, which may have been examined."""
         result = None

@@ -92,10 +92,10 @@ class Placement(Middleware):
             return True
         return self._leaks is not None and self._leaks.suspect is profile
 
-    def on_placed(self, profile: Profile, waiting: int, *, in_child: bool) -> None:
+    def on_placed(self, profile: Profile, waiting: int, *, in_child: bool, has_queued: bool = False) -> None:
         """Note that a task is about to start. Does not log, lock or wait. Rarely, the task does not run after all."""
         if not profile.has_been_busy:
-            profile.add_start(time.monotonic(), waiting)
+            profile.add_start(time.monotonic(), waiting, has_queued=has_queued)
         if in_child:
             profile.in_children.started += 1
         else:

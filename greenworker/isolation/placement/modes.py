@@ -51,7 +51,7 @@ def first_verdict(app: App, name: str, mode: str) -> Verdict:
     if begins_green is None:
         begins_green = app.settings.task.begins_green
     if begins_green:
-        return Verdict(Cause.BEGINS_GREEN, "begins_green is set")
+        return Verdict(Cause.BEGINS_GREEN, "--thread-safe or begins_green is set")
     if name in MAP_TASKS:
         return Verdict(Cause.RUNS_OTHER_TASKS)
     return Verdict(Cause.USES_GEVENT if gevent_use(app.tasks[name]) else Cause.NEW)

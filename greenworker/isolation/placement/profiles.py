@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 BUSY_TASKS = 10  # in BUSY_PERIOD, or in the time that so many runs take, make a name busy
 BUSY_PERIOD = MINUTE
+LONG_RUN = 5.0  # if such tasks have to queue, their name is busy however few they are
 MEASURED_RUNS = 9
 VERY_SHORT = 0.004  # of CPU time; handing such a run to a child costs a good part of that
 BRIEF_RUN = 1.0  # such a run hardly delays others, in their child or on their CPU
@@ -126,6 +127,11 @@ class Examination:
             self.child = None
             self.is_repeated = True
 
+    @property
+    def progress(self) -> int:
+        """The successful runs in the present examiner, short of the number that would end the examination."""
+        return min(self._successes, EXAMINED_RUNS - 1)
+
     def begin(self, child: ChildProcess) -> None:
         """Start over in another child, which knows nothing of the earlier runs."""
         self.child = child
@@ -192,14 +198,14 @@ class Profile:
         estimates = self.verdict.warm_up, self.warm_up.seconds
         return max((each for each in estimates if each is not None), default=None)
 
-    def add_start(self, now: float, waiting: int) -> None:
-        """Note that a task starts, while others of its name are ``waiting``."""
+    def add_start(self, now: float, waiting: int, *, has_queued: bool = False) -> None:
+        """Note that a task starts while others of its name are ``waiting``, perhaps after it ``has_queued`` itself."""
         self.starts.append(now)
         durations = sorted(self.durations.copy())
         median = durations[(len(durations) - 1) // 2] if durations else 0.0
         period = max(BUSY_PERIOD, BUSY_TASKS * median)
         recent = sum(now - each < period for each in self.starts.copy())
-        self.has_been_busy = waiting + recent >= BUSY_TASKS
+        self.has_been_busy = waiting + recent >= BUSY_TASKS or (has_queued and median >= LONG_RUN)
 
     def move(self, *, is_green: bool) -> None:
         """Forget the evidence from its last stay in the place that it moves to."""

@@ -70,13 +70,14 @@ class Rule(NamedTuple):
 
 
 RULES = {
-    Cause.NEW: Rule(Place.CHILDREN, "it has not run often enough to be examined"),
+    Cause.NEW: Rule(Place.CHILDREN, "it has not been examined for shared state yet"),
     Cause.CHANGED: Rule(Place.CHILDREN, "{} has changed, so its next runs are examined for shared state"),
-    Cause.REOPENED: Rule(Place.CHILDREN, "the code has changed since it was barred, so its next runs are examined"),
-    Cause.COMPUTES: Rule(Place.CHILDREN, "its runs compute too much to gain from green threads"),
-    Cause.INCONCLUSIVE: Rule(
-        Place.CHILDREN, "too few of its examined runs have ended without an error or an open suspicion"
+    Cause.REOPENED: Rule(
+        Place.CHILDREN,
+        "the code has changed since it was kept in children, so its next runs are examined for shared state",
     ),
+    Cause.COMPUTES: Rule(Place.CHILDREN, "its runs compute too much to gain from green threads"),
+    Cause.INCONCLUSIVE: Rule(Place.CHILDREN, "too few of its runs have succeeded to show whether they share state"),
     Cause.LARGE: Rule(Place.CHILDREN, "a child holds {}, which the worker would need too"),
     Cause.BLOCKS: Rule(Place.CHILDREN, "its average run keeps other tasks from running for {} or more", MINUTE / 2),
     # A child cannot see whether these waits have ended, and finding out blocks the worker again.
@@ -84,9 +85,9 @@ RULES = {
     Cause.SATURATES: Rule(Place.CHILDREN, "its backlog needs more than one core", MINUTE / 2),
     # Short at first, because a few bad inputs in a row look the same.
     Cause.FAILS: Rule(Place.CHILDREN, "it fails more often in the worker than in children ({})", MINUTE / 4),
-    Cause.BEGINS_GREEN: Rule(Place.GREEN, "it begins green ({})"),
+    Cause.BEGINS_GREEN: Rule(Place.GREEN, "it has been green from the start ({})"),
     Cause.WAS_GREEN: Rule(Place.GREEN, "it has run green before, and its present code is examined once it is busy"),
-    Cause.EXAMINED: Rule(Place.GREEN, "nothing found in {}"),
+    Cause.EXAMINED: Rule(Place.GREEN, "no shared state was found in {}"),
     Cause.MAY_GAIN: Rule(Place.GREEN, "its recent runs suggest that it gains from green threads"),
     Cause.USES_GEVENT: Rule(Place.GREEN, "it uses gevent or eventlet itself, and child processes are not patched"),
     Cause.NO_BETTER: Rule(Place.GREEN, "it does no better in children ({})"),

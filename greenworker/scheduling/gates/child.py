@@ -33,7 +33,7 @@ from greenworker.isolation.placement.verdicts import SENT_BACK, Cause
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.stats import Statistics, TaskRun, TaskStats
-from greenworker.scheduling.waits import CHILD, HEAD_START, SPARE_CORE, Wait
+from greenworker.scheduling.waits import CHILD, HEAD_START, LIMIT, SLOT, SPARE_CORE, Wait
 
 logger = logging.getLogger(__name__)
 
@@ -116,10 +116,14 @@ class ChildGate(Gate, Middleware):
         """Return the children, and how many tasks use them or wait for them, as JSON-compatible data."""
         return {
             "children": self._pool.pids,
-            "max_children": self._limits.children(),
             "busy": len(self._loads),
             "waiting": self._count_waiting(CHILD) + self._count_waiting(SPARE_CORE) + len(self._acked),
         }
+
+    @property
+    def extra_children(self) -> int:
+        """How many children there may be beyond the baseline, for the names that have none."""
+        return MAX_EXTRA_CHILDREN if self.allows_extra else 0
 
     def child_count(self) -> int:
         """Return the number of child processes."""
@@ -169,7 +173,8 @@ class ChildGate(Gate, Middleware):
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         profile = self._profiles[request.message.task]
         in_child = request in self._loads
-        self.placement.on_placed(profile, stats.waiting - 1, in_child=in_child)
+        has_queued = not profile.has_been_busy and stats.held_by(batch.now) in (CHILD, LIMIT, SLOT)
+        self.placement.on_placed(profile, stats.waiting - 1, in_child=in_child, has_queued=has_queued)
         if not in_child and profile in self._head_starts.cold:
             self._head_starts.on_start(profile, request.id, batch.now)
 
@@ -219,8 +224,8 @@ class ChildGate(Gate, Middleware):
         """Return how many children there may be, including idle examiners."""
         limits = self._limits
         most = limits.baseline
-        if limits.keeps_to_baseline and self.allows_extra:
-            most += MAX_EXTRA_CHILDREN
+        if limits.keeps_to_baseline:
+            most += self.extra_children
         return min(most, limits.children())
 
     def _can_examine_green(self, profile: Profile, batch: Batch) -> bool:

@@ -11,7 +11,6 @@ Rules:
 
 from __future__ import annotations
 
-import fnmatch
 import functools
 import logging
 import time
@@ -21,6 +20,7 @@ from typing import Protocol
 from greenworker.app.app import App
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import backoff
+from greenworker.base.patterns import matches
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import GreenworkerError, UsageError
@@ -143,7 +143,7 @@ class TaskControls(Gate):
 
     def _apply_pauses(self) -> None:
         patterns = self._subjects(PAUSE, active=True)
-        paused = {name: each for each in patterns for name in self._app.tasks if fnmatch.fnmatchcase(name, each)}
+        paused = {name: each for each in patterns for name in self._app.tasks if matches(name, each)}
         self.paused.update(paused)  # in place: the consumer refers to it
         for name in self.paused.keys() - paused.keys():
             self.paused.pop(name, None)

@@ -33,6 +33,11 @@ class Access:
         self._address = address
         self._find_token = find_token
 
+    @property
+    def has_token(self) -> bool:
+        """Whether [http] token is set."""
+        return self._find_token() is not None
+
     def check(self, request: HttpRequest) -> bool:
         """Return whether the request is authenticated. Raise BadRequestError if it is not allowed."""
         is_read = request.method in ("GET", "HEAD")

@@ -85,4 +85,4 @@ def visible(rows: Iterable[Mapping[str, Any]], detailed: bool) -> list[dict[str,
 
 def reason_for(detailed: bool, reason: str) -> str:
     """Return the text of an error if it may be shown: it can name hosts and users."""
-    return reason if detailed or not reason else "see the log, or enter the token"
+    return reason if detailed or not reason else "see the log"

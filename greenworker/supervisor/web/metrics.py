@@ -201,8 +201,8 @@ METRICS = (
         "greenworker_finding",
         "gauge",
         "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, unknown_queue, "
-        "growing, behind and late. Others include stuck, failing, refused_calls, service_down, overdue, no_beat, "
-        "memory and shared_state.",
+        "growing, behind and late. Others include stuck, held, failing, refused_calls, service_down, overdue, "
+        "no_beat, memory and shared_state.",
         ("kind", "subject"),
         _findings,
     ),

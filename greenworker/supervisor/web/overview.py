@@ -340,6 +340,7 @@ class Overview:
         return {
             "children": sum(len(each["children"]) for each in found),
             **{key: sum(each[key] for each in found) for key in ("max_children", "busy", "waiting")},
+            "usual_children": sum(each.get("usual_children", each["max_children"]) for each in found),  # not in 0.9.0
             "tasks": [{"name": name, "reason": reason} for name, reason in reasons.items()],
             "verdicts": [{"name": name, **row} for (name, _), row in verdicts.items()],
         }
@@ -410,6 +411,7 @@ class Overview:
             seen = self.fleet.queues.get(name, {})
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
             queue["demand"] = self.backlog.get("demand", {}).get(name)
+            queue["prefetched"] = self.backlog.get("prefetched", {}).get(name, 0)
             queue["paused_since"] = paused.get(name)
             queue["paused"] = bool(paused[name]) if name in paused else seen.get("paused", False)
             queue["consumers"] = max(consumers[name], seen.get("consumers") or 0) or seen.get("consumers")

@@ -19,6 +19,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
+from greenworker.base import patterns
 from greenworker.errors import SettingsError
 from greenworker.protocol.history import LONG_PERIOD, SHORT_PERIOD
 from greenworker.protocol.results import STARTED
@@ -164,7 +165,7 @@ class HttpRoutes:
 
     async def _status(self, request: HttpRequest, trusted: bool) -> Any:
         self.poller.note("status")
-        return self._overview.status(trusted)
+        return {**self._overview.status(trusted), "has_token": self._access.has_token}
 
     async def _history(self, request: HttpRequest, trusted: bool) -> Any:
         return self._overview.history(request.query.get("span") == "hours")
@@ -499,8 +500,8 @@ def _field(request: HttpRequest, name: str, kind: type, default: Any = None) -> 
 
 def _task(request: HttpRequest) -> str:
     task: str = _field(request, "task", str)
-    if not re.fullmatch(r"\S{1,255}", task):
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"task: expected a name without spaces, got {task!r:.100}")
+    if not re.fullmatch(patterns.NAME, task):
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"task: expected a task name on one line, got {task!r:.100}")
     return task
 
 

@@ -248,7 +248,7 @@ def summarize_isolation(info: Mapping[str, Any]) -> dict[str, Any]:
     """Bound ``Isolation.info``, because it is sent every second. New and rare names are the first to be left out."""
     verdicts = dict(sorted(info["verdicts"].items(), key=lambda item: item[1]["cause"] == Cause.NEW)[:MAX_SERIES])
     tasks = dict(sorted(info["tasks"].items(), key=lambda item: item[0] not in verdicts)[:MAX_SERIES])
-    children = {key: info[key] for key in ("children", "max_children", "busy", "waiting")}
+    children = {key: info[key] for key in ("children", "usual_children", "max_children", "busy", "waiting")}
     return {**children, "tasks": tasks, "verdicts": verdicts}
 
 

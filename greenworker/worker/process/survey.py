@@ -175,7 +175,18 @@ class Surveyor(Backlog):
         theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))
         return sorted({*self.consumer.queues.names, *self._app.settings.service_queues, *theirs})
 
+    def _prefetched(self) -> Counter[str]:
+        """Count the tasks that wait in this worker now, and in the other nodes when they were last asked."""
+        own = self.consumer.node
+        prefetched = own.dispatcher.prefetched()
+        asked_at, nodes = self._last_nodes
+        for name, node in nodes.items():
+            if name != own.hostname and time.monotonic() < asked_at + NODES_MAX_AGE:
+                prefetched.update(node.prefetched)
+        return prefetched
+
     def _backlog(self, found: Survey) -> dict[str, Any]:
+        prefetched = self._prefetched()  # right after the depths, because messages move between the two
         here = self._ages([queue.name for queue in found.queues])
         waiting: Counter[str] = Counter()
         for breaker in found.breakers:
@@ -185,6 +196,7 @@ class Surveyor(Backlog):
             "breakers_open": dict(Counter(breaker.name for breaker in found.breakers)),
             "breakers_waiting": dict(waiting),
             "depths": {queue.name: queue.depth or 0 for queue in found.queues},
+            "prefetched": dict(prefetched),
             "demand": {queue.name: queue.demand for queue in found.queues},
             "task_controls": {
                 "max_running": found.max_running,

@@ -61,7 +61,7 @@ def test_a_project_works_after_a_name_has_earned_green_threads(open_scene, serve
         failed = fail(2)
         assert worker.pid in [line["pid"] for line in noted(scene, "init")]
         wait_until(lambda: [worker.pid, "eu"] in sell(8), 90, "a green run", lambda: worker.output)
-        worker.wait_for_line("tests.sell goes green: nothing found")
+        worker.wait_for_line("tests.sell goes green: no shared state was found")
         assert sell(8) == [[worker.pid, "eu"]] * 8
         failed += fail(4, 6)
         assert worker.stop() == 0

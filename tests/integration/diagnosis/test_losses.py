@@ -67,7 +67,8 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
     with service.running() as host:
         traffic = [("purge",)] * 12 + [("reindex",), ("unindex",)] * 8 + [("deliver", host)] * 12
         worker = start(shop, "-c", "6", "-P", "gevent")
-        run_all(shop, *traffic)
+        for _ in range(3):  # a single burst of refusals might be an outage
+            run_all(shop, *traffic)
         report = doctor(shop, "--write", "next.ini")
         assert "LockError" in warnings(report)
         assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
@@ -116,10 +117,30 @@ def test_failures_above_the_baseline_get_a_limit(shop):
     start(shop, "--min-concurrency", "2", "-P", "gevent")
     for _ in range(15):
         run_all(shop, ("crowds",), ("crowds",))
-    run_all(shop, *[("crowds",)] * 20)
+    for _ in range(3):  # a single burst of failures might be an outage
+        run_all(shop, *[("crowds",)] * 10)
+        for _ in range(10):
+            run_all(shop, ("crowds",), ("crowds",))
     found = warnings(doctor(shop, "--write", "next.ini"))
     assert re.search(r"at raised concurrency and 0 of \d+ runs at the baseline concurrency \(OverflowError\)", found)
     assert written(shop)["limit shop.crowds"]["max_running"] == "2"
+
+
+@pytest.mark.parametrize("task", ["deliver", "deliver_or_raise"])
+def test_one_outage_gets_no_limit(shop, task):
+    service = Service(seconds=0.5, outage=(8, 10))
+    with service.running() as host:
+        start(shop, "--thread-safe")
+        for _ in range(4):
+            run_all(shop, (task, host), (task, host))
+        while not service.refused:
+            run_all(shop, *[(task, host)] * 40)
+        for _ in range(3):
+            run_all(shop, *[(task, host)] * 40)
+    report = doctor(shop, "--write", "next.ini")
+    assert f"shop.{task}" in warnings(report)
+    assert "max_running" not in warnings(report) + warnings(report, "refusals")
+    assert not [name for name in written(shop) if name.startswith("limit")]
 
 
 def test_a_gevent_project_hears_of_sharing_and_keeps_its_cache_in_the_worker(shop):

@@ -31,7 +31,7 @@ def test_name_that_waits_or_is_short_goes_green_once_it_is_busy(scene, name):
     assert verdict(scene, name)["cause"] == "new"
     run_until(scene, name, "examined")
     assert set(burst(scene, name)) == {worker.pid}
-    worker.wait_for_line(rf"Task tests.{name} goes green: nothing found in \d runs")
+    worker.wait_for_line(rf"Task tests.{name} goes green: no shared state was found in \d runs")
 
 
 def test_name_that_shares_state_is_barred_without_one_wrong_run(scene):
@@ -145,7 +145,7 @@ def test_green_name_is_examined_although_another_always_takes_a_child_just_befor
         def run_both():
             for each in [own_scene.call("bill", 1), own_scene.call("notify", 1)]:
                 each.get(timeout=20)
-            return "notify stays green: nothing found" in worker.output
+            return "notify stays green: no shared state was found" in worker.output
 
         assert any(run_both() for _ in range(30))
 

@@ -75,7 +75,7 @@ def test_doctor_recommends_green_only_for_what_was_examined_without_a_finding(op
             scene.run("search.fetch")
         report = doctor(scene)
         proposed = proposal(scene)
-    assert re.search(r"search.fetch .* process +auto \(nothing found in 5 runs\)", report)
+    assert re.search(r"search.fetch .* process +auto \(no shared state in 5 runs\)", report)
     assert re.search(r"search.build .* process +process \(shares state\)", report)
     assert re.search(r"search.bill .* process +unknown", report)
     assert re.search(r"warning +shared state +search.build saves and restores index.name", report)

@@ -47,6 +47,11 @@ def deliver(host):
 
 
 @app.task
+def deliver_or_raise(host):
+    requests.get(f"http://{host}/", timeout=30, proxies={"http": ""}).raise_for_status()
+
+
+@app.task
 def divide(number):
     return 1 / number
 

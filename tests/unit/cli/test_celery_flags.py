@@ -79,7 +79,8 @@ def test_ignored_flags_are_reported_as_typed() -> None:
     ignored = ignored_flags(given)
     assert list(ignored) == ["-O", "--without-mingle", "-S", "-P prefork"]
     assert "as with -O fair" in ignored["-O"]
-    assert "-P threads --isolation process" in ignored["-P prefork"]
+    assert "pass --isolation process" in ignored["-P prefork"]
+    assert "threads" not in ignored["-P prefork"]
     assert ignored_flags(parsed("-P", "solo")) == {}
 
 

@@ -1,13 +1,16 @@
 """The rare cases of what ``doctor`` concludes from bad runs, and of what ``--write`` proposes."""
 
+import re
+
 import pytest
 
 from greenworker.cli.findings import task_profiles
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.losses import check_losses
+from greenworker.diagnosis.model import max_running
 from greenworker.isolation.placement.failures import Symptom
-from greenworker.scheduling.tally import RunTally
+from greenworker.scheduling.tally import Bursts, RunTally
 
 SETUP = {
     "name": "",
@@ -59,10 +62,32 @@ def test_the_limit_that_cures_a_loss(error, task, is_customers, limit):
     tally.runs[False] = [100, 100]
     for _ in range(10):
         tally.add_bad(Symptom(error), in_child=False, is_above=True, is_customers=is_customers)
+    tally.bursts.total = tally.bursts.above = 3
     task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False} | task
     (found,) = check_losses({"node": {"setup": SETUP, "tasks": {"a": task}}}, ())
     assert found.level == "warning"
     assert found.sections.get("limit a", {}).get("max_running") == limit
+
+
+@pytest.mark.parametrize(
+    ("runs", "bursts"),
+    [
+        (
+            "bad 1-2, bad 1-9, good 0-3, bad 2-4, good 5-6, bad 4-30",
+            1,
+        ),  # runs from before and during an outage end late
+        ("bad 1-2, good 3-4, bad 5-6, bad 5-7", 2),
+    ],
+)
+def test_an_outage_is_one_burst(runs, bursts):
+    counted = Bursts()
+    spans = [(kind, int(start), int(end)) for kind, start, end in re.findall(r"(\w+) (\d+)-(\d+)", runs)]
+    for kind, started_at, now in sorted(spans, key=lambda span: span[2]):
+        if kind == "bad":
+            counted.add_bad_run(started_at, now, is_above=True)
+        else:
+            counted.add_good_run(started_at, now)
+    assert counted.total == bursts
 
 
 @pytest.mark.parametrize(
@@ -119,9 +144,9 @@ def test_a_limit_that_would_remove_another_or_stop_the_worker_is_only_a_comment(
     facts = {
         "node": {"setup": {"has_limit_store": has_store, "task_settings": {"limit *.shared": "yes"}}, "tasks": tasks}
     }
-    text = as_ini([Proposal("limit a", {"max_running": 2}, "An error said\n[worker]")], facts)
+    text = as_ini([Proposal("limit a", max_running(2), "An error said\n[worker]")], facts)
     active = [line for line in text.splitlines() if line and not line.startswith("#")]
-    assert active == (["[limit a]", "max_running = 2"] if is_set else [])
+    assert active == (["[limit a]", "max_running = 2", "running_scope = cluster"] if is_set else [])
 
 
 @pytest.mark.parametrize(

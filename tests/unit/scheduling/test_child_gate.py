@@ -119,7 +119,7 @@ def test_task_that_all_children_may_wait_for_gets_one_beyond_the_limit(gate: Chi
 
 
 def test_first_green_run_has_a_head_start(gate: ChildGate) -> None:
-    stats = SimpleNamespace(waiting=2)
+    stats = SimpleNamespace(waiting=2, held_by=lambda now: None)
     gate.on_start(Task("light"), stats, Batch(time.monotonic()))
     now = time.monotonic()
     assert [ask(gate, Task("light"), Batch(now + age)) for age in (-0.1, 1)] == [HEAD_START, None]

@@ -76,7 +76,8 @@ def problems(
         ),
         (
             "[route shop.*, mail.*]\nqueue = mail",
-            "shop.ini:2: [route shop.*, mail.*] expected a single task name pattern without spaces, such as shop.*",
+            "shop.ini:2: [route shop.*, mail.*] expected a single task name or pattern, such as shop.*; write a "
+            "section for each",
         ),
         (
             "[zzz]\n",

@@ -77,6 +77,14 @@ def test_only_runs_that_are_usually_long_make_fewer_tasks_count_as_busy(duration
     assert profile.has_been_busy == is_busy
 
 
+@pytest.mark.parametrize(("seconds", "has_queued", "is_busy"), [(30, True, True), (30, False, False), (1, True, False)])
+def test_name_is_busy_if_its_long_tasks_have_to_queue(seconds, has_queued, is_busy):
+    profile = Profile("a", Verdict(Cause.NEW))
+    profile.durations.append(seconds)
+    profile.add_start(seconds, 0, has_queued=has_queued)
+    assert profile.has_been_busy == is_busy
+
+
 @pytest.mark.parametrize(
     ("first", "later", "seconds"), [(3.5, [0.5, 0.5], 3.0), (2.0, [2.0], 0.0), (30, [20, 40], 0.5), (1.0, [], None)]
 )

@@ -1,0 +1,193 @@
+"""Finds the task names whose backlog this worker holds back out of caution, and logs each of them once.
+
+Rule: this costs a task nothing. It samples what the scheduler knows anyway. ``diagnosis/holds`` has the wording.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from greenworker.base.clock import Timer
+from greenworker.base.resources import default_memory_budget
+from greenworker.control.node import Node
+from greenworker.diagnosis.holds import describe_hold
+from greenworker.execution.request import Stage
+from greenworker.isolation.placement.verdicts import Cause
+from greenworker.scheduling.stats import TaskStats
+from greenworker.scheduling.waits import CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, Wait
+from greenworker.settings.baseline import baseline_of, has_fixed_concurrency
+
+logger = logging.getLogger(__name__)
+
+# In seconds
+SAMPLE_INTERVAL = 1.5
+REPORT_AFTER = 2.5  # of waiting in every sample. The dashboard asks every ten seconds, and should show it within 15
+LOG_AFTER = 8.0  # quick tasks are examined and up to speed before that
+COUNT_INTERVAL = 10.0
+
+MAX_HOLDS = 20  # in a report
+CAUTIOUS_WAITS = (CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY)
+FIXED_LIMITS = ("mail", "ssh", "lock")  # these and the next are causes in ``ConcurrencyPolicy.explain``
+GROWING_LIMITS = ("backlog", "unrelated_failures")
+SKIPPED_BY_FLAG = (Cause.NEW, Cause.CHANGED, Cause.INCONCLUSIVE)  # --thread-safe makes such a name green
+
+Row = Mapping[str, Any]
+
+
+class Count(NamedTuple):
+    """The tasks of a name that wait in this worker, and those of any name that wait in its queue."""
+
+    waiting: int
+    queued: int
+
+
+class Holds:
+    """Samples in the timer's thread. Any thread may call ``report``.
+
+    ``isolation`` is ``Isolation.info``, and ``count`` asks the broker for the depths of some queues.
+    """
+
+    def __init__(
+        self, node: Node, timer: Timer, isolation: Callable[[], Row], count: Callable[[Sequence[str]], Row]
+    ) -> None:
+        self._node = node
+        self._timer = timer
+        self._isolation = isolation
+        self._count = count
+        self._waits: dict[TaskStats, tuple[Wait, float]] = {}  # the latest, and since when the name has been waiting
+        self._counts: dict[str, Count] = {}  # by task name; the counting thread replaces it
+        self._counted_at = -math.inf
+        self._is_counting = False
+        self._logged: set[tuple[str, str]] = set()  # task names and causes
+        timer.call_later(SAMPLE_INTERVAL, self._sample)
+
+    def _sample(self) -> None:
+        self._timer.call_later(SAMPLE_INTERVAL, self._sample)
+        now = time.monotonic()
+        waits = {}
+        for stats in list(self._node.scheduler.statistics.by_name.values()):
+            wait = self._wait_of(stats, now)
+            if wait is not None and wait in CAUTIOUS_WAITS:
+                _, since = self._waits.get(stats, (wait, now))
+                waits[stats] = wait, since
+        self._waits = waits
+        held = [stats for stats, _ in self._find(REPORT_AFTER)]
+        if not held:
+            self._counts = {}
+            return
+        is_due = now >= self._counted_at + COUNT_INTERVAL or not self._counts
+        if is_due and not self._is_counting:
+            self._is_counting = True
+            self._counted_at = now
+            threading.Thread(target=self._count_backlogs, args=(held,), name="holds", daemon=True).start()
+        self._log_new()
+
+    def _wait_of(self, stats: TaskStats, now: float) -> Wait | None:
+        if stats.waiting:
+            return stats.held_by(now)
+        may_wait_on_broker = self._node.scheduler.statistics.is_prefetch_full and stats.task.running
+        if may_wait_on_broker and stats.task.is_at_limit(now):
+            return LIMIT
+        return None
+
+    def _count_backlogs(self, held: Sequence[TaskStats]) -> None:
+        """Count both places at one moment, because a worker that looks ahead moves messages between them."""
+        try:
+            depths = self._count(sorted({stats.queue for stats in held}))
+            self._counts = {stats.task.name: Count(stats.waiting, depths.get(stats.queue, 0)) for stats in held}
+        finally:
+            self._is_counting = False
+
+    def _log_new(self) -> None:
+        for hold in self.report(LOG_AFTER):
+            if (hold["task"], hold["cause"]) not in self._logged:
+                self._logged.add((hold["task"], hold["cause"]))
+                finding = describe_hold([hold])
+                logger.warning("%s. Fix: %s", finding.text, finding.fix)
+
+    def report(self, seconds: float = REPORT_AFTER) -> list[dict[str, Any]]:
+        """Return the holds that have lasted so long, each with the settings on which its advice depends."""
+        counts = self._counts
+        holds = []
+        for stats, reason in self._find(seconds):
+            count = counts.get(stats.task.name)
+            if count is not None and count.waiting + count.queued:
+                holds.append({**count._asdict(), **reason, **self._describe(stats)})
+        holds.sort(key=lambda hold: hold["waiting"], reverse=True)
+        return holds[:MAX_HOLDS]
+
+    def _find(self, seconds: float) -> Iterator[tuple[TaskStats, Row]]:
+        now = time.monotonic()
+        lasting = {stats: wait for stats, (wait, since) in self._waits.items() if now >= since + seconds}
+        if not lasting:
+            return
+        children = self._isolation()
+        for stats, wait in lasting.items():
+            cause = self._cause(stats, wait, children)
+            verdict = children["verdicts"].get(stats.task.name, {})
+            if cause is not None:
+                shares_state = verdict.get("cause") == Cause.SHARES
+                yield stats, {"cause": cause, "reason": verdict.get("reason"), "shares_state": shares_state}
+
+    def _cause(self, stats: TaskStats, wait: Wait, children: Row) -> str | None:
+        """Return a key of ADVISERS, or None if a setting, a service or the CPU holds the tasks."""
+        if wait is CONNECTION:
+            return "connections"
+        limit_cause = None
+        if stats.task.limit is not None:
+            _, limit_cause, _ = self._node.scheduler.statistics.policy.explain(stats.task, time.monotonic())
+        if limit_cause in FIXED_LIMITS:
+            return limit_cause
+        if wait in (MEMORY, EXPECTED_MEMORY):
+            return "memory"
+        if wait is not CHILD and limit_cause not in GROWING_LIMITS:
+            return None
+        if stats.task.name in children["tasks"]:
+            return self._cause_in_children(stats.task.name, wait, children)
+        return None if wait is CHILD else "growth"  # if it is the former, the name has just gone green
+
+    def _cause_in_children(self, name: str, wait: Wait, children: Row) -> str | None:
+        if self._computes(name, children):
+            return None
+        verdict = children["verdicts"][name]["cause"]
+        if verdict in SKIPPED_BY_FLAG:
+            return "examination"
+        fitting = children["fitting_children"]
+        if fitting is not None and children["busy"] >= fitting:
+            return "memory"
+        if verdict == Cause.SETTING:
+            return None if wait is CHILD else "growth"
+        return "children"
+
+    def _computes(self, name: str, children: Row) -> bool:
+        """Return whether more runs at once would only share the same cores."""
+        if name in children["cpu_seconds"]:
+            return name in children["computing"]
+        running = [each.child for each in self._node.ledger.at(Stage.RUNNING) if each.name == name]  # none has ended
+        computing = sum(child.is_computing() for child in running if child is not None)
+        return 2 * computing > len(running)
+
+    def _describe(self, stats: TaskStats) -> dict[str, Any]:
+        settings = self._node.settings
+        worker = settings.worker
+        processes = worker.processes or 1
+        server = stats.task.fixed_service
+        return {
+            "task": stats.task.name,
+            "queue": stats.queue,
+            "running": stats.task.running,
+            "host": server and server.host,
+            "worker": settings.worker_name,
+            "processes": processes,
+            "baseline": baseline_of(settings).concurrency * processes,
+            "is_fixed": has_fixed_concurrency(settings),
+            "has_minimum": worker.min_concurrency is not None,
+            "has_children_limit": worker.children is not None,
+            "database_connections": worker.database_connections,
+            "memory_budget": worker.memory_budget or default_memory_budget(),
+        }
