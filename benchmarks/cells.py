@@ -22,6 +22,7 @@ from benchmarks import (
     postgresql,
     rates,
     scraping,
+    slow_calls,
     streams,
     waiting,
 )
@@ -30,6 +31,7 @@ from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.services import SPENT, Service
 from benchmarks.trial import Figures, Trial
+from greenworker.base.units import MIB
 
 OURS = "greenworker"
 FLOOR, REDIS_FLOOR, SENDERS_FLOOR = "floor (RabbitMQ)", "floor (Redis)", "floor (RabbitMQ, sending)"
@@ -55,6 +57,7 @@ THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
 SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children only compete for the cores
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
+CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread-safe -c N)"
 NO_DISK = "greenworker (no disk)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
@@ -333,6 +336,19 @@ def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arr
     return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS, "celery (-P gevent -c 500)"), (goal,), once=True)
 
 
+def slow_calls_cell(count: int, others: Sequence[str], *goals: Goal) -> Cell:
+    def compare(medians: Medians) -> float:
+        return medians[THREAD_SAFE][slow_calls.SECONDS] / medians[CELERY_THREADS][slow_calls.SECONDS]
+
+    return Cell(
+        f"{count:,} calls of 20 to 40 s",
+        partial(slow_calls.backlog, count=count),
+        (THREAD_SAFE, CELERY_THREADS, *others),
+        (Goal("times the seconds of Celery's threads", compare, most=1.1), *goals),
+        once=True,
+    )
+
+
 def deploy_goal(start: deploys.Start, unit: str, most: float) -> Goal:
     return Goal(f"{unit} ({start.title})", read(NO_DISK, start.figure(unit)), most=most)
 
@@ -531,6 +547,12 @@ CELLS = {
         restart_at=55,
         counted_from=65,
     ),
+    "slow-calls": slow_calls_cell(
+        100,
+        ("greenworker (finds out)", "greenworker (--min-concurrency N)"),
+        Goal(slow_calls.PEAK, read(THREAD_SAFE, slow_calls.PEAK), most=150 * MIB / memory.MEGABYTE),
+    ),
+    "slow-calls-2000": slow_calls_cell(2_000, ()),
     "deploys": Cell(
         "Eight task names, four calls of 2 s a second: five starts without a disk, each with 40 tasks queued",
         deploys.five_starts,

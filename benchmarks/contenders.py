@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from benchmarks.environments import CONDA, OWN
+from benchmarks.environments import CONDA, OWN, WITH_OPENAI
 
 GREEN = "python -m gevent.monkey --module"
 GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} -l WARNING"
@@ -17,6 +17,7 @@ SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 OFFICE = "-A benchmarks.apps.office.celery worker"
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
+ASSISTANT = "-A benchmarks.apps.assistant worker"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
 TASKIQ = "taskiq worker benchmarks.apps.taskiq:broker --workers 1 --max-async-tasks {slots} --no-parse"
@@ -77,6 +78,11 @@ _SHOP = Contender("greenworker", f"greenworker {SHOP}", all_processors=True)
 _LEAN_SHOP = replace(_SHOP, environment="greenworker-lean", package="greenworker")
 # PostgreSQL would refuse a hundred connections.
 SHOP_POOLS = {"prefork": (1, 2, 32, 48, 64, 90), "threads": (64,), "gevent": (90,)}
+ASSISTANT_FLAGS = {
+    "finds out": "",
+    "--min-concurrency N": "--min-concurrency {slots}",
+    "--thread-safe -c N": "--thread-safe -c {slots}",
+}
 CONTENDERS = {
     "greenworker (Django)": _SHOP,
     "greenworker (Django, all cores)": replace(_SHOP, command=f"{_SHOP.command} --processes auto"),
@@ -125,6 +131,11 @@ CONTENDERS = {
     ),
     "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
     "greenworker (no disk)": Contender("greenworker", "greenworker -A partners.celery worker"),
+    "celery (-P threads -c N)": Contender(WITH_OPENAI, f"celery {ASSISTANT} -P threads -c {{slots}}", package="celery"),
+    **{
+        f"greenworker ({title})": Contender(WITH_OPENAI, f"greenworker {ASSISTANT} {flags}", package="greenworker")
+        for title, flags in ASSISTANT_FLAGS.items()
+    },
     "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY}"),
     "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
     "greenworker": _GREENWORKER,

@@ -27,6 +27,7 @@ FOLDER = REPOSITORY / ".bench"
 DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
 # Not the extra "redis", which may refuse the version in .venv
 FOR_COMMITS = ("packaging", "redis", "django-tasks", *DJANGO)
+WITH_OPENAI = f"{OWN}-openai"  # Celery runs there too, so that both workers load the same packages
 REQUIREMENTS = {
     "arq": ("arq", "httpx"),
     "celery": ("celery[redis]", "gevent"),
@@ -51,6 +52,8 @@ def programs(name: str) -> Path:
         return Path(sys.executable).parent
     folder, source = FOLDER / name, _source(name)
     ours = ("--editable", f"{workplace(name)}[celery,fast]", *FOR_COMMITS)
+    if name == WITH_OPENAI:
+        ours += ("openai",)
     requirements = ours if name.startswith(OWN) else REQUIREMENTS[name.removesuffix(CONDA)]
     made, wanted = folder / "made", " ".join(requirements)  # the file says what was installed
     if not made.exists() or made.read_text() != wanted:

@@ -8,7 +8,7 @@ from html import escape
 
 from packaging.version import Version
 
-from benchmarks import deploys, fairness, live, postgresql, record, streams
+from benchmarks import deploys, fairness, live, postgresql, record, slow_calls, streams
 from benchmarks.cells import (
     ALL_CORES,
     BROKERS,
@@ -81,7 +81,7 @@ The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for e
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
 A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
 the lead.
-{cores}{named}{kept}{overload}{hazards}{live}{deploys}{fair}{streams}{postgresql}
+{cores}{named}{kept}{overload}{hazards}{live}{slow_calls}{deploys}{fair}{streams}{postgresql}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better, except for tasks/s.
@@ -171,6 +171,19 @@ The warm-up matters for long tasks, because the worker raises its concurrency on
 a worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its
 full `-c`. After the restart, the worker goes on with the concurrency that it had reached.
 """
+SLOW_CALLS = """
+## Calls to a language model
+
+A Celery project calls a local stand-in for a language model through the `openai` SDK, with one global client. All N
+calls are queued on Redis before the worker starts. The worker has two cores and has learned nothing yet, and the
+seconds count from its command. The memory is that of all its processes (PSS).
+
+{table}
+
+A worker that finds out by itself starts with two calls, and adds one for each call that succeeds, so slow calls make it
+grow slowly. `--min-concurrency` alone runs the calls in child processes until the task has been examined. The SDK's
+client opens at most 1,000 connections by default, so the project raises that limit.
+"""
 DEPLOYS = """
 ## Starts and deploys
 
@@ -246,6 +259,8 @@ def _page(cells: Mapping[str, Measured]) -> str:
     chunk_rate = streams.STREAMS / streams.CHUNK_INTERVAL
     on_postgresql = {"postgresql": others.pop("postgresql")} if "postgresql" in others else {}
     postgresql_rows = _overload_rows(on_postgresql, (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU))
+    slow = {name: others.pop(name) for name in measured if name.startswith("slow-calls")}
+    slow_rows = _overload_rows(slow, slow_calls.UNITS)
     deployed = others.pop("deploys", None)
     named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
     eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
@@ -253,6 +268,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
         live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
+        slow_calls=SLOW_CALLS.format(table="\n".join(slow_rows)) if slow else "",
         deploys=_deploys_section(deployed),
         fair=FAIR.format(table="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
         hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
