@@ -125,7 +125,7 @@ def test_the_commands_show_where_each_name_runs_and_why(shop):
     for command in ["doctor"], ["inspect", "isolation"]:
         shown = shop.run_with_workers(*command, "--timeout", "5s").stdout
         assert re.search(r"shop.deliver +green +no shared state was found in \d+ runs", shown)
-        assert re.search(r"shop.steps +children +it has not run often", shown)
+        assert re.search(r"shop.steps +children +it has been rare so far", shown)
         assert not re.search(r" blocks|clean|\[task |runs in child processes", shown)
     assert "In child processes: shop.steps\n" in shop.run_with_workers("top", "--timeout", "5s").stdout
 

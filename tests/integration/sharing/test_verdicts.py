@@ -44,7 +44,7 @@ def proposal(scene: Scene) -> str:
     file = scene.folder / "proposal.ini"
     file.unlink(missing_ok=True)
     doctor(scene, "--write", str(file))
-    return file.read_text()
+    return file.read_text() if file.exists() else ""
 
 
 def wait_at(gate: Path) -> None:
