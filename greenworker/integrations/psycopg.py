@@ -24,7 +24,10 @@ CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
 ACTIVE = 1  # libpq's status during a query
 COPY_OUT = 3  # libpq's status of a result during COPY TO
 PARTIAL_RESULTS = (9, 12)  # likewise, for a stream's row or chunk of rows
-DISCARDED_ROWS = 5_000  # of a COPY, between two waits
+DISCARDED_ROWS = 5_000  # of a COPY, or results of a pipeline, between two waits
+PIPELINE_ON = 1  # libpq's status of a pipeline in which no statement has failed
+FAILING_QUERY = b"SELECT 'the task has been stopped'::int"
+CANCEL_REPEAT = 0.05  # seconds; the server ignores a cancel request that arrives between two statements of a pipeline
 
 
 class PsycopgLock:
@@ -113,6 +116,9 @@ def _request_cancel(connection: Any) -> None:
 
 def cancel_query(connection: Any) -> None:
     """Stop an interrupted query, and read its reply. If that fails, the connection's next use raises an error."""
+    if getattr(connection.pgconn, "pipeline_status", 0):
+        _cancel_pipeline(connection)
+        return
     _request_cancel(connection)
     deadline, pgconn = time.monotonic() + CANCEL_TIMEOUT, connection.pgconn
     while pgconn.transaction_status == ACTIVE and time.monotonic() < deadline:
@@ -123,6 +129,28 @@ def cancel_query(connection: Any) -> None:
             return
         if result is not None and result.status == COPY_OUT:
             _discard_copied_rows(pgconn)
+
+
+def _cancel_pipeline(connection: Any) -> None:
+    """Stop the statements of a pipeline, such as those of ``executemany``, and discard their results."""
+    pgconn = connection.pgconn
+    pipeline = getattr(connection, "_pipeline", None)
+    for name in "command_queue", "result_queue":  # or psycopg would go on sending, and expect the discarded results
+        getattr(pipeline, name, []).clear()
+    pgconn.send_query_params(FAILING_QUERY, None)  # in autocommit mode, the sync would commit the rows so far
+    pgconn.pipeline_sync()
+    cancel_at = time.monotonic()
+    deadline = cancel_at + CANCEL_TIMEOUT
+    while pgconn.transaction_status == ACTIVE and time.monotonic() < deadline:
+        if pgconn.pipeline_status == PIPELINE_ON and time.monotonic() >= cancel_at:
+            _request_cancel(connection)
+            cancel_at = time.monotonic() + CANCEL_REPEAT
+        time.sleep(CANCEL_INTERVAL)
+        pgconn.consume_input()
+        for _ in range(DISCARDED_ROWS):
+            if pgconn.transaction_status != ACTIVE or pgconn.is_busy():
+                break
+            pgconn.get_result()
 
 
 def _discard_copied_rows(pgconn: Any) -> None:

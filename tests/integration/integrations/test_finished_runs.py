@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -64,3 +65,14 @@ def test_psycopg_serves_the_next_task_after_a_hard_limit(scene, server, operatio
     assert type(error).__name__ == "TimeLimitExceeded"
     assert scene.call("count").get(timeout=30) == 0, operation
     assert "cannot be rolled back" not in worker.output
+
+
+@pytest.mark.parametrize("size", ["large", "endless", "autocommitted"])
+@pytest.mark.parametrize("sections", [BEGIN_GREEN, {}], ids=["green", "child"])
+def test_a_hard_limit_stops_executemany_like_any_query(scene, server, size, sections):
+    (worker,) = scene.start("worker", environ={"KIND": "celery", "DATABASE": server.url()}, **sections)
+    error = scene.call("operate", f"in_{size}_executemany", time_limit=1).get(timeout=30, propagate=False)
+    assert type(error).__name__ == "TimeLimitExceeded"
+    assert scene.call("count").get(timeout=30) == 0
+    assert "error ignored" not in worker.output
+    speed.at_most(worker.output.count("its slot is replaced"), 0, "runs that were slow to stop")

@@ -132,6 +132,20 @@ def in_executemany(cursor):
     cursor.executemany("SELECT pg_sleep(%s)", [[600], [600]])
 
 
+def in_large_executemany(cursor):
+    cursor.executemany("SELECT pg_sleep(%s)", [[0.01]] * 2_000)
+
+
+def in_endless_executemany(cursor):
+    cursor.executemany("INSERT INTO notes VALUES (%s)", ([number] for number in range(10**9)))
+
+
+def in_autocommitted_executemany(cursor):
+    cursor.connection.rollback()
+    cursor.connection.autocommit = True
+    in_endless_executemany(cursor)
+
+
 def in_pipeline(cursor):
     with cursor.connection.pipeline():
         cursor.execute("SELECT pg_sleep(600)").fetchall()
