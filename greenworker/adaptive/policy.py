@@ -238,6 +238,8 @@ class ConcurrencyPolicy:
         """A name that has a lock for each customer or order does gain from more runs at once."""
         if task.limit is not None and seen.waited > LONG_LOCK_WAIT * seen.timeout:
             task.limit.on_long_lock_wait(started_at, now, task.running)
+        if seen.held:
+            task.long_holds.append(seen.held > seen.timeout)
         if len(task.locks) < 2:
             task.locks.add(seen.lock)
         if len(task.locks) == 1:
@@ -347,7 +349,8 @@ class ConcurrencyPolicy:
 
     def _set_fixed_service(self, task: TaskState, server: Service | None) -> None:
         is_lock = server is not None and server.fixed_limit is LOCK
-        is_exempt = len(task.locks) > 1 if is_lock else self._has_max_running(task.name)
+        needs_no_turns = len(task.locks) > 1 or task.skips_at_lock
+        is_exempt = needs_no_turns if is_lock else self._has_max_running(task.name)
         task.set_fixed_service(None if is_exempt or task.limit is None else server)
 
     def _judge(self, task: TaskState, run: Observed, verdict: Verdict) -> Verdict:

@@ -15,6 +15,7 @@ MAX_HOSTS = 10  # a run that calls more has no service of its own
 ONE_HOST = 1.5  # hosts in an average run
 CALL_WEIGHT = 0.05  # of one call, in the share of refused calls
 FAILING_TIME = 30.0  # seconds after its last failure, in which a name shares the baseline
+RECENT_HOLDS = 5  # of a lock, of which most must have outlasted its timeout
 ACCEPTED_AFTER = 4  # times the duration of a refused run; a run that lasts longer has not been refused
 
 
@@ -96,6 +97,7 @@ class TaskState:
         self.progress_at = -math.inf  # it stands still while a run hangs
         self.ssh_host = ""  # of its last login
         self.locks: set[str] = set()  # the first two that it has waited for or held
+        self.long_holds: deque[bool] = deque(maxlen=RECENT_HOLDS)  # whether each has outlasted the lock's timeout
         self.ended = 0
         self.logged_errors = 0  # runs
         self.calling_share = 0.0  # of its recent runs
@@ -114,6 +116,11 @@ class TaskState:
     def calls_one_host(self) -> bool:
         """Whether the first call of a run shows which service it uses."""
         return self.hosts_per_run < ONE_HOST
+
+    @property
+    def skips_at_lock(self) -> bool:
+        """Whether it holds its lock for longer than its runs wait for it. They are then meant to give up."""
+        return 2 * sum(self.long_holds) > len(self.long_holds)
 
     @property
     def fails_at_baseline(self) -> bool:

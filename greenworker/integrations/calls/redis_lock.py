@@ -5,7 +5,6 @@ Run times do not show this queue. Waiters poll, so a new run often gets the lock
 
 from __future__ import annotations
 
-import math
 import time
 import zlib
 from typing import Any
@@ -14,11 +13,11 @@ from greenworker.base.observations import LOCK_PREFIX, LockTime, current_report
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import guarded
 
-ACQUIRED_AT = "_greenworker_acquired_at"  # an attribute of a lock, while it is held
+ACQUIRED = "_greenworker_acquired"  # an attribute of a lock while it is held: since when, and the timeout of the wait
 
 
 @guarded
-def _report_time(lock: Any, *, waited: float = 0.0, held: float = 0.0, timeout: float = math.inf) -> None:
+def _report_time(lock: Any, *, waited: float = 0.0, held: float = 0.0, timeout: float) -> None:
     report = current_report()
     if report is not None:
         checksum = zlib.crc32(repr(lock.name).encode())  # the name may contain a customer's data
@@ -47,18 +46,19 @@ def _acquire(original: Method, lock: Any, /, *args: Any, **kwargs: Any) -> Any:
     is_acquired = original(lock, *args, **kwargs)
     now = time.monotonic()
     if is_acquired:
-        setattr(lock, ACQUIRED_AT, now)
+        setattr(lock, ACQUIRED, (now, timeout))
     _report_time(lock, waited=now - began, timeout=timeout)
     return is_acquired
 
 
 def _release(original: Method, lock: Any, /) -> Any:
-    acquired_at = vars(lock).pop(ACQUIRED_AT, None)
+    acquired = vars(lock).pop(ACQUIRED, None)
     try:
         return original(lock)
     finally:
-        if acquired_at is not None:
-            _report_time(lock, held=time.monotonic() - acquired_at)
+        if acquired is not None:
+            acquired_at, timeout = acquired
+            _report_time(lock, held=time.monotonic() - acquired_at, timeout=timeout)
 
 
 def install() -> None:

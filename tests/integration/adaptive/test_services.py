@@ -116,6 +116,15 @@ def test_names_that_work_under_one_redis_lock_take_turns(shared, place):
     assert "secret" not in json.dumps(limits)
 
 
+@pytest.mark.full
+@places
+def test_runs_that_wait_briefly_for_a_long_lock_skip_their_work(shop, place):
+    with shop.worker("--min-concurrency", "2"):
+        assert shop.run(f"{place}.refresh") == [True]
+        assert shop.inspect("concurrency")[f"{place}.refresh"]["cause"] != "lock"
+        assert sum(shop.run(f"{place}.refresh", count=20)) < 10
+
+
 @pytest.mark.packages
 @pytest.mark.parametrize("library", ["paramiko", "asyncssh"])
 def test_ssh_logins_keep_the_concurrency_of_prefork(shop, library):

@@ -116,6 +116,16 @@ def reindex(self):
     return was_free
 
 
+def refresh(self):
+    """Return whether it has done its work. It leaves that to a run that is already at it."""
+    lock = redis.Redis.from_url(os.environ["BROKER"]).lock("refresh", timeout=60, sleep=0.02, blocking_timeout=0.1)
+    if not lock.acquire():
+        return False
+    time.sleep(2)
+    lock.release()
+    return True
+
+
 def log_in(self, library, port):
     async def with_asyncssh():
         import asyncssh
@@ -149,7 +159,8 @@ def convert(self):
 ALIASES = {"newsletter": mail, "alert": notify, **{f"swallow_{how}": swallow for how in ("log", "retry", "cancel")}}
 ALIASES["unindex"] = reindex
 for name, body in (
-    {each.__name__: each for each in (fetch, notify, ask, stream, sync, mail, reindex, log_in, convert)} | ALIASES
+    {each.__name__: each for each in (fetch, notify, ask, stream, sync, mail, reindex, refresh, log_in, convert)}
+    | ALIASES
 ).items():
     for place in "green", "child":
         app.task(name=f"{place}.{name}", bind=True)(body)

@@ -182,7 +182,7 @@ class PolledLock:
         yield self.seconds * run.dice.uniform(0.8, 1.2)
         self._is_held = False
         if self._name:
-            run.observe(LockTime(LOCK_PREFIX + self._name, 0.0, self.seconds, math.inf))
+            run.observe(LockTime(LOCK_PREFIX + self._name, 0.0, self.seconds, 1.0))
         return True
 
 

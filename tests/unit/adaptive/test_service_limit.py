@@ -253,6 +253,20 @@ def test_names_that_work_under_one_lock_take_turns(seed):
     assert backlog.rate(name="task") > 1.8 < backlog.rate(name="other")
 
 
+def test_names_take_turns_only_while_most_holds_are_shorter_than_the_timeout():
+    lock = PolledLock(0.2, "index")
+    backlog = Backlog(task=lock.use).run(60)
+    lock.seconds = 3
+    backlog.run(1)
+    lock.seconds = 0.2
+    assert backlog.run(20).lost() == 0
+    lock.seconds = 3
+    assert backlog.run(30).explain()[1] != "lock"
+    assert backlog.running == FLOOR
+    lock.seconds = 0.2
+    assert backlog.run(10).explain()[:2] == (1, "lock")
+
+
 def test_a_run_that_hangs_has_its_lock_to_itself_only_for_a_while():
     lock = PolledLock(0.2, "index")
     backlog = Backlog(task=lock.use).run(60)
