@@ -13,13 +13,16 @@ from greenworker.integrations.calls.observer import guarded, host_name
 @guarded
 def _report_login(address: Any) -> None:
     report = current_report()
-    if report is not None and isinstance(address, tuple):
+    is_known = isinstance(address, tuple) and address[1] != 0  # for a ProxyCommand, paramiko makes one up
+    if report is not None and is_known:
         report(SshLogin(SSH_PREFIX + host_name(address[0], address[1])))
 
 
 def _start_client(original: Method, transport: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with suppress(OSError):  # the server has hung up, which the login itself reports
-        _report_login(transport.getpeername())
+    is_tunneled = hasattr(getattr(transport, "sock", None), "get_transport")  # its peer would be the jump host
+    if not is_tunneled:
+        with suppress(OSError):  # the server has hung up, which the login itself reports
+            _report_login(transport.getpeername())
     return original(transport, *args, **kwargs)
 
 

@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import shlex
 import socket
 import subprocess
 import sys
@@ -135,7 +136,11 @@ def test_ssh_logins_keep_the_concurrency_of_prefork(shop, library):
     command = [sys.executable, "-c", load_program("services/ssh_server"), str(port)]
     with subprocess.Popen(command, env={"PYTHONPATH": packages}, stdin=PIPE, stdout=PIPE) as server, shop.worker():
         assert server.stdout.readline() == b"ready\n"
+        proxy = shlex.join([sys.executable, "-S", "-c", load_program("services/tcp_relay"), str(port)])
         for name in "green.log_in", "child.log_in":
+            if library == "paramiko":
+                shop.run(name, library, port, proxy, count=4)
+                assert shop.inspect("concurrency")[name]["cause"] != "ssh", "the host behind a proxy is unknown"
             shop.run(name, library, port, count=60)
             row = shop.inspect("concurrency")[name]
             assert (row["limit"], row["cause"]) == (cpu_count(), "ssh")

@@ -126,7 +126,7 @@ def refresh(self):
     return True
 
 
-def log_in(self, library, port):
+def log_in(self, library, port, proxy=None):
     async def with_asyncssh():
         import asyncssh
 
@@ -137,7 +137,7 @@ def log_in(self, library, port):
         return asyncio.run(with_asyncssh())
     import paramiko
 
-    with paramiko.Transport(("127.0.0.1", port)) as transport:
+    with paramiko.Transport(paramiko.ProxyCommand(proxy) if proxy else ("127.0.0.1", port)) as transport:
         return transport.connect()
 
 
