@@ -41,6 +41,7 @@ LIMITS = """
 # How many connections leave a quarter free: in all, and besides those that are open
 USABLE_CONNECTIONS = f"SELECT min(allowed * 3 / 4) FROM {LIMITS}"
 SPARE_CONNECTIONS = f"SELECT min(allowed * 3 / 4 - used) FROM {LIMITS}"
+LOCK_WAITS = "SELECT count(*) FROM pg_stat_activity WHERE usename = session_user AND wait_event_type = 'Lock'"
 
 
 def is_behind_pooler(connection: Any) -> bool:
@@ -70,6 +71,11 @@ def usable_connections(connection: Any) -> int | None:
 
 def spare_connections(connection: Any) -> int:
     return int(_value_of(connection, SPARE_CONNECTIONS))
+
+
+def has_lock_waits(connection: Any) -> bool:
+    """Return whether a session of the same role waits for a lock."""
+    return bool(_value_of(connection, LOCK_WAITS))
 
 
 def _value_of(connection: Any, query: str) -> Any:

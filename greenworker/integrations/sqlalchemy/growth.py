@@ -33,13 +33,20 @@ from greenworker.integrations.django.database_pool import (
     time_limits_paused,
     warn_from_thread,
 )
-from greenworker.integrations.django.database_servers import STEP, Headroom, is_behind_pooler, spare_connections
+from greenworker.integrations.django.database_servers import (
+    STEP,
+    Headroom,
+    has_lock_waits,
+    is_behind_pooler,
+    spare_connections,
+)
 from greenworker.integrations.django.limited_connections import TOO_MANY_CONNECTIONS
 from greenworker.integrations.sqlalchemy.checkouts import Checkouts
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_SIZE, DEFAULT_OVERFLOW = 5, 10  # of a QueuePool
+NESTED_TIMEOUT = 60.0  # seconds of a stall in which the holders may be waiting for a lock that the server does not see
 DRIVERS = ("psycopg", "psycopg2")
 RELEASE = "greenworker_release"  # a key in the ``record_info`` of a connection
 
@@ -58,6 +65,7 @@ class EngineLimit(Headroom):
         self._granted: set[threading.Event] = set()
         self._waiters: deque[threading.Event] = deque()
         self._granted_at = 0.0  # monotonic
+        self._has_lock_waits = False  # on the server, while tasks wait here that hold a connection and perhaps the lock
 
     @property
     def limit(self) -> int:
@@ -78,9 +86,7 @@ class EngineLimit(Headroom):
     def wait(self, permit: threading.Event) -> None:
         self.watch()
         while not permit.wait(STALL_TIMEOUT):
-            has_overflow = self._is_nested or len(self._granted) < self.limit + max(1, self.limit // OVERFLOW_DIVISOR)
-            timeout = STALL_TIMEOUT if has_overflow else WAIT_TIMEOUT
-            if self._waiters and time.monotonic() - self._granted_at >= timeout:
+            if self._waiters and time.monotonic() - self._granted_at >= self._stall_timeout():
                 self._grant_next()
             if self.raised_limit and not (self._has_warned or self._has_room):
                 self._has_warned = True
@@ -91,6 +97,13 @@ class EngineLimit(Headroom):
                     self._engine.url.database,
                     self.limit,
                 )
+
+    def _stall_timeout(self) -> float:
+        """Return the seconds without a grant after which one more waiter passes."""
+        has_overflow = len(self._granted) < self.limit + max(1, self.limit // OVERFLOW_DIVISOR)
+        if has_overflow or self._has_lock_waits:
+            return STALL_TIMEOUT
+        return NESTED_TIMEOUT if self._is_nested else WAIT_TIMEOUT
 
     def release(self, permit: threading.Event) -> None:
         if not permit.is_set():
@@ -153,14 +166,20 @@ class EngineLimit(Headroom):
             for other in filter(self._competes_with, list(growth.limits)):
                 other._close_idle()  # the next answer counts that room
         opened = len(self.connected) + self._engine.pool.checkedin()
-        return [(opened, max(self._baseline, opened + spare))]
+        # The engine's other limits count on the same idle and free connections.
+        others = [each for each in self._engine.dialect.greenworker_limits.values() if each is not self]
+        promised = sum(max(0, each.free_permits()) for each in others)
+        return [(opened, max(self._baseline, opened + spare - promised))]
 
     def _spare_connections(self) -> int:
         own_pool = self._engine.pool.recreate()
         try:
             with closing(own_pool.connect()) as own, closing(own.cursor()) as cursor:
                 self.is_lifted = is_behind_pooler(cursor.connection)
-                return 0 if self.is_lifted else spare_connections(cursor.connection)
+                if self.is_lifted:
+                    return 0
+                self._has_lock_waits = self._is_nested and bool(self._waiters) and has_lock_waits(cursor.connection)
+                return spare_connections(cursor.connection)
         except self._engine.dialect.dbapi.OperationalError as exc:
             logger.debug("The database is full or down, so the engine's limit falls: %s", exc)
             return -STEP

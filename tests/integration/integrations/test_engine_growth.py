@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from greenworker.base.resources import cpu_count
+from greenworker.integrations.django.database_pool import STALL_TIMEOUT
 from tests.conftest import skip_or_fail
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
@@ -70,6 +73,47 @@ def test_a_quarter_stays_free(scene, server):
     assert connections_of(server, "shop") <= 37  # 30, a fifth more in case of a deadlock, and one to ask
     finish(scene, ids)
     assert "too many" not in server.log
+
+
+def peak_until(server, is_done):
+    counts = []
+    wait_until(lambda: counts.append(connections_of(server, "shop")) or is_done(), timeout=90)
+    return max(counts)
+
+
+def test_first_and_second_connections_leave_the_same_quarter(scene, server):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 40")
+    ids = scene.send_each("hold", [(0, 0)] * 100)
+    start(scene, server.url())
+    peak = peak_until(server, scene.client.AsyncResult(ids[-1]).ready)
+    assert peak <= 35 + cpu_count()  # 30, those that ask or are closing, and prefork's second connections
+    assert not failures(scene, ids)
+
+
+def test_slow_tasks_with_second_connections_are_no_deadlock(scene, server):
+    def held():
+        return len(list(scene.folder.glob("outer-*"))) + queried(scene)
+
+    allowed = 30 + 2 * cpu_count()  # with prefork's second connections, and some in case of a deadlock
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 40")
+    ids = scene.send_each("nest_and_wait", [(number,) for number in range(40)])
+    start(scene, server.url())
+    wait_until(lambda: queried(scene) > cpu_count(), timeout=60)
+    deadline = time.monotonic() + 7 * STALL_TIMEOUT
+    wait_until(lambda: held() > allowed or time.monotonic() > deadline, timeout=60)
+    assert held() <= allowed
+    finish(scene, ids)
+
+
+def test_the_holder_of_a_lock_passes_second_connections_that_wait_for_it(scene, server):
+    ids = scene.send("lock_then_nest") + start_waiting(scene, 20)
+    ids += scene.send_each("lock_in_nested_connection", [(f"nested-{number}",) for number in range(4)])
+    start(scene, server.url())
+    wait_until(lambda: queried(scene) == 25, timeout=60)
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 35")  # any further connection takes from the quarter
+    (scene.folder / "nest").touch()
+    wait_until(lambda: server.execute("SELECT count(*) FROM pg_locks WHERE NOT granted") == [(4,)], timeout=40)
+    finish(scene, ids)
 
 
 def leave_idle_connections(scene, count):
