@@ -156,7 +156,7 @@ class ChildWorker:
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
         if uses_django() and worker.isolation.in_worker and not registry.is_off("django"):
-            retry_refused_connections(self._pause)
+            retry_refused_connections(self._pause, worker.isolation.pool_has_sessions)
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from greenworker.app.app import App
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
+from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.vitals import project_line
 from greenworker.errors import GreenworkerError
@@ -84,6 +85,7 @@ class Isolation:
         self.in_worker = set(self.modes.values()) != {PROCESS} or _has_batches(app)
         self.needs_server = bool(set(self.modes.values()) - {GREEN})
         self.server: ForkServer | None = None  # set by the controller
+        self.pool_has_sessions = SharedFlag()  # written by the pool of Django's connections, and read by children
         self._baseline = baseline
         self._starts_in_children = baseline.is_prefork and AUTO in self.modes.values()
         # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.

@@ -36,6 +36,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakSet
 
+from greenworker.base.shared_flag import SharedFlag
 from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
 from greenworker.integrations.django.database_limits import database_limits, has_gevent_pool
@@ -159,23 +160,25 @@ def share_connections(
     baseline: Baseline | None = None,
     is_explicit: bool = False,
     processes: int = 1,
+    has_sessions: SharedFlag | None = None,
 ) -> DatabasePool:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
     only the limit applies, and no session is shared. It may also be ALWAYS. ``reuse_max`` is
     CELERY_DB_REUSE_MAX. Unless ``size`` ``is_explicit``, the limit can grow to the ``baseline``, and shrinks to fit a
-    small server, which the worker's ``processes`` share.
+    small server, which the worker's ``processes`` share. ``has_sessions`` is set while the pool has connections.
     """
     db = sys.modules["django.db"]
     limits = database_limits(size, baseline, is_explicit=is_explicit)
 
-    def limit() -> int:
+    def limit(usable: int) -> int:
         # On a full server, the extra connections that end a deadlock would be refused.
-        fitting = size if is_explicit else min(size, max(pool.usable // processes, limits.ceiling))
+        fitting = size if is_explicit else min(size, max(usable // processes, limits.ceiling))
         return limits.usual(fitting - children())
 
-    pool = DatabasePool(backend, limit, limits.overflow, timeout, children)
+    has_sessions = has_sessions or SharedFlag()
+    pool = DatabasePool(backend, limit, limits.overflow, timeout, children=children, has_sessions=has_sessions)
     log = db.connections.greenworker_touch_log = TouchLog(pool)
     headroom = DjangoHeadroom(pool, limits.ceiling)
     main_thread = threading.get_ident()

@@ -10,12 +10,15 @@ Invariants:
 * The limit admits tasks, not threads, because a task that holds a connection may be waiting for its own threads. Those
   share as many extra permits again. When these are taken, one task at a time gets RESERVE more: spread over many tasks,
   they could leave each of them one short.
+* The pool's limit is that of the database that allows most. A task that needs a smaller one waits for that by itself,
+  without a permit unless it holds another connection.
 * Older tasks are served first. In plain FIFO order, each query of a task would queue behind a thousand other tasks, and
   all of them would finish late.
 * Tasks that hold permits may be waiting for a task that has none. So if no permit has changed hands for STALL_TIMEOUT,
   the first waiter may exceed the limit, up to a bound. A logging handler that writes to the database holds a lock that
   all tasks need, so it goes first and may exceed the limit at once.
 * A task's time limits do not run while it waits to be admitted. In prefork it would not have started yet.
+* A refused task waits only for connections that this worker holds. Otherwise it fails, as in prefork.
 * Behind a pooler such as PgBouncer, an open session may keep others from the server, and nothing tells us. So sessions
   are short-lived there, and none stays idle while one of our own waits for the server.
 """
@@ -38,9 +41,11 @@ from typing import Any, Protocol
 from weakref import ref
 
 from greenworker.base.current import current_run
+from greenworker.base.shared_flag import SharedFlag
 from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
 from greenworker.green.shared import watch_for_exit
+from greenworker.integrations.pools import PoolState
 
 logger = logging.getLogger("greenworker.middleware.database_pool")  # the released name
 
@@ -48,10 +53,11 @@ WAIT_TIMEOUT = 300.0  # seconds to wait for a permit; a late task is better than
 LONG_WAIT, WARNING_INTERVAL = 10.0, 60.0  # seconds: the wait that triggers a warning, and the gap between warnings
 STALL_TIMEOUT = 3.0  # seconds without a permit changing hands after which a deadlock is assumed
 RESERVE = 40  # permits; enough for a ThreadPoolExecutor, and in all still below PostgreSQL's default of 100 connections
-THREAD_TIMEOUT = 10.0  # seconds that a thread waits at the ceiling, if the other threads of its task release nothing
+THREAD_TIMEOUT = 10.0  # seconds that a thread waits at the ceiling or at a full server, if nothing is released
 MAX_HEAD_START = 10.0  # seconds by which a task's age counts, so that long tasks cannot starve new ones
 CHECK_INTERVAL = 1.0  # seconds between checks for stalls, for exited threads and for connections to close
 RETRY_DELAY, BACKOFF = 0.1, 10.0  # seconds after a server's refusal: until the next attempt, and with a lower limit
+DEADLOCK_BACKOFF = 600.0  # seconds with a lower limit after a deadlock at a full server, since each one costs a task
 MAX_IDLE = 3.0  # seconds; PostgreSQL waits 5 for a database's sessions to end before it drops, renames or copies it
 MAX_AGE = 600.0  # seconds; after that a connection is reopened, and follows a changed DNS name
 POOLER_MAX_IDLE = 0.5  # seconds, behind a pooler
@@ -127,6 +133,19 @@ class Borrower:
     released_at: float = 0.0
 
 
+@dataclass(eq=False, slots=True)
+class Database:
+    """What limits the connections of one entry of DATABASES. Times are monotonic."""
+
+    alias: str
+    usable: int = sys.maxsize  # three quarters of what its server allows
+    was_asked: bool = False  # for that number
+    backoffs: dict[float, tuple[float, int]] = field(default_factory=dict)  # by duration: until when, and the limit
+    served_at: float = 0.0  # when a task last got a connection
+    refused_since: float = math.inf  # without such a success in between
+    queue: PoolState = field(default_factory=PoolState)  # of the tasks that wait for its own limit
+
+
 class TaskListener(Protocol):
     """See DatabaseGate in scheduling/gates/database."""
 
@@ -139,19 +158,26 @@ class DatabasePool:
     """Grants permits, and keeps idle sessions. All methods may be called from any thread."""
 
     def __init__(
-        self, backend: Backend, limit: Callable[[], int], overflow: int, timeout: float, children: Callable[[], int]
+        self,
+        backend: Backend,
+        limit: Callable[[int], int],
+        overflow: int,
+        timeout: float,
+        *,
+        children: Callable[[], int],
+        has_sessions: SharedFlag,
     ) -> None:
-        """``limit`` returns the number of tasks to admit. ``overflow`` more are allowed during a stall.
+        """``limit`` returns the number of tasks to admit, given ``Database.usable``. A stall allows ``overflow`` more.
 
-        ``children`` returns how many connections the worker's children may be holding.
+        ``children`` returns how many connections the worker's children may be holding. They read ``has_sessions``.
         """
         self._limit = limit
+        self._has_sessions = has_sessions
         self._children = children
         self._overflow = overflow
         self.timeout = timeout
         self.raised_limit = 0  # written by ``database_servers.Headroom``
         self.is_pooler: dict[Hashable, bool] = {}  # by server, once it is known; written by the first session there
-        self.usable = sys.maxsize  # three quarters of what the smallest server allows; written likewise
         self._make_poll = backend.original("select", "poll")
         self._local = LocalPermit(backend.green)
         self._warn_at: dict[str, float] = {}  # message -> monotonic time before which it is not repeated
@@ -159,7 +185,8 @@ class DatabasePool:
         # Guards the rest. No greenlet switches while holding it. Reentrant, as the garbage collector closes cursors.
         self._lock = backend.original("_thread", "RLock")()
         self._changed_at = 0.0  # monotonic time when a task last acquired or released a permit
-        self._backoff = (0.0, 0)  # until when a server's refusal lowers the limit, and to what
+        self._largest = Database("default")
+        self._databases = {"default": self._largest}  # and the others that tasks have used, by alias
         self._closed_at: dict[Hashable, float] = {}  # by server: when a session was last closed
         self._reset()
         os.register_at_fork(after_in_child=self._forget_parent)
@@ -197,7 +224,7 @@ class DatabasePool:
     @property
     def limit(self) -> int:
         """The number of tasks to admit, unless the server has refused a connection."""
-        return max(self._limit(), self.raised_limit)
+        return max(self._limit(self._largest.usable), self.raised_limit)
 
     def raise_limit(self, limit: int) -> None:
         """Admit ``limit`` tasks from now on, if that is more than usual."""
@@ -213,6 +240,59 @@ class DatabasePool:
     def open_sessions(self, server: Hashable) -> int:
         with self._lock:
             return self._lent(server) + len(self._idle[server])
+
+    # --- databases
+
+    def database(self, alias: str) -> Database:
+        if alias not in self._databases:
+            self.set_usable(self._databases.setdefault(alias, Database(alias)), sys.maxsize)
+        return self._databases[alias]
+
+    def set_usable(self, database: Database, usable: int) -> None:
+        with self._lock:
+            database.usable = usable
+            self._largest = max(list(self._databases.values()), key=lambda each: each.usable)
+            self._grant()
+
+    def is_outgrown(self, database: Database) -> bool:
+        """Return whether a higher limit for the pool would open no more connections to ``database``."""
+        return database is not self._largest and database.usable <= self.limit
+
+    def must_wait(self, permit: Permit, database: Database, since: float) -> bool:
+        """Return whether a task that has got ``permit`` has to wait for the lower limit of ``database``."""
+        if database is self._largest or permit.for_logging:
+            return False
+        limit = self._limit_of(database)
+        if limit >= self._task_limit():
+            return False
+        if time.monotonic() - max(since, database.served_at) >= STALL_TIMEOUT:
+            limit += self._overflow
+        users = self._users_of(database)
+        return permit.borrower not in users and len(users) >= limit
+
+    def wait_for(self, permit: Permit, database: Database) -> None:
+        """Leave ``permit`` to the tasks of other databases, until a connection to this one may be free."""
+        self.release(permit)
+        with time_limits_paused(permit.borrower.key):
+            database.queue.wait(CHECK_INTERVAL)
+
+    def note_served(self, database: Database) -> None:
+        database.served_at = time.monotonic()
+        database.refused_since = math.inf
+        self._has_sessions.set()
+
+    def _users_of(self, database: Database) -> set[Borrower]:
+        with self._lock:
+            holders = [(permit.borrower, holder) for permit in self._acquired for holder in tuple(permit.holders)]
+        return {borrower for borrower, holder in holders if holder.alias == database.alias}
+
+    def _limit_of(self, database: Database) -> int:
+        """Return the number of tasks that may use ``database`` now."""
+        limit = max(self._limit(database.usable), min(self.raised_limit, database.usable))
+        for until, lowered in tuple(database.backoffs.values()):
+            if time.monotonic() < until:
+                limit = min(limit, lowered)
+        return limit
 
     # --- permits
 
@@ -274,8 +354,7 @@ class DatabasePool:
         return self._borrowers[key]
 
     def _task_limit(self) -> int:
-        until, lowered = self._backoff
-        return min(lowered, self.limit) if time.monotonic() < until else self.limit
+        return self._limit_of(self._largest) if self._largest.backoffs else self.limit
 
     def _update(self, borrower: Borrower) -> None:
         """Queue a borrower that holds nothing for admission, or forget it if it wants nothing. Call with the lock."""
@@ -313,9 +392,10 @@ class DatabasePool:
         for borrower in [each for each in self._admitted if each.waiters]:
             while borrower.waiters:
                 extras = len(self._acquired) - len(self._admitted)
-                if extras >= self._limit():
+                allowance = self._limit(self._largest.usable)
+                if extras >= allowance:
                     self._has_reserve = self._has_reserve or borrower
-                    if self._has_reserve is not borrower or extras >= self._limit() + RESERVE:
+                    if self._has_reserve is not borrower or extras >= allowance + RESERVE:
                         break
                 self._wake(borrower)
 
@@ -353,9 +433,10 @@ class DatabasePool:
         """Return the error message for a waiter that must give up."""
         now, borrower = time.monotonic(), waiter.permit.borrower
         if borrower is self._has_reserve and now - max(waiter.since, borrower.released_at) >= THREAD_TIMEOUT:
+            extras = self._limit(self._largest.usable) + RESERVE
             return (
                 f"expected a database connection for a thread, but the other threads of its task hold "
-                f"{len(borrower.permits)}, and all tasks' threads may hold {self._limit() + RESERVE} extra. A thread "
+                f"{len(borrower.permits)}, and all tasks' threads may hold {extras} extra. A thread "
                 "keeps its connection after raw SQL: start fewer threads, call connection.close() in them, or raise "
                 "[worker] database_connections."
             )
@@ -391,20 +472,30 @@ class DatabasePool:
             for connection in list(permit.holders):
                 connection.discard_session()
 
-    def back_off(self, permit: Permit, server: Hashable) -> bool:
-        """Make room after ``server`` has refused a connection. Return False if waiting for our own would not help."""
+    def back_off(self, permit: Permit, server: Hashable, database: Database, since: float) -> bool:
+        """Make room after ``server`` has refused a connection, which was first asked for at ``since``.
+
+        Return False if waiting for our own would not help. Raise Django's OperationalError to end a deadlock.
+        """
         now = time.monotonic()
         has_children = self._children() > 0
         with self._lock:
+            database.refused_since = min(database.refused_since, now)
             idle = self._idle[server].popleft() if self._idle[server] else None
             if idle is None:
                 # A server takes a moment to notice that a session was closed.
                 has_just_closed = now - self._closed_at.get(server, -math.inf) <= CHECK_INTERVAL
-                if not (self._lent(server) or has_just_closed or has_children):
+                # Nothing tells whether the children hold any, so they get only a short time to close theirs.
+                awaits_children = has_children and now - database.refused_since < STALL_TIMEOUT
+                if not (self._lent(server) or has_just_closed or awaits_children):
                     return False
-                others = len(self._admitted - {permit.borrower})
+                users = self._admitted if database is self._largest else self._users_of(database)
+                blocks_others = bool(permit.borrower.permits) or in_logging_handler()
+                if blocks_others and now - max(since, database.refused_since) >= THREAD_TIMEOUT:
+                    self._end_deadlock(database, server)
+                others = len(users - {permit.borrower})
                 lowered = others * 3 // 4  # the rest is for our children, and for the server's other clients
-                self._backoff = (now + BACKOFF, max(1, min(lowered, self._task_limit())))
+                database.backoffs[BACKOFF] = (now + BACKOFF, max(1, min(lowered, self._limit_of(database))))
         if idle is None:
             self._warn(
                 "The database refused a connection, so tasks wait for a free one. Lower [worker] database_connections, "
@@ -417,6 +508,18 @@ class DatabasePool:
         with time_limits_paused(None if permit.borrower.permits else permit.borrower.key):
             time.sleep(RETRY_DELAY)
         return True
+
+    def _end_deadlock(self, database: Database, server: Hashable) -> None:
+        """Fail one waiter, whose task then frees a connection for the others. Call with the lock."""
+        held = self._lent(server)
+        database.refused_since = time.monotonic()
+        database.backoffs[DEADLOCK_BACKOFF] = (time.monotonic() + DEADLOCK_BACKOFF, max(1, held * 3 // 4))
+        raise sys.modules["django.db"].OperationalError(
+            f"expected a further connection to database {database.alias!r} for a task's thread, logging handler or "
+            f"second database, but the server has had too many connections for {THREAD_TIMEOUT:g} s. This worker's "
+            f"tasks hold {held}, and may all be waiting for another. Lower [worker] database_connections, or raise "
+            "the server's max_connections or the role's CONNECTION LIMIT."
+        )
 
     # --- sessions
 
@@ -485,6 +588,8 @@ class DatabasePool:
                 for server, idle in self._idle.items():
                     while idle and now - idle[0].idle_since >= self._max_idle(server, now):
                         surplus.append(idle.popleft())
+                if not (any(self._idle.values()) or self.holders()):
+                    self._has_sessions.clear()
                 more = self._is_maintaining = bool(self._borrowers) or any(self._idle.values())
             for session in surplus:
                 session.close()

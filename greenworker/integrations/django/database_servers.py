@@ -176,7 +176,11 @@ class DjangoHeadroom(Headroom):
 
     def _ask(self) -> list[tuple[int, int]]:
         pool = self._pool
-        servers = {server: holder for holder, server in pool.holders().items()}
+        servers = {
+            server: holder
+            for holder, server in pool.holders().items()
+            if not pool.is_outgrown(pool.database(holder.alias))
+        }
         if not (pool.raised_limit or any(server in pool.is_pooler for server in servers)):
             return []  # the first connections are still being opened, or this is not PostgreSQL
         answers = []

@@ -1,7 +1,7 @@
 """Makes Django's database connections wait for a permit of the worker's pool before they connect.
 
 That is all that ``share_database_connections = no`` leaves. ``connections`` adds the sharing of sessions.
-A child process has no pool, and only waits if the server is full.
+A child process has no pool, and only waits if the server is full while the worker's pool has connections.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
+from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
 from greenworker.integrations.django.database_pool import (
     WAIT_TIMEOUT,
+    Database,
     DatabasePool,
     Permit,
     in_logging_handler,
@@ -44,8 +46,10 @@ TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure t
 )
 
 
-def retry_refused_connections(pause: Callable[[], AbstractContextManager[object]]) -> None:
-    """In a child, wait for a full server: the worker's pool may have filled it, and will then make room.
+def retry_refused_connections(
+    pause: Callable[[], AbstractContextManager[object]], pool_has_sessions: SharedFlag
+) -> None:
+    """In a child, wait for a full server while the worker's pool has connections: it may have filled the server.
 
     ``pause`` stops the time limits of the task in the main thread.
     """
@@ -56,7 +60,7 @@ def retry_refused_connections(pause: Callable[[], AbstractContextManager[object]
         try:
             original(self)
         except Exception as exc:
-            if not _is_refused(self, exc):
+            if not (_is_refused(self, exc) and pool_has_sessions.is_set()):
                 raise
             return False
         return True
@@ -88,6 +92,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     shared_pool: DatabasePool
     headroom: DjangoHeadroom
     celery_processes: int
+    _database: Database | None = None  # set by ``connect``
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._permit: Permit = self.shared_pool.permit
@@ -96,19 +101,26 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     def connect(self) -> None:
         pool, settings = self.shared_pool, self.settings_dict
         server = self.vendor, settings["HOST"], str(settings["PORT"])
-        deadline = time.monotonic() + pool.timeout
+        database = self._database = pool.database(self.alias)
+        began = time.monotonic()
+        deadline = began + pool.timeout
         while True:
             with TimedConnectionWait():
                 pool.acquire(self._permit)
+            if pool.must_wait(self._permit, database, began) and time.monotonic() < deadline:
+                pool.wait_for(self._permit, database)
+                continue
             self._permit.holders[self] = server
             try:
                 self.headroom.on_borrowed()
                 self._get_session(server)
+                pool.note_served(database)
                 return
             except BaseException as exc:
                 is_refused = _is_refused(self, exc)
                 self.discard_session()
-                if not (is_refused and time.monotonic() < deadline and pool.back_off(self._permit, server)):
+                may_wait = is_refused and time.monotonic() < deadline
+                if not (may_wait and pool.back_off(self._permit, server, database, began)):
                     raise
 
     def _get_session(self, server: Hashable) -> None:
@@ -124,6 +136,8 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         if has_closed:
             self.shared_pool.note_closed(server)
         self.shared_pool.release(self._permit)
+        if self._database is not None and self._database.queue.waiters:
+            self._database.queue.notify()
 
     def open_unshared(self, **options: Any) -> Any:
         """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
@@ -146,13 +160,16 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         """Send a new session's first query, unless it is known that no pooler can make it wait."""
         pool = self.shared_pool
         server = self._permit.holders[self]
-        if getattr(self, "pool", None) and server in pool.is_pooler:
-            return  # the backend's own pool has opened it, perhaps long ago
-        if pool.is_pooler.get(server, True) and hasattr(self.connection, "info"):  # both psycopgs have it
+        if not hasattr(self.connection, "info"):  # both psycopgs have it
+            return
+        is_old = getattr(self, "pool", None) and server in pool.is_pooler  # the backend's own pool has opened it
+        if pool.is_pooler.get(server, True) and not is_old:
             with pool.connecting(server):
                 pool.is_pooler[server] = is_behind_pooler(self.connection)
-            if not pool.is_pooler[server] and (usable := usable_connections(self.connection)):
-                pool.usable = min(pool.usable, usable)
+        database = pool.database(self.alias)
+        if not (pool.is_pooler[server] or database.was_asked):
+            pool.set_usable(database, usable_connections(self.connection) or sys.maxsize)
+            database.was_asked = True
 
 
 class UnsharedConnection(LimitedConnection):

@@ -107,6 +107,7 @@ def _share_django_connections(controller: WorkController) -> None:
         baseline=controller.baseline,
         is_explicit=not settings.origin("worker", "database_connections").is_default,
         processes=settings.worker.processes or 1,
+        has_sessions=controller.isolation.pool_has_sessions,
     )
     if controller.execution.database_gate is not None:
         controller.execution.database_gate.guard(database)

@@ -134,6 +134,24 @@ def test_a_quarter_of_the_connections_stay_free(open_scene: OpenScene, server: P
 
 
 @pytest.mark.full
+def test_each_database_has_its_own_limit(
+    open_scene: OpenScene, server: Postgres, request: pytest.FixtureRequest
+) -> None:
+    """The main database serves twelve tasks at once, beside a backlog for one that allows four connections."""
+    scene = open_scene("redis", results="redis")
+    server.execute("ALTER DATABASE archive CONNECTION LIMIT 4")
+    request.addfinalizer(lambda: server.execute("ALTER DATABASE archive CONNECTION LIMIT -1"))
+    with make_worker(scene, server, "-c", "200") as worker:
+        scene.run("use_archive", 0)
+        backlog = scene.send("use_archive", 0.2, count=60)
+        ids = start_waiting(scene, 12)
+        wait_until(lambda: queried(scene) == 12, timeout=30)
+        assert [scene.outcome(each) for each in backlog] == [None] * 60
+        finish(scene, ids)
+    assert "refused a connection" not in worker.output
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("slots", "settings"), [("65", {}), ("40", {"database_connections": SHARED})], ids=["large", "set"]
 )

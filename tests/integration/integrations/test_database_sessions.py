@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from typing import NamedTuple
 
+import psycopg2
 import pytest
 
+from greenworker.base.resources import cpu_count
 from tests.support.celery_compat.celery_versions import install
 from tests.support.integrations.database_tasks import TENANTS, make_worker, orders, outcomes
 from tests.support.integrations.django_project import server
+from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres
 from tests.support.worker import run
@@ -152,20 +156,67 @@ def test_green_tasks_leave_a_small_server_to_a_task_in_a_child(open_scene: OpenS
 
 @pytest.mark.full
 @pytest.mark.parametrize("place", ["green", "child"])
-def test_time_limits_pause_while_the_server_is_full(place: str, open_scene: OpenScene, server: Postgres) -> None:
+def test_time_limits_pause_while_the_worker_fills_the_server(
+    place: str, open_scene: OpenScene, server: Postgres
+) -> None:
     scene = open_scene("redis", results="redis")
     server.execute(f"CREATE ROLE {place} LOGIN IN ROLE shop")
-    ini = {"task tests.hold_connection": {"isolation": "green"}} if place == "green" else {}
+    ini = {"task tests.query_and_wait": {"isolation": "green"}, "worker": {"min_concurrency": 4}}
+    if place == "green":
+        ini["task tests.hold_connection"] = {"isolation": "green"}
     with make_worker(scene, server, ini=ini, DATABASE_SETTINGS=f'{{"USER": "{place}"}}') as worker:
-        scene.run("count_in_session", "return")  # so there is a child
-        server.execute(f"ALTER ROLE {place} CONNECTION LIMIT 0")
+        holder = start_waiting(scene, 1)
+        wait_until(lambda: queried(scene) == 1, timeout=60)
+        server.execute(f"ALTER ROLE {place} CONNECTION LIMIT 1")
         quick, slow = (scene.send("hold_connection", False, seconds, soft_time_limit=4)[0] for seconds in (0, 60))
         worker.wait_for_line("has no free connection|refused a connection", 30.0)
         with pytest.raises(TimeoutError):
             scene.client.AsyncResult(quick).get(timeout=6)
         server.execute(f"ALTER ROLE {place} CONNECTION LIMIT 10")
+        finish(scene, holder)
         assert scene.outcome(quick) == 1
         worker.wait_for_line(f"{slow}.*SoftTimeLimitExceeded", 30.0)
+
+
+@contextmanager
+def other_clients(server: Postgres, role: str, count: int) -> Iterator[None]:
+    with ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(closing(psycopg2.connect(host="127.0.0.1", port=server.port, user=role, dbname="shop")))
+        yield
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["green", "child"])
+def test_tasks_fail_if_other_clients_fill_the_server(place: str, open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    role = f"crowded_{place}"
+    server.execute(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 3 IN ROLE shop")
+    ini = {"task tests.hold_connection": {"begins_green": "yes"}} if place == "green" else {}
+    with make_worker(scene, server, ini=ini, DATABASE_SETTINGS=f'{{"USER": "{role}"}}'):
+        scene.run("without_database")  # so there is a child
+        with other_clients(server, role, 3):
+            refused = scene.send("hold_connection", False, count=10 * cpu_count())
+            assert scene.run("without_database")
+            assert all("too many connections" in str(scene.outcome(each)) for each in refused)
+        wait_until(lambda: not connections_of(server, role))
+        assert scene.run("hold_connection", False) == 1
+
+
+@pytest.mark.full
+def test_a_deadlock_at_a_full_server_costs_one_task(open_scene: OpenScene, server: Postgres) -> None:
+    """Others hold five of ten connections. Five tasks hold the rest, and each needs one more for its thread."""
+    scene = open_scene("redis", results="redis")
+    server.execute("CREATE ROLE halved LOGIN CONNECTION LIMIT 10 IN ROLE shop")
+    ids = scene.send_each("hold_and_start_thread", [(number,) for number in range(5)])
+    worker = make_worker(scene, server, "--min-concurrency", "5", DATABASE_SETTINGS='{"USER": "halved"}')
+    with other_clients(server, "halved", 5), worker:
+        wait_until(lambda: queried(scene) == 5, timeout=60)
+        (scene.folder / "go").touch()
+        worker.wait_for_line("expected a further connection to database 'default'", 60.0)
+        errors = [error for error in map(scene.outcome, ids) if error is not None]
+        assert [type(error).__name__ for error in errors] == ["OperationalError"]
+        assert outcomes(scene, "wait_for_own_thread", count=20) == [1] * 20
 
 
 @pytest.mark.full

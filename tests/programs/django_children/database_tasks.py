@@ -200,3 +200,28 @@ def hold_connection(raw, seconds=0.1):
         Order.objects.create()
         time.sleep(seconds)
         return run_sql("SELECT 1") if raw else 1
+
+
+@shared_task(name="tests.without_database")
+def without_database():
+    return os.getpid()
+
+
+@shared_task(name="tests.hold_and_start_thread")
+def hold_and_start_thread(number):
+    """Hold a connection until the test creates the file ``go``, and then need another."""
+    query_and_wait(number)
+    with ThreadPoolExecutor(1) as executor:
+        return executor.submit(query_and_close).result()
+
+
+def query_and_close():
+    run_sql("SELECT 1")
+    connection.close()
+
+
+@shared_task(name="tests.use_archive")
+def use_archive(seconds):
+    with transaction.atomic(using="archive"):
+        Order.objects.using("archive").count()
+        time.sleep(seconds)
