@@ -10,31 +10,15 @@ FIXED_SHARE = 0.5  # of its time at such a service that gives a name the limit. 
 
 
 class FixedLimit(NamedTuple):
-    """``cause`` and ``reason`` are for ``inspect concurrency``. ``notice`` is logged when tasks first wait."""
+    """``cause`` and ``reason`` are for ``inspect concurrency``."""
 
     cause: str
     reason: str
-    notice: str
 
 
-MAIL = FixedLimit(
-    "mail",
-    "a mail server gets one task per core, unless max_running is set",
-    "Tasks that send mail through {host} run {baseline} at once, as in prefork, because finding the server's limit "
-    "would lose mail. If it takes more, set max_running in [limit {task}]",
-)
-SSH = FixedLimit(
-    "ssh",
-    "an SSH server gets one task per core, unless max_running is set",
-    "Tasks that log in to {host} run {baseline} at once, as in prefork, because OpenSSH refuses more than 10 logins "
-    "at once by default. If the server takes more, set max_running in [limit {task}]",
-)
-LOCK = FixedLimit(
-    "lock",
-    "its runs take turns with this lock, so more at once would only wait",
-    "Task {task} spends most of its time under one Redis lock, so it runs one at a time. More would only wait for the "
-    "lock, and might give up",
-)
+MAIL = FixedLimit("mail", "a mail server gets one task per core, unless max_running is set")
+SSH = FixedLimit("ssh", "an SSH server gets one task per core, unless max_running is set")
+LOCK = FixedLimit("lock", "its runs take turns with this lock, so more at once would only wait")
 
 
 def fixed_limit_of(host: str) -> FixedLimit:

@@ -110,7 +110,6 @@ class ConcurrencyPolicy:
         self._saved_proofs: dict[str, Proof] = {}
         self._borrowed: dict[str, StoredProof] = {}  # by task name: see ``borrow_proof``
         self._nodes = 1  # that share those
-        self._has_logged_memory = False
 
     def add_task(self, name: str, maximum: int) -> TaskState:
         def log(text: str) -> None:
@@ -395,13 +394,6 @@ class ConcurrencyPolicy:
             task.refusals.on_backlog(now, ages)
         elif service is None:
             task.limit.on_backlog(now, ages, computing)
-        elif service is task.fixed_service and not service.has_logged_fixed_limit:
-            service.has_logged_fixed_limit = True
-            self._log(service.fixed_limit.notice.format(host=service.host, baseline=self._baseline, task=task.name))
-        is_near_budget = task.limit.is_capped_by_memory and self.memory.used > self.memory.budget / 2
-        if is_near_budget and not self._has_logged_memory:
-            self._has_logged_memory = True
-            self._log(f"Concurrency of task {task.name} stops at {task.limit.limit}: {task.limit.explain()[1]}")
 
     # --- reports ----------------------------------------------------------------------------------------------------
 

@@ -66,7 +66,6 @@ class Service:
         self.runs: Counter[str] = Counter()  # the running tasks that have called it, by name
         self.active_at = self.warned_at = -math.inf
         self.refused_account = 0  # if only one account's rate limit has lowered the ceiling
-        self.has_logged_fixed_limit = False
         self.callers: dict[str, SwallowedRefusals] = {}
         self.calls = self.open_calls = self.refusals = 0
         self.last_refusal = ""

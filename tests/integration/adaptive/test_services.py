@@ -96,7 +96,6 @@ def test_mail_keeps_the_concurrency_of_prefork_unless_max_running_is_set(shared,
         assert all(shared.run(f"{place}.mail", host, count=8 * cpu_count()))
         assert shared.inspect("concurrency")[f"{place}.mail"]["cause"] == "mail"
         assert server.peak == cpu_count()
-        assert shared.process.output.count(f"send mail through {host}") == 1
         shared.run(f"{place}.newsletter", host, count=12 * cpu_count())
         assert server.peak > cpu_count()
         server.capacity = 0

@@ -215,7 +215,6 @@ def test_mail_names_share_one_task_per_core_for_each_server():
     backlog = Backlog(task=sends_mail(server), other=sends_mail(server), bulk=sends_mail(Server("bulk:25"))).run(100)
     assert backlog.running == 2 * FLOOR
     assert backlog.explain()[:2] == (FLOOR, "mail")
-    assert sum("mail:25" in line for line in backlog.lines) == 1
 
 
 def test_each_mail_name_may_run_one():
