@@ -110,6 +110,7 @@ def _limits(node: Node, name: str) -> dict[str, Any]:
         "locks": stats and sorted(stats.task.locks),
         # Both times are 0 if every run has given up.
         "is_mostly_locked": stats and stats.task.fixed_seconds >= FIXED_SHARE * stats.task.seconds,
+        "skips_at_lock": stats and stats.task.skips_at_lock,
         "tally": stats and stats.tally.describe(),
     }
 

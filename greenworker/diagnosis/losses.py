@@ -51,6 +51,7 @@ class Losses:
         self.sign = ""
         self.locks: set[str] = set()
         self.is_mostly_locked = False
+        self.skips_at_lock = False
         self.needs_process = False  # the worker has found the cause, and has barred it
         for node in facts.values():
             if tally := node["tasks"].get(name, {}).get("tally"):  # 0.8.0 has none
@@ -65,6 +66,7 @@ class Losses:
                 self.baseline += node["setup"]["baseline"]
                 self.locks.update(node["tasks"][name]["locks"])
                 self.is_mostly_locked |= node["tasks"][name]["is_mostly_locked"]
+                self.skips_at_lock |= node["tasks"][name].get("skips_at_lock", False)
                 self.needs_process |= node["tasks"][name].get("cause") == "needs_process"
                 self.sign = self.sign or tally["sign"]
 
@@ -125,7 +127,8 @@ def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator
         if task.for_customer > NOTABLE_SHARE * task.runs["all"]:
             text = f"{task.for_customer:,} of {task.runs['all']:,} runs of {name} got an error for one account or host"
             yield Finding(WARNING, "losses", text, "look in the log for a revoked key or a customer's broken address")
-        if task.lock:
+        is_meant_to_skip = task.skips_at_lock and not task.gives_up_at_lock
+        if task.lock and not is_meant_to_skip:
             locked[task.lock].append(task)
     for group in locked.values():
         members = [task.name for task in group]

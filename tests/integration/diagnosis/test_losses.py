@@ -155,6 +155,7 @@ def test_a_gevent_project_hears_of_sharing_and_keeps_its_cache_in_the_worker(sho
 
 
 def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
+    shop.environ["LOCK_WAIT"] = "5"
     start(shop, "-c", "2")
     for name in ["reindex", "unindex"] * 8:
         run_all(shop, (name,))
@@ -163,6 +164,15 @@ def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
     assert re.match(r"1 busy task name.*\n  shop.purge: about \d", report)
     assert written(shop)["limit shop.*index"] == ONE_AT_A_TIME
     assert "task shop.purge" not in written(shop), "its verdict is enough"
+
+
+def test_a_lock_that_runs_are_meant_to_skip_gets_no_limit(shop):
+    start(shop, "-c", "2")
+    for _ in range(12):
+        run_all(shop, ("reindex",))
+    report = doctor(shop)
+    assert report["tasks"]["shop.reindex"]["is_mostly_locked"]
+    assert not [each for each in report["findings"] if each["sections"]]
 
 
 def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):

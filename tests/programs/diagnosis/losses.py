@@ -25,7 +25,7 @@ def purge():
 
 def update_index(task):
     try:
-        with store.lock("index", timeout=15, sleep=0.01, blocking_timeout=0.05):
+        with store.lock("index", timeout=15, sleep=0.01, blocking_timeout=float(os.environ.get("LOCK_WAIT", "0.05"))):
             time.sleep(0.1)
     except redis.exceptions.LockError as exc:
         raise task.retry(countdown=3600, exc=exc) from exc
