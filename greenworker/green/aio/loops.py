@@ -432,7 +432,11 @@ def _wait_for_children_by_waitpid() -> None:
 
 
 def _wait_for_child(watcher: Any, loop: Any, pid: int, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
-    _, status = os.waitpid(pid, 0)
+    try:
+        _, status = os.waitpid(pid, 0)
+        code = os.waitstatus_to_exitcode(status)
+    except ChildProcessError:  # others have reaped it, and the code is lost; asyncio's own watcher reports this one
+        code = 255
     watcher._threads.pop(pid, None)
     if not loop.is_closed():
-        loop.call_soon_threadsafe(callback, pid, os.waitstatus_to_exitcode(status), *args)
+        loop.call_soon_threadsafe(callback, pid, code, *args)
