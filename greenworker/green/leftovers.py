@@ -39,6 +39,7 @@ def prepare(pool: str) -> None:
         for green in green_classes:
             native = native_of(green)  # the module may have the project's replacement, such as truststore's
             if green is not native and isinstance(native, type) and issubclass(green, native):
+                _rebind_wrapped_methods(green, native)
                 for each in instances_of(green):
                     each.__class__ = native
                     if "sslsocket_class" in vars(each):
@@ -58,6 +59,20 @@ def prepare(pool: str) -> None:
 def instances_of(*classes: type) -> list[Any]:
     """Return the objects of exactly these classes."""
     return [each for each in referrers(*classes) if type(each) in classes]
+
+
+def _rebind_wrapped_methods(green: type, native: type) -> None:
+    """Let the methods that wrapt has wrapped, and that were read from the green class, accept native instances.
+
+    Sentry keeps ``Thread.start`` in that way. Given an instance of another class, wrapt passes None as the instance.
+    """
+    for each in referrers(green):
+        if type(each) is dict and each.get("_self_owner") is green:  # wrapt without its C extension
+            each["_self_owner"] = native
+        elif type(each).__name__ == "BoundFunctionWrapper" and getattr(each, "_self_owner", None) is green:
+            names = "instance", "wrapper", "enabled", "binding", "parent"
+            arguments = [getattr(each, f"_self_{name}") for name in names]
+            type(each).__init__(each, each.__wrapped__, *arguments, native)  # the attribute is read-only
 
 
 def _leave_gevent(lock_class: Any) -> None:

@@ -223,6 +223,8 @@ def _patch_gevent() -> list[PatchFinding]:
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
     members = {"__module__": "threading", "__repr__": object.__repr__}  # the standard one needs the standard fields
     vars(threading)["Event"] = type("Event", (threading.Event, native_event), members)
+    # In gevent's order, a wrapper of Thread.run, such as OpenTelemetry's, would hide Timer.run: no timer would fire.
+    threading.Timer.__bases__ = tuple(sorted(threading.Timer.__bases__, key=lambda base: base is threading.Thread))
     return [
         PatchFinding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught

@@ -218,3 +218,24 @@ def test_new_relic(project: Project, mode: str) -> None:
         for name in RUNS
     }
     assert counts == RUNS
+
+
+@pytest.mark.parametrize("flags", [[], ["-P", "eventlet"]], ids=["default", "eventlet"])
+@pytest.mark.parametrize("order", ["opentelemetry sentry", "sentry opentelemetry"])
+def test_threads_that_two_agents_have_wrapped(project: Project, order: str, flags: list[str]) -> None:
+    packages = install("agents-threading", ["--no-deps", "opentelemetry-instrumentation-threading==0.66b2"])
+    environ = {
+        "PYTHONPATH": f"{packages}:{project.folder}:{REPOSITORY}",
+        "BROKER": project.broker,
+        "INSTRUMENTS": order,
+        "SINK_DSN": f"http://key@127.0.0.1:{project.http.server_port}/1",
+        "no_proxy": "*",
+    }
+    files = {"proj.py": load_program("agents/instrumented_threads")}
+    with (
+        Worker(project.folder, app="proj", files=files, environ=environ, arguments=flags) as worker,
+        Celery("client", broker=project.broker, backend=project.broker, set_as_current=False) as client,
+    ):
+        assert "Cannot start a child" not in worker.output
+        for name in "default", "green":
+            assert client.send_task(name).get(TIMEOUT) == [7, 7, 7]

@@ -98,7 +98,10 @@ class ChildProcess:
             while (report := self._receiver.receive())[0] != ReportKind.READY:
                 pass  # an event from a receiver of worker_process_init
         except EOFError:
-            raise OSError(f"it ended during worker_process_init: {_describe_exit(self._kill())}") from None
+            raise OSError(
+                f"it ended with {_describe_exit(self._kill())} before it was ready. If no traceback precedes this "
+                "line, check the receivers of worker_process_init"
+            ) from None
         except TimeoutError:
             self._kill()
             raise OSError(

@@ -92,7 +92,7 @@ def test_if_no_child_can_start_tasks_of_a_gevent_project_run_in_the_worker_and_t
     with shop(scene, "celery", *GEVENT_AUTO) as worker:
         (scene.folder / "no-children").touch()
         assert [scene.run("compute", seconds) for seconds in (0.15, 0.15, 0.0)] == [worker.pid] * 3
-        worker.wait_for_line("Cannot start a child process: it ended during worker_process_init: exitcode 3")
+        worker.wait_for_line("Cannot start a child process: it ended with exitcode 3 before it was ready")
         waiting = scene.call("pinned_process")
         assert scene.run("where") == worker.pid
         assert waiting.state == "PENDING"
