@@ -54,7 +54,7 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import UNSENDABLE, Operation, Settler
+from greenworker.execution.settlement import RESULT_LOST, UNSENDABLE, Operation, Settler, log_unsent_links
 from greenworker.middleware.reporting import TaskLog
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
@@ -188,8 +188,18 @@ class CelerySettler(Settler):
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
         if not request.trace.reported:
-            outcome = _report_to_celery(request, outcome)
+            outcome = self._report(request, outcome)
         super().settle(request, outcome)
+
+    def _report(self, request: CeleryRequest, outcome: Outcome) -> Outcome:
+        """Report an outcome to Celery's Request, unless that would call the errbacks of a task that has succeeded."""
+        is_lost = isinstance(outcome, Requeued) and request.delivery.settled is not None
+        if not (is_lost and request.has_succeeded):
+            return _report_to_celery(request, outcome)
+        OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
+        log_unsent_links(request)
+        self.store_lost_result(request, RESULT_LOST)
+        return Ignored()
 
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
         """Return the write of the fast path's record, if it made one. Celery's code has stored every other result."""

@@ -234,11 +234,13 @@ class CeleryRequest(Request):
             run.raise_here(StopTask(self.stopping))
         self.limits = start_limits(self, run)
 
-    def end_body(self) -> None:
+    def end_body(self, has_returned: bool) -> None:
         """Disallow interruptions. Re-raise StopTask if the body swallowed it, because the task has not succeeded."""
         run, limits = self.run, self.limits
         assert run is not None
         run.interruptible = False
+        if self.message.linked and has_returned and not isinstance(run.interrupted, StopTask):
+            self.note_success()  # now, because sending the links may have to wait for the broker
         if limits is not None:
             limits.end()
             self.limits = None

@@ -134,12 +134,15 @@ def _interruptible(
         # A direct call, perhaps from another task
         if not isinstance(request, CeleryRequest) or not request.is_about_to_run(task):
             return body(*args, **kwargs)
+        has_returned = False
         try:
             try:
                 request.begin_body()
-                return body(*args, **kwargs) if coroutines is None else coroutines.run(body(*args, **kwargs))
+                value = body(*args, **kwargs) if coroutines is None else coroutines.run(body(*args, **kwargs))
+                has_returned = True
+                return value
             finally:
-                request.end_body()
+                request.end_body(has_returned)
         except BaseException as exc:
             assert request.run is not None
             if isinstance(exc, StopTask | SystemExit) or isinstance(request.run.interrupted, DeadlockError):

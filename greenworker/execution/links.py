@@ -67,6 +67,7 @@ class LinkBuilder:
         stored, because those steps run in the result writer's thread, which must not block on user code.
         """
         if isinstance(outcome, Succeeded):
+            request.note_success()
             following = links.after_success(self._app, request.message, outcome.value)
         elif outcome.result_state == FAILURE or is_terminated(outcome):
             following = self._after_failure(request, outcome)

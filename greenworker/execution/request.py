@@ -16,6 +16,7 @@ from greenworker.app.hooks import ExceptionInfo
 from greenworker.app.options import RunOptions
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.errors import Retry
+from greenworker.execution.inflight import BODY_RETURNED, InflightEntry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent
 from greenworker.protocol.redelivery import RETURNED, mark_returned
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from greenworker.app.task import Task
     from greenworker.base.clock import TimerEntry
     from greenworker.base.stopwatch import Breakdown, Stopwatch
-    from greenworker.execution.inflight import InflightEntry
     from greenworker.execution.outcome import Outcome
     from greenworker.pool.base import Run
 
@@ -154,6 +154,7 @@ class Request:
         "child",
         "delivery",
         "finalizers",
+        "has_succeeded",
         "hostname",
         "identity",
         "inflight",
@@ -201,6 +202,7 @@ class Request:
         self.stopping: Outcome | None = None
         self.limits: RunningLimits | None = None  # None unless the body is running with limits
         self.inflight: InflightEntry | None = None  # its entry in the in-flight file, if it was acked early
+        self.has_succeeded = False  # see ``note_success``
         self.subprocesses: tuple[tuple[int, bytes], ...] = ()  # see execution/subprocesses
         self.finalizers: tuple[Callable[[], None], ...] = ()  # called in its slot after all else; must not raise
         self.hostname = ""  # the node that runs it
@@ -222,6 +224,12 @@ class Request:
         while settled is not self.delivery:
             settled = self.delivery
             settled.settle(settlement)
+
+    def note_success(self) -> None:
+        """Record that the body of a task with links has returned, so that no later crash or stop calls its errbacks."""
+        self.has_succeeded = True
+        if self.inflight is not None:
+            self.inflight.mark(BODY_RETURNED)
 
     def leave_inflight(self) -> None:
         """Remove the request from the in-flight file, once a crash can no longer lose it."""

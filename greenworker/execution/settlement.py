@@ -49,7 +49,7 @@ from greenworker.errors import (
 from greenworker.execution.chords import AppChords, Chords, is_part
 from greenworker.execution.inflight import SUCCEEDED
 from greenworker.execution.ledger import DELAYED_HEADER, Ledger
-from greenworker.execution.links import Link, LinkBuilder, abandoned_by, children, later_tasks
+from greenworker.execution.links import Link, LinkBuilder, abandoned_by, as_message, children, later_tasks
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
@@ -78,6 +78,8 @@ T = TypeVar("T")
 
 Operation = Callable[[Callable[..., None]], None]  # starts background work, and calls its argument when that is done
 Steps = Generator[Operation, Any, T]
+
+RESULT_LOST = "The task succeeded, but its worker exited before the result was stored."
 
 # The error of a task whose retry or replacement the broker will never accept.
 UNSENDABLE = (
@@ -482,7 +484,11 @@ class Settler:
 
     def store_lost_result(self, request: Request, reason: str) -> None:
         """Store a failure in place of a success, so that the caller stops waiting. Call no errback or hook. Blocks."""
-        self.results.store(self._meta(request, Failed(WorkerLostError(reason), "")))
+        message = request.message
+        exc = WorkerLostError(reason)
+        self.results.store(self._meta(request, Failed(exc, "")))
+        if not request.ignore_result:  # links are sent after the result is stored, so these will never run
+            self._links.store_failures(message, later_tasks([*(message.chain or ()), message.chord]), FAILURE, exc)
 
     def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
         """Call the errbacks of a task that cannot run, and fail its chain and its chord. Blocks."""
@@ -593,6 +599,20 @@ def log_unstorable(request: Request, exc: EncodeError) -> None:
         request,
         exc,
     )
+
+
+def log_unsent_links(request: Request) -> None:
+    """Log the tasks that were to follow a success, if its worker has stopped before they were certainly sent."""
+    message = request.message
+    signatures = [*(message.callbacks or ()), *reversed(message.chain or ()), message.chord]
+    names = [f"{task.task}[{task.id}]" for task in map(as_message, filter(None, signatures))]
+    if names:
+        logger.error(
+            "Task %s succeeded, but its worker stopped, so what follows it may not have been sent: %s. No errback is "
+            "called. If those tasks have not run, send them again",
+            request,
+            ", ".join(names),
+        )
 
 
 def _needs_copy(outcome: Outcome, *, acked: bool) -> bool:

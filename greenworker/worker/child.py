@@ -445,8 +445,9 @@ class ChildRun:
     def end(self) -> None:
         """Have the worker cancel the time limits, and not kill this process."""
         self.limits_started_at = None
-        if self._has_limits or self.subject.stopping is not None:
-            self._child.send(ReportKind.BODY_ENDED)
+        request = self.subject
+        if self._has_limits or request.stopping is not None or request.has_succeeded:
+            self._child.send(ReportKind.BODY_ENDED, request.has_succeeded)
 
     def raise_due(self, *, locking: bool = False) -> None:
         """Do nothing: there is no watchdog here."""

@@ -16,10 +16,18 @@ from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.consumer.strategy import resolve
 from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, SUCCEEDED, InflightEntry, InflightFile
+from greenworker.execution.inflight import (
+    ACK_STORED,
+    BODY_RETURNED,
+    SESSION,
+    STARTED,
+    SUCCEEDED,
+    InflightEntry,
+    InflightFile,
+)
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request
-from greenworker.execution.settlement import Settler
+from greenworker.execution.settlement import RESULT_LOST, Settler, log_unsent_links
 from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.settings.secrets import mask_url
@@ -31,7 +39,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_REPORTS = 3  # attempts to report one lost task; its errback may be what crashes the process
-RESULT_LOST = "The task succeeded, but its worker exited before the result was stored."
 
 
 class DeadChannel:
@@ -86,8 +93,11 @@ class Recovery:
                     if state == ACK_STORED and file.same_boot:
                         logger.warning("Task %s[%s] is requeued: its process died before it started", name, task_id)
                         self._requeue(delivery, entry)
-                    elif state == SUCCEEDED:
-                        self._worker.pool.submit(self._report_lost_result, self._request(delivery, entry))
+                    elif state in (BODY_RETURNED, SUCCEEDED):
+                        request = self._request(delivery, entry)
+                        if state == BODY_RETURNED:
+                            log_unsent_links(request)
+                        self._worker.pool.submit(self._report_lost_result, request)
                     else:
                         logger.error("Task %s[%s] is lost: it was acked early, and its process died", name, task_id)
                         self._fail(delivery, entry, attempts=max(0, state - STARTED))

@@ -55,8 +55,9 @@ directory must outlive the process, which in a container takes a volume. If the 
 
 A task may have succeeded while its result is not stored yet, especially if the worker is stopped during an outage of
 the result backend. The next worker then stores a `WorkerLostError` that says so, because a caller may be waiting. It
-calls no errback, and does not list the task among the failed ones, since its work is done. But if the task had yet to
-start the next step of its workflow, or to be counted for its chord, it fails like a running task.
+calls no errback, and does not list the task among the failed ones, since its work is done. The same holds if the task
+had yet to send the next step of its workflow, or to be counted for its chord. The workflow may then have stopped there,
+so the worker logs an error that names the tasks that were to follow. With a late ack, the task runs again instead.
 
 A crash of a child process affects only its task. In a Celery project, that task runs again only if it has both `acks_late`
 and `reject_on_worker_lost`, as in prefork.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import signal
 import stat
 from pathlib import Path
@@ -13,6 +15,7 @@ from celery.exceptions import ChordError
 from celery.exceptions import WorkerLostError as CeleryWorkerLostError
 
 from greenworker.errors import WorkerLostError
+from greenworker.execution.inflight import BODY_RETURNED, InflightFile
 from greenworker.worker.recovery import MAX_REPORTS
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
@@ -170,6 +173,58 @@ def test_a_success_that_was_never_stored_calls_no_errback(open_scene: OpenScene,
     assert isinstance(error, CeleryWorkerLostError)
     assert "task succeeded" in str(error)
     assert signum == signal.SIGKILL or "0 running task(s) requeued, and 1 finished without" in first.output
+    assert not list(scene.folder.rglob("*.inflight"))
+
+
+def inflight_states(scene: Scene) -> list[int]:
+    """Return the states in a running worker's in-flight file, which is locked and therefore read from a copy."""
+    states = []
+    for path in list(scene.folder.rglob("*.inflight")):
+        file = InflightFile(Path(shutil.copy(path, scene.folder / "copy.of.it")))
+        for entry, state, _ in file.entries():
+            states.append(state)
+            entry.remove()
+        file.close()
+    return states
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGQUIT], ids=["kill", "quit"])
+@pytest.mark.parametrize(
+    ("project", "flags"),
+    [("celery", []), ("celery", ["--isolation", "green"]), ("native", [])],
+    ids=["child", "green", "native"],
+)
+def test_a_success_whose_next_step_was_never_sent_calls_no_errback(
+    open_scene: OpenScene, project: str, flags: list[str], signum: signal.Signals
+) -> None:
+    scene = open_scene("redis", app=APP, results="redis")
+    client = scene.new_celery(task_queues=None)
+    proxy = scene.proxy()
+    environ = {"BROKER": scene.through(proxy), "BACKEND": scene.results_url}
+    if project == "native":
+        environ = {"GREENWORKER_BROKER_URL": scene.through(proxy), "GREENWORKER_RESULTS_URL": scene.results_url}
+    environ.update(scene.journal.environ)
+    first, second = (Worker(scene.folder, app=APP, environ=environ, arguments=flags) for _ in range(2))
+    order = client.signature("tests.wait_for_file", ["go"]) | client.signature("tests.ship")
+    shipped = order.on_error(client.signature("tests.errback")).delay()
+    first.launch()
+    try:
+        scene.wait_notes(1, shipped.parent.id, timeout=60)
+        proxy.refuse()
+        proxy.cut()
+        (scene.folder / "go").touch()
+        wait_until(lambda: BODY_RETURNED in inflight_states(scene), 30.0, "the note of the success")
+        first.stop(signum)
+    finally:
+        first.kill()
+    proxy.refuse(False)
+    with second:
+        client.send_task("tests.early", [0]).get(timeout=30)
+        report = rf"\[{shipped.parent.id}\] succeeded, but .* may not have been sent: tests.ship\[{shipped.id}\]"
+        wait_until(lambda: re.search(report, first.output + second.output), 30.0, "the report")
+    assert not scene.ids("errback")
+    assert not scene.ids("ship")
     assert not list(scene.folder.rglob("*.inflight"))
 
 

@@ -61,7 +61,7 @@ class ReportKind(enum.IntEnum):
 
     READY = 0  # with whether worker_process_init has opened a port
     BODY_STARTED = 1  # only for a job with time limits
-    BODY_ENDED = 2  # likewise, and for a body that was told to stop
+    BODY_ENDED = 2  # likewise, and for a body that was told to stop or has links; with Request.has_succeeded
     EVENT = 3  # with the event's type and fields
     DONE = 4  # with a flattened JobResult
     STACK = 5  # with the job's number and the locations of its body, every few seconds

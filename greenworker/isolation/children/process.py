@@ -162,6 +162,8 @@ class ChildProcess:
                 self._start_limits(request)
             elif kind == ReportKind.BODY_ENDED:
                 self._cancel_timers()
+                if value:
+                    request.note_success()
             elif kind == ReportKind.PAUSED:
                 if is_paused := not self.retired:  # otherwise it has been interrupted, and the remaining timers stand
                     self._cancel_timers()

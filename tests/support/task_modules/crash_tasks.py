@@ -37,6 +37,11 @@ def wait_for_file(self, path):
         time.sleep(0.01)
 
 
+@app.task(name="tests.ship")
+def ship(paid):
+    note(event="ship", id="")
+
+
 @app.task(name="tests.crash", bind=True, acks_late=False)
 def crash(self):
     note(event="begin", id=self.request.id)
