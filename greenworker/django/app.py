@@ -23,6 +23,7 @@ from greenworker.django.embedded import create_embedded_files
 from greenworker.django.options import OPTIONS_ATTRIBUTE
 from greenworker.django.task import DjangoTask, body_of
 from greenworker.errors import SettingsError
+from greenworker.settings.credentials import NoCredentialsError
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import broker_of, is_embedded, is_postgresql
 
@@ -62,6 +63,8 @@ class DjangoApp(App):
         """Return the mistakes in the settings. They are not kept, because a test runner may yet change them."""
         try:
             self._load()
+        except NoCredentialsError:  # raised only if all else is valid. Commands such as migrate need no broker
+            return []
         except SettingsError as exc:
             return list(exc.problems)
         return []

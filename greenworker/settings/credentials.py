@@ -18,6 +18,10 @@ CREDENTIAL_PREFIX = "credential:"
 DIRECTORY_VARIABLE = "CREDENTIALS_DIRECTORY"
 
 
+class NoCredentialsError(SettingsError):
+    """A setting names a credential, but this process runs outside the unit that has it."""
+
+
 def with_password(settings: Settings, environ: Mapping[str, str]) -> Settings:
     """Return ``settings`` with ``[broker] password`` added to each URL that has none, or raise SettingsError."""
     given, urls = settings.broker.password, settings.broker.url
@@ -42,7 +46,7 @@ def resolve_secret(setting: str, given: str, environ: Mapping[str, str]) -> str:
         return given
     name, directory = given.removeprefix(CREDENTIAL_PREFIX), environ.get(DIRECTORY_VARIABLE)
     if not directory:
-        raise SettingsError(
+        raise NoCredentialsError(
             [
                 f"{setting}: credential {name} must come from systemd, but systemd passed no credentials to this "
                 f"process; add LoadCredential={name}:FILE to the unit, or set ${DIRECTORY_VARIABLE}"

@@ -265,3 +265,15 @@ def test_a_refused_worker_is_no_deploy(site: Site) -> None:
     with site.worker("-n", "a@t", task={"history": "1h"}):
         assert "already running" in run(site.folder, "worker", "-n", "a@t").stderr
         assert len(json.loads(run(site.folder, "top", "--since", "1h", "--json").stdout)["deploys"]) == 1
+
+
+def test_migrate_runs_without_the_units_credentials(site: Site) -> None:
+    add_settings(site, INSTALLED)
+    broker = {"url": "redis://127.0.0.1:1/0", "password": "credential:broker"}
+    write_ini(site.folder / "worker.ini", {"broker": broker})
+    for command in "migrate", "check":
+        done = manage(site, command)
+        assert done.returncode == EXIT_OK, done.stderr
+    done = run(site.folder, "worker")
+    assert done.returncode == EXIT_CONFIG
+    assert "add LoadCredential=broker:FILE" in done.stderr
