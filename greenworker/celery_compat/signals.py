@@ -48,6 +48,17 @@ HEARTBEAT_INTERVAL = 2.0  # seconds
 PREFORK_POOL = "celery.concurrency.prefork:TaskPool"
 TASK_LOGGER = "celery.task"
 HIJACKED = ("celery", TASK_LOGGER, "celery.redirected")
+# Our loggers whose errors Celery's worker has too, each with the logger that it uses for them
+CELERY_LOGGERS = {
+    "greenworker.broker.dead_letters": "celery.worker.consumer.consumer",  # unknown tasks and invalid messages
+    "greenworker.broker.redis.consumer.connections": "celery.worker.consumer.consumer",
+    "greenworker.cli.run_worker": "celery.worker",
+    "greenworker.consumer.consumer": "celery.worker.consumer.consumer",
+    "greenworker.consumer.steps": "celery.worker.consumer.consumer",
+    "greenworker.consumer.strategy": "celery.worker.consumer.consumer",
+    "greenworker.control.mailbox": "celery.worker.pidbox",
+    "greenworker.worker.timer": "celery.worker",
+}
 FORMATS = (
     ("worker_log_format", defaults.DEFAULT_PROCESS_LOG_FMT),
     ("worker_task_log_format", defaults.DEFAULT_TASK_LOG_FMT),
@@ -285,6 +296,8 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
             celery.log.redirect_stdouts(celery.conf.worker_redirect_stdouts_level)
     celery.log.already_setup = True  # otherwise a task that calls app.log.setup would add handlers
     logging.captureWarnings(True)
+    for name in CELERY_LOGGERS:
+        logging.getLogger(name).addFilter(_route_error)
     outcomes, tasks_level = logging.getLogger("celery.app.trace"), logging.getLevelNamesMapping()[settings.log.tasks]
     if not outcomes.isEnabledFor(tasks_level) and outcomes.isEnabledFor(logging.INFO):
         outcomes.setLevel(logging.WARNING)  # Celery logs them at INFO
@@ -299,12 +312,32 @@ class UnhandledRecords(logging.Filter):
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None and logger is not logging.root:
-            if _has_handlers(logger):
-                return False
-            logger = logger.parent
+        return not _is_handled_below_root(record.name) and _celery_logger_for(record) is None
+
+
+def _route_error(record: logging.LogRecord) -> bool:
+    """Give an error to the project's handlers for Celery's logger, if any. Return whether it takes its usual way."""
+    logger = _celery_logger_for(record)
+    if logger is None:
         return True
+    logger.handle(record)  # it propagates from there, as in Celery
+    return _is_handled_below_root(record.name)
+
+
+def _celery_logger_for(record: logging.LogRecord) -> logging.Logger | None:
+    name = CELERY_LOGGERS.get(record.name)
+    if name is None or record.levelno < logging.ERROR or not _is_handled_below_root(name):
+        return None
+    return logging.getLogger(name)
+
+
+def _is_handled_below_root(name: str) -> bool:
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None and logger is not logging.root:
+        if _has_handlers(logger):
+            return True
+        logger = logger.parent
+    return False
 
 
 def _set_up_root(celery: Any, settings: Settings, handler: LogHandler) -> None:

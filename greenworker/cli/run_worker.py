@@ -42,7 +42,7 @@ from greenworker.cli.project import (
     with_app_config_file,
 )
 from greenworker.consumer.control import NameTakenError
-from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, SettingsError, StateFolderError
+from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
 from greenworker.integrations.registry import registry
@@ -191,6 +191,11 @@ def _run_node(
             return _run(namespace, node_name, invocation, identity, handover, project=project)
     except NameTakenError as exc:
         other = node_name.after_conflict(exc, os.environ)
+    except GreenworkerError:
+        raise  # the caller prints its message
+    except Exception as exc:  # in a Celery project, Python's own report would become a warning for each line
+        logger.critical("The worker crashed: %r", exc, exc_info=True)
+        return EXIT_SOFTWARE
     # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
     invocation.reexec(other.exec_environ())
     return EXIT_OK
@@ -301,11 +306,7 @@ def _run(
     ):
         logger.warning("%s", text)
     report_loaded(invocation, settings.log.file)
-    try:
-        exit_code = controller.run()
-    except OSError:  # the caller would mistake it for an error writing the output
-        logger.exception("The worker crashed")
-        return EXIT_SOFTWARE
+    exit_code = controller.run()
     finish()
     if controller.restart_wanted and not handover.replaced:
         invocation.reexec(node_name.exec_environ())

@@ -153,7 +153,8 @@ class ConsumerConnection:
             check()
         except (*CONNECTION_ERRORS, BrokerError, ResponseError) as exc:
             self._drop()
-            logger.debug("Reconnecting failed: %s", exc)
+            level = logging.ERROR if self._retry_delay == RETRY_DELAY else logging.DEBUG  # one alert for an outage
+            logger.log(level, "Cannot connect to %s, and still trying: %s", mask_url(self._url), exc)
             self._retry_at = time.monotonic() + self._retry_delay * random.uniform(0.5, 1.0)
             self._retry_delay = min(self._retry_delay * 2, RETRY_DELAY_MAX)
             return False
