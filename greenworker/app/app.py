@@ -27,8 +27,7 @@ from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.periodic import PeriodicTask, new_periodic_task
 from greenworker.app.process import app_again, current_app, join_process, set_current, share
 from greenworker.app.registry import Registry, task_name
-from greenworker.app.remote.commands import Function, NodeCommands
-from greenworker.app.remote.generated import NAMES
+from greenworker.app.remote.commands import CELERY_COMMANDS, Function, NodeCommands
 from greenworker.app.remote.revoked_results import RevokedResults
 from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send.bulk import Call, send_all
@@ -129,7 +128,7 @@ class App(Client):
             settings=settings,
             clock=clock,
         )
-        self.node_commands = NodeCommands(reserved=NAMES)
+        self.node_commands = NodeCommands(reserved=CELERY_COMMANDS)
         self.periodic_tasks: list[PeriodicTask] = []  # in definition order
         self.steps = {"worker": StepList(), "consumer": StepList()}
         self.middleware: list[TaskMiddleware] = []

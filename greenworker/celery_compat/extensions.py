@@ -17,10 +17,9 @@ from celery.worker import state as worker_state
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
-from greenworker.app.remote.commands import OVERRIDABLE, NodeCommands
+from greenworker.app.remote.commands import CELERY_COMMANDS, NodeCommands
 from greenworker.bootsteps import Step
 from greenworker.celery_compat.worker_facades import WorkerFacade
-from greenworker.control.command_table import COMMANDS
 from greenworker.control.node import Node
 from greenworker.execution.revocations import Revocations
 
@@ -100,7 +99,7 @@ def serve_commands(commands: NodeCommands, worker: WorkerFacade) -> None:
         if str(getattr(function, "__module__", "")).partition(".")[0] == "celery":
             continue
         for name in filter(None, (command, meta.alias)):
-            if name in COMMANDS and name not in OVERRIDABLE:
+            if name in CELERY_COMMANDS:
                 logger.warning(
                     "Remote-control command %r is built into greenworker; ignoring the project's %r", name, function
                 )

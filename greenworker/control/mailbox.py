@@ -28,6 +28,7 @@ from kombu import matcher
 from greenworker.app.remote.commands import NO_COMMAND, NodeCommand
 from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.publisher import Outgoing, Publisher
+from greenworker.control.command_table import COMMANDS
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, EncodeError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.protocol.control_state import to_persisted
@@ -154,7 +155,8 @@ class Mailbox:
         is_for_all = command.destination is None and command.pattern is None
         if command.method == "shutdown" and is_for_all:
             self._node.worker.is_shutdown_broadcast = True
-        if persisted is not None and is_for_all:
+        is_built_in = handler is COMMANDS.get(command.method)
+        if persisted is not None and is_for_all and is_built_in:
             self._node.consumer.control_state.remember(persisted)  # Celery clients do not persist it on the broker
         try:
             return handler.run(self._node, command.arguments)

@@ -64,12 +64,6 @@ class ControlMethods:
 def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
     """Flatten a mix of names and lists of names."""
     return [name for each in given for name in ([each] if isinstance(each, str) else each)]
-
-
-_NAMES = """
-{names}
-"""
-NAMES = frozenset(_NAMES.split())  # all built-in commands
 '''
 
 
@@ -79,8 +73,7 @@ def module_text() -> str:
         group: "".join(method(command) for command in found if command.name not in HANDWRITTEN[group])
         for group, found in GROUPS.items()
     }
-    names = textwrap.fill(" ".join(command.name for found in GROUPS.values() for command in found), WIDTH)
-    text = MODULE.format(names=names, **methods)
+    text = MODULE.format(**methods)
     for tidy in (("check", "--fix-only", "--select=I"), ("format",)):
         ruff = [sys.executable, "-m", "ruff", *tidy, "--stdin-filename=greenworker/app/remote/generated.py", "-"]
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True, cwd=REPOSITORY).stdout

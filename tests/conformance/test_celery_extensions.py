@@ -47,6 +47,14 @@ def test_a_command_changes_the_prefetch(project: Project) -> None:
         assert ask(scene, "stats")["prefetch_count"] == count
 
 
+def test_a_command_may_have_any_name_that_celery_does_not_have(project: Project) -> None:
+    scene, _ = project
+    assert ask(scene, "services") == "the project's"
+    replies = scene.celery.control.broadcast("pause", {"queue": "mail"}, reply=True, limit=1, timeout=TIMEOUT)
+    assert replies == [{node("worker"): "the project has paused mail"}]
+    assert "pause" not in str(ask(scene, "hello", from_node="new@host"))  # or new workers would pause that queue
+
+
 def test_a_task_that_the_project_has_revoked_does_not_run(project: Project) -> None:
     scene, worker = project
     task_id = str(UUID(int=1))

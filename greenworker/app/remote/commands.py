@@ -28,10 +28,12 @@ Decorated = TypeVar("Decorated", bound=Function)
 
 DEFAULT_TIMEOUT = 1.0  # seconds that a client waits for replies
 TERMINATE_SIGNAL = "SIGTERM"  # what Celery's clients send
-# Built-in commands that earlier releases did not have. An app that already has one of these names keeps its own.
-OVERRIDABLE = frozenset(
-    {"deployment_facts", "isolation", "queue_overview", "task_failures", "task_history", "unrevoke"}
-    | {"max_running", "pause_task", "resume_task", "terminate_task"}
+# The built-in commands that Celery has too. An app's own command may take the name of any other.
+CELERY_COMMANDS = frozenset(
+    {"active", "active_queues", "add_consumer", "autoscale", "cancel_consumer", "clock", "conf", "disable_events"}
+    | {"election", "enable_events", "heartbeat", "hello", "memdump", "memsample", "objgraph", "ping", "pool_grow"}
+    | {"pool_restart", "pool_shrink", "query_task", "rate_limit", "registered", "report", "reserved", "revoke"}
+    | {"revoke_by_stamped_headers", "revoked", "scheduled", "shutdown", "stats", "terminate", "time_limit"}
 )
 NO_COMMAND = "this node has no command {!r}"  # the reply to an unknown command
 
@@ -179,7 +181,7 @@ class NodeCommand:
 class NodeCommands:
     """A registry of commands, filled at import time and read-only afterwards.
 
-    For an App's own commands, ``reserved`` holds the names of the built-in ones.
+    For an App's own commands, ``reserved`` holds the names that they may not have.
     """
 
     def __init__(self, reserved: Collection[str] = ()) -> None:
@@ -200,7 +202,7 @@ class NodeCommands:
         def add(function: Decorated) -> Decorated:
             name = function.__name__
             where = f"remote-control command {name!r}"
-            if name in self._reserved and name not in OVERRIDABLE:
+            if name in self._reserved:
                 raise AppError(f"{where}: a built-in command has this name; choose another")
             if not signature_of(function).parameters:
                 raise AppError(f"{where}: expected a function that takes the node as an argument")

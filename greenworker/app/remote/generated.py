@@ -428,13 +428,3 @@ class ControlMethods:
 def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
     """Flatten a mix of names and lists of names."""
     return [name for each in given for name in ([each] if isinstance(each, str) else each)]
-
-
-_NAMES = """
-active reserved scheduled query_task task_history task_costs task_failures revoked slow stacks ping stats active_queues
-queue_overview key_counts registered conf report clock hub isolation concurrency services deployment_facts vitals
-memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate terminate_task pause_task resume_task
-max_running unrevoke rate_limit time_limit close_breaker add_consumer cancel_consumer drop_waiting pause resume
-pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
-"""
-NAMES = frozenset(_NAMES.split())  # all built-in commands

@@ -29,6 +29,16 @@ def change_prefetch(state, method, n):
     return state.consumer.qos.value
 
 
+@control_command()
+def services(state):
+    return "the project's"
+
+
+@control_command()
+def pause(state, queue):
+    return f"the project has paused {queue}"
+
+
 @signals.worker_ready.connect
 def load_canceled(**kwargs):
     worker_state.revoked.add(str(uuid.UUID(int=1)))

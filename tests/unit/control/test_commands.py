@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from celery.worker.control import Panel
 
 from greenworker import App
-from greenworker.app.remote.commands import ArgumentsError, NodeCommand
-from greenworker.app.remote.generated import NAMES
+from greenworker.app.remote.commands import CELERY_COMMANDS, ArgumentsError, NodeCommand
 from greenworker.control import command_table, inspect_commands
 from greenworker.control.inspect_commands import MAX_LISTED_TASKS
 from greenworker.errors import AppError
@@ -17,9 +17,10 @@ from greenworker.execution.request import Move
 from tests.support.execution.fakes import RecordingSource, make_app, make_request
 
 
-def test_reserved_names_match_command_table() -> None:
+def test_only_celerys_names_are_reserved() -> None:
     """An App's custom commands may not use these names."""
-    assert command_table.CURRENT.keys() == NAMES
+    in_celery = {name for name, function in Panel.data.items() if function.__module__ == "celery.worker.control"}
+    assert command_table.CURRENT.keys() & in_celery == CELERY_COMMANDS
 
 
 def answer(function: Any, **arguments: Any) -> Any:
