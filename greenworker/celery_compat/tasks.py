@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from celery.app.task import Task as BaseTask
@@ -49,6 +49,7 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
     task.celery = celery
     task.request_class = _request_class(name, celery)
     limits = {"time_limit": celery.time_limit, "soft_time_limit": celery.soft_time_limit}
+    _drop_conflicting_limits(app, celery, limits)
     task.given = {
         **{name: limit for name, limit in limits.items() if limit is not None},  # otherwise the global limits apply
         "acks_late": bool(celery.acks_late),
@@ -73,6 +74,19 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
         task.Strategy = project_strategy
     task.__doc__ = celery.__doc__
     return task
+
+
+def _drop_conflicting_limits(app: CeleryClient, celery: Any, limits: Mapping[str, Any]) -> None:
+    """Take the operator's time limits off a Celery task if its soft limit exceeds its hard one. They still apply.
+
+    Celery refuses to send such a task. Its own worker does not notice, because it keeps its flags out of the tasks.
+    """
+    soft, hard = limits["soft_time_limit"], limits["time_limit"]
+    if not (soft and hard and soft > hard):
+        return
+    for name, limit in limits.items():
+        if app.settings.origin("task", name).is_set_by_operator and limit == getattr(app.settings.task, name):
+            setattr(celery, name, None)
 
 
 def _copy_limits(task: CeleryTask) -> None:

@@ -43,7 +43,6 @@ def find_problems(
 
 
 def _violations(settings: Settings) -> Iterator[Violation]:
-    yield from _not_greater(settings, ("task", "soft_time_limit"), ("task", "time_limit"))
     yield from _not_greater(settings, ("broker", "reconnect_delay"), ("broker", "reconnect_delay_max"))
     yield from _excluded_queues(settings)
     yield from _autoscale(settings)

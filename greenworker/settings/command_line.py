@@ -11,6 +11,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.base.spelling import close_matches
+from greenworker.base.units import format_duration
 from greenworker.errors import UsageError
 from greenworker.settings import named_workers, table
 from greenworker.settings.early import is_prefork_pool
@@ -235,6 +236,12 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
             f"[worker] {key} has no effect without [worker] processes"
             for key in ("max_tasks", "max_memory", "max_age")
             if not settings.origin("worker", key).is_default
+        )
+    soft, hard = settings.task.soft_time_limit, settings.task.time_limit
+    if soft and hard and soft > hard:
+        ignored += (
+            f"[task] soft_time_limit ({format_duration(soft)}) has no effect, because time_limit "
+            f"({format_duration(hard)}) stops a task first; set the soft limit below the hard one",
         )
     return (*exposed, *ignored)
 

@@ -152,10 +152,6 @@ def problems(
             "%2A%2A%2A)",
         ),
         (
-            "[task]\nsoft_time_limit = 5m\ntime_limit = 1m",
-            "shop.ini:2: [task] soft_time_limit (5m) must not be greater than time_limit (1m)",
-        ),
-        (
             "[broker]\nreconnect_delay = 31s",
             "shop.ini:2: [broker] reconnect_delay (31s) must not be greater than reconnect_delay_max (2s)",
         ),

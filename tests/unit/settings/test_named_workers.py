@@ -75,7 +75,7 @@ def test_beat_runs_in_one_worker(load, flags, expected):
         ("[worker a]\napp = proj", {}, "a.ini:2: unknown key 'app' in section [worker a]; it applies to all workers"),
         ("[worker a@b]", {}, "a.ini:1: bad name in [worker a@b]"),
         ("[worker a]\nconcurrency = many", {}, "a.ini:2: bad value 'many' for [worker a] concurrency"),
-        (INI.replace("5m", "20m"), {}, "a.ini:13: [task] soft_time_limit (20m) must not be greater"),
+        ("[worker a]\npool = solo\nautoscale = 4,1", {}, "a.ini:3: [worker] autoscale: the solo pool always has"),
     ],
 )
 def test_errors_say_where_and_what(load, text, flags, expected):
