@@ -18,8 +18,11 @@ class NativeRedisClient:
         self._peer = Peer(sock)
         self._prefix = channel.global_keyprefix
         self._database = int(connection.db)
-        credentials = connection.username, connection.password
-        self._login = [("AUTH", *filter(None, credentials))] if connection.password else []
+        self._login: list[tuple[str, ...]] = []
+        if connection.username:  # a user with nopass has to log in too, with any password
+            self._login = [("AUTH", connection.username, connection.password or "")]
+        elif connection.password:
+            self._login = [("AUTH", connection.password)]
 
     def open(self, stack: ExitStack, unique_name: str) -> None:
         channel = self._prefix + fanout_channel(self._database, EXCHANGE, "")

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from redis import Redis
 
 from tests.support import speed
 from tests.support.celery_compat.event_receiver import EventReceiver
@@ -127,6 +128,15 @@ def test_redis_with_tls_password_prefix_and_pickle(pool: str, redis_url: str, tm
         blocked(tmp_path, f"rediss://:secret@localhost:{port}/3", pool=pool, **settings) as (_, client),
     ):
         wait_for_pong(client)
+
+
+@full
+def test_redis_with_a_user_without_a_password(redis_url: str, tmp_path: Path) -> None:
+    with RedisServer(tmp_path / "server") as server, Redis(port=server.port) as admin:
+        admin.execute_command("ACL", "SETUSER", "shop", "on", "nopass", "~*", "&*", "+@all")
+        admin.execute_command("ACL", "SETUSER", "default", "resetchannels")
+        with blocked(tmp_path, f"redis://shop@127.0.0.1:{server.port}/0") as (_, client):
+            wait_for_pong(client)
 
 
 @full
