@@ -14,7 +14,17 @@ from rich.console import Console
 
 from benchmarks import django_tasks, overload, streams
 from benchmarks.brokers import Brokers
-from benchmarks.cells import DJANGO, PREFORK, PROJECT, SAME_SLOTS, STREAMING, STREAMING_GEVENT, STREAMING_THREADS
+from benchmarks.cells import (
+    CHILDREN_4,
+    DJANGO,
+    PREFORK,
+    PREFORK_4,
+    PROJECT,
+    SAME_SLOTS,
+    STREAMING,
+    STREAMING_GEVENT,
+    STREAMING_THREADS,
+)
 from benchmarks.contenders import find
 from benchmarks.processors import on_at_most
 from benchmarks.rates import run_together
@@ -53,6 +63,15 @@ PAIRS = {
     ),
     "empty-rabbitmq": Pair(
         "The same on RabbitMQ", PROJECT, f"{PROJECT}@{RELEASE_6}", "noop", 80_000, "rabbitmq", has_database=False
+    ),
+    "child-noop": Pair(
+        "An empty task in 4 child processes, against prefork",
+        CHILDREN_4,
+        PREFORK_4,
+        "noop",
+        20_000,
+        "rabbitmq",
+        has_database=False,
     ),
     "django-webhook": Pair("A Django webhook, against 0.7.0", DJANGO, f"{DJANGO}@{RELEASE_7}", "deliver", 4_000),
     "django-receiver": Pair(
