@@ -192,9 +192,8 @@ class AmqpSource(Source):
         used: set[object] = {delivery.channel for delivery in deliveries}
         with self._detect_loss():
             try:
-                self._write()
                 for channel in [each for each in self._channels if each in used]:
-                    channel.round_trip()
+                    channel.round_trip(self._take_frames())
             except (ChannelError, ChannelLostError) as exc:
                 self._replace_channels(exc)
                 return False
@@ -247,10 +246,14 @@ class AmqpSource(Source):
 
     def _write(self) -> None:
         """Flush the pending settlements of all channels in one write."""
+        if frames := self._take_frames():
+            self.connection.write(frames)
+
+    def _take_frames(self) -> bytes:
         frames = b"".join([channel.settlements.frames() for channel in self._channels])
         if frames:
             self._settled_at = time.monotonic()
-            self.connection.write(frames)
+        return frames
 
     @contextlib.contextmanager
     def _detect_loss(self) -> Iterator[None]:
