@@ -34,6 +34,7 @@ from greenworker.watchdog.preemption import SIGNAL, Blocker, TaskRun, find_reque
 logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL = 1.0  # seconds
+MEASURE_DELAY = 0.25  # seconds; most blocks end sooner, and reading the CPU time of each child is slow
 FIRST_LOG_DELAY = 10.0  # seconds; blocking.py has already logged the task once
 MAX_LOG_INTERVAL = 60.0  # seconds; the interval between log lines grows up to this
 BUSY_CPU_SHARE = 0.1  # share of a CPU that counts as computing; the watchdog threads use 0.01
@@ -58,7 +59,7 @@ class HangWatch:
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._due = 0.0  # see ``check``; this and the following times are monotonic
         self._checked_at = self._check_at = self._started_at = self._idle_since = self._log_at = 0.0
-        self._used = 0.0  # CPU seconds used up to the last check
+        self._used: float | None = None  # CPU seconds used up to the last check; None early in a hang
 
     def check(self, thread: int, now: float, due: float) -> None:
         """Check for a hang. Called repeatedly while the loop, which runs in ``thread``, is blocked.
@@ -70,14 +71,16 @@ class HangWatch:
             self._due = due
             self._started_at = self._idle_since = now
             self._check_at, self._log_at = now + CHECK_INTERVAL, now + FIRST_LOG_DELAY
-            self._used = _cpu_seconds()
+            self._used = None
             self._blocker.reset()
             return
         if now < self._check_at:
+            if self._used is None and now >= self._started_at + MEASURE_DELAY:
+                self._used = _cpu_seconds()
             return
         self._check_at = now + CHECK_INTERVAL
         used, self._used = self._used, _cpu_seconds()
-        if self._used - used > BUSY_CPU_SHARE * CHECK_INTERVAL:
+        if used is None or self._used - used > BUSY_CPU_SHARE * CHECK_INTERVAL:
             self._idle_since = now
         stack = thread_stack(thread)
         found = find_request(stack)

@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from greenworker.green.backends import get_backend
+from greenworker.watchdog import hangs
 from greenworker.watchdog.hangs import HangWatch
 from greenworker.watchdog.preemption import SIGNAL, Blocker
 
@@ -30,3 +31,14 @@ def test_lagging_but_running_loop_is_not_reported(watch, capfd):
     for tenth in range(SECONDS * 10):
         watch.check(threading.get_ident(), 1_000.0 + tenth / 10, due=999.0 + tenth // 10)
     assert capfd.readouterr().err == ""
+
+
+def test_short_blocks_do_not_read_the_children(watch, monkeypatch):
+    readings = []
+    monkeypatch.setattr(hangs, "_used_by_children", lambda pid: readings.append(pid) or 0.0)
+    for tenth in range(10):
+        watch.check(threading.get_ident(), 1_000.0 + tenth / 10, due=999.0 + tenth // 2)
+    assert not readings
+    for tenth in range(10, 20):
+        watch.check(threading.get_ident(), 1_000.0 + tenth / 10, due=1_000.0)
+    assert len(readings) == 1
