@@ -19,6 +19,7 @@ from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
 from greenworker.settings.kinds import Boolean
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
+from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.printing import secret_rows
 from greenworker.settings.urls import PARAMETERS, unknown_parameters
 
@@ -242,6 +243,12 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
         ignored += (
             f"[task] soft_time_limit ({format_duration(soft)}) has no effect, because time_limit "
             f"({format_duration(hard)}) stops a task first; set the soft limit below the hard one",
+        )
+    has_auto_section = any(section.isolation == AUTO for section in settings.tasks.values())
+    if settings.task.begins_green and settings.task.isolation == PROCESS and not has_auto_section:
+        ignored += (
+            "--thread-safe ([task] begins_green) has no effect on tasks with isolation = process, which -c 1 and "
+            "max_tasks_per_child = 1 also imply; pass --isolation auto to let them run in green threads",
         )
     return (*exposed, *ignored)
 
