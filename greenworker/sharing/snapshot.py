@@ -4,6 +4,7 @@ Rules:
 
 * Run no code of the project: read through the built-in base class, and never hash or compare an unknown object.
 * Copy a container in one call of C code, which no other thread interrupts.
+* Look at a container's length first. A reference to an item writes to it, so a child would copy the item's page.
 * Refer to objects weakly where Python allows that, so that a file which a run drops is closed on time.
 """
 
@@ -41,15 +42,9 @@ MADE_FOR_SHARING = re.compile(
 VALUES = objects.PLAIN_TYPES | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}
 LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 KEPT = VALUES | {id(LAZY_IMPORT)}
-WRAPPERS = (
-    tuple,
-    types.MethodType,
-    staticmethod,
-    classmethod,
-    functools.partial,
-    type(functools.cache(id)),
-    ContextVar,
-)
+CACHED_FUNCTION = type(functools.cache(id))
+WRAPPERS = (tuple, types.MethodType, staticmethod, classmethod, functools.partial, CACHED_FUNCTION, ContextVar)
+CONTAINERS: tuple[Any, ...] = (dict, list, tuple, set, deque)
 
 Contents = tuple[Iterable[Any], list[Any]]  # keys and values
 Reader = Callable[[Any], Contents]
@@ -106,6 +101,8 @@ class Holder:
         target = self.get()
         if type(target) is object:  # it has been freed
             return
+        if self.form != ATTRIBUTES and _is_large(target):
+            return
         keys, values = self.read(target)
         if list(map(id, values)) == self.seen.ids or len(values) > MAX_ITEMS:
             return
@@ -154,6 +151,8 @@ class Snapshot:
                 self.free_locks.append((route, get))
             owner = classes if readers and readers[0][0] == ATTRIBUTES else route.owner
             for form, read in readers if distance < depth else ():
+                if form != ATTRIBUTES and _is_large(target):
+                    continue
                 keys, values = read(target)
                 if len(values) > MAX_ITEMS and form != ATTRIBUTES:
                     continue
@@ -193,6 +192,15 @@ class Snapshot:
 
 def _key(key: Any) -> Any:
     return key if objects.is_plain(key) else (id(key),)
+
+
+def _is_large(target: Any) -> bool:
+    kind = type(target)
+    if kind is CACHED_FUNCTION:
+        return bool(CACHED_FUNCTION.cache_info(target).currsize > MAX_ITEMS)
+    if not issubclass(kind, CONTAINERS):
+        return False
+    return any(base.__len__(target) > MAX_ITEMS for base in CONTAINERS if issubclass(kind, base))
 
 
 def _readers(kind: type) -> Iterator[tuple[str, Reader]]:

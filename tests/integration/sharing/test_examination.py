@@ -68,6 +68,11 @@ def test_examination_bears_other_runs_threads_and_time_limits(tmp_path: Path) ->
     run_program(tmp_path, "examiner")
 
 
+@pytest.mark.full
+def test_large_containers_are_not_copied(tmp_path: Path) -> None:
+    run_program(tmp_path, "large_tables")
+
+
 def test_clearing_a_place_covers_what_lies_below_it() -> None:
     places = ["api.token", "api.token.value", "api.token['a']", "api.tokens", "api"]
     assert [is_cleared(each, ["api.token"]) for each in places] == [True, True, True, False, False]
