@@ -21,7 +21,10 @@ QUERIES = frozenset({"execute", "executemany", "cursor", "commit", "rollback", "
 METHODS = QUERIES | {"sendall", "recv", "recv_into", "query", "perform", "readline", "seek", "close", "__exit__"}
 SETTERS = frozenset({"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"})
 RESETS = frozenset({"seed", "setstate", "cache_clear"})
+# Methods of Django's local-memory cache, by their qualified names
+CACHE_METHODS = frozenset({"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.delete"})
 BUILT_INS = WAITS | METHODS | SETTERS | RESETS
+METHODS_IN_PYTHON = QUERIES | CACHE_METHODS
 
 
 @contextmanager
@@ -57,7 +60,7 @@ def follow_calls(
     """
     seen: dict[int, CodeType] = {}
     events_left = max_calls
-    reports_left = dict.fromkeys(BUILT_INS, MAX_REPORTS)
+    reports_left = dict.fromkeys(BUILT_INS | CACHE_METHODS, MAX_REPORTS)
 
     def on_event(frame: FrameType, event: str, function: Any) -> None:
         nonlocal events_left
@@ -67,9 +70,10 @@ def follow_calls(
             if id(code) not in seen:
                 seen[id(code)] = code
                 on_function(frame)
-            if code.co_name in QUERIES and reports_left[code.co_name]:
-                reports_left[code.co_name] -= 1
-                on_call(frame, code.co_name, read_variable(frame, "self", None))
+            name = code.co_name if code.co_name in QUERIES else code.co_qualname
+            if name in METHODS_IN_PYTHON and reports_left[name]:
+                reports_left[name] -= 1
+                on_call(frame, name, read_variable(frame, "self", None))
         elif event == "c_call":
             events_left -= 1
             if reports_left.get(function.__name__):

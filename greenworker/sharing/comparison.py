@@ -24,12 +24,13 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from greenworker.sharing import objects
-from greenworker.sharing.calls import RESETS, SETTERS, WAITS
-from greenworker.sharing.hazards import CHANGED, CONNECTION, FILE, LOCK, NO_LINE, PROCESS, Hazard, locate
+from greenworker.sharing.calls import CACHE_METHODS, RESETS, SETTERS, WAITS
+from greenworker.sharing.hazards import CACHE_LOCK, CHANGED, CONNECTION, FILE, LOCK, NO_LINE, PROCESS, Hazard, locate
 from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
 from greenworker.sharing.source import ACCEPTED, module_of
+from greenworker.sharing.variables import read_variable
 from greenworker.sharing.writers import global_switches
 
 PROJECT_DEPTH, LIBRARY_DEPTH = 8, 5
@@ -66,6 +67,7 @@ class Comparison:
         self._process = {name: read() for name, read in PROCESS_STATE.items()}
         self._waits: set[tuple[int, ...]] = set()
         self._is_connection: dict[int, bool] = {}  # by the id of a class
+        self._cached_keys: set[object] = set()  # that the run has set in the local-memory cache
         # These three go by the hash of a place.
         self._changes: dict[int, list[Change]] = defaultdict(list)
         self._locked: set[int] = set()
@@ -99,6 +101,9 @@ class Comparison:
             history.get_task = None if task is None else objects.reference_to(task)
 
     def on_call(self, frame: FrameType, name: str, target: Any) -> None:
+        if name in CACHE_METHODS:
+            self._on_cache_call(frame, target)
+            return
         kind = id(type(target))
         if kind not in self._is_connection:
             self._is_connection[kind] = any(map(CONNECTIONS.fullmatch, objects.class_names(target)))
@@ -123,7 +128,7 @@ class Comparison:
         self._history.suspects.update(self._uses, self._changes)
         for place, hazard in self._uses.items():
             if place in earlier or hazard.kind != FILE:  # most files have a new name in each run
-                yield hazard, place in earlier or hazard.kind == CONNECTION
+                yield hazard, place in earlier or hazard.kind in (CONNECTION, CACHE_LOCK)
         for place, changes in self._changes.items():
             old = changes[0].old
             is_lazy = len(changes) == 1 and (old is None or old is objects.MISSING)
@@ -133,6 +138,23 @@ class Comparison:
                 if not is_new_entry:
                     yield found, place in earlier
         self._history.is_quiet = bool(self._snapshot.holders) and not (self._uses or self._history.suspect_roots)
+
+    def _on_cache_call(self, frame: FrameType, cache: Any) -> None:
+        """Report a lock in the local-memory cache. A child always gets it, but green runs would find it taken."""
+        if not self._history.minds_locks or "django.LocMemCache" not in objects.class_names(cache):
+            return
+        method = frame.f_code.co_name
+        key = read_variable(frame, "key", None)
+        if method == "set":
+            if objects.is_plain(key):
+                self._cached_keys.add(key)
+            return
+        if method == "delete":
+            is_lock = objects.is_plain(key) and key in self._cached_keys
+        else:
+            is_lock = (frame.f_back or frame).f_code.co_name not in ("get_or_set", "aget_or_set")
+        if is_lock:
+            self._note_use(frame, CACHE_LOCK, f"cache.{method}()")
 
     def _on_wait(self, frame: FrameType) -> None:
         if not self._snapshot.holders or len(self._waits) >= (FEW_WAITS if self._history.is_quiet else MAX_WAITS):
@@ -165,9 +187,13 @@ class Comparison:
             return
         callers = list(self._rules.project.frames(frame))
         lines = (linecache.getline(each.f_code.co_filename, each.f_lineno) for each in callers)
-        if callers and not any(map(ACCEPTED.search, lines)) and (kind == LOCK or not self._rules.is_locked(frame)):
+        if any(map(ACCEPTED.search, lines)):
+            return
+        if callers and (kind in (LOCK, CACHE_LOCK) or not self._rules.is_locked(frame)):
             line = locate(callers[0].f_code, module_of(callers[0]), callers[0].f_lineno)
             self._uses[place] = Hazard(self._history.task, kind, expression, False, False, *line)
+        elif kind == CACHE_LOCK:  # a library's decorator or base class has taken it
+            self._uses[place] = Hazard(self._history.task, kind, expression, False, False, *NO_LINE)
 
 
 def _modules(names: set[str]) -> dict[str, ModuleType]:

@@ -14,7 +14,7 @@ RESTORED, TEMPORARY, OVERLAPPING = "restored", "temporary", "overlapping"
 OVERWRITTEN, FILLED = "overwritten", "filled"
 SESSION = "session"
 CHANGED, CONNECTION, FILE, PROCESS = "changed", "connection", "file", "process"
-LOCK = "lock"
+LOCK, CACHE_LOCK = "lock", "cache lock"
 NO_LINE = ("", 0, "", "", 0, 0)  # the fields of a Hazard from ``path`` on
 PASS_IT = "pass the value as an argument, or keep it in a ContextVar"
 # What a task does with the expression, and the cure
@@ -30,6 +30,10 @@ KINDS = {
     LOCK: (
         "waits while it holds {}, so its green runs would take turns",
         "give each run its own client, or use a pool",
+    ),
+    CACHE_LOCK: (
+        "uses Django's local-memory cache as a lock, with {}",
+        "let the runs wait for each other with max_running instead",
     ),
     FILE: ("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
     PROCESS: ("changes a state of the process with {}", "use an object or an argument that only this run has"),

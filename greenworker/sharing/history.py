@@ -38,7 +38,10 @@ class TaskHistory:
     """Holds code and names, but none of the project's objects."""
 
     def __init__(self, task: str, *, minds_locks: bool = False) -> None:
-        """A wait under a lock is correct but slow. So a worker ``minds_locks``, and a test suite does not."""
+        """A worker ``minds_locks``, and a test suite does not.
+
+        A wait under a lock is correct but slow, and tests put the local-memory cache in the place of a shared one.
+        """
         self.task = task
         self.minds_locks = minds_locks
         self.get_task: Callable[[], Any] | None = None

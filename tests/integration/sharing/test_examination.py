@@ -64,6 +64,12 @@ def test_common_libraries(tmp_path: Path, redis_url: str, postgresql_url: str) -
     check_tasks(tmp_path, "clients", REDIS=redis_url, POSTGRESQL=postgresql_url.partition("?")[0])
 
 
+@pytest.mark.full
+def test_locks_in_the_local_memory_cache(tmp_path: Path) -> None:
+    found = check_tasks(tmp_path, "cache_locks")
+    assert "uses Django's local-memory cache as a lock, with cache.add(), at " in found["lock"].text
+
+
 def test_examination_bears_other_runs_threads_and_time_limits(tmp_path: Path) -> None:
     run_program(tmp_path, "examiner")
 

@@ -15,7 +15,7 @@ from tests.support.execution.isolation import BEGIN_GREEN, GEVENT_AUTO
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import run_in_process
+from tests.support.worker import Worker, run_in_process
 
 SEARCH = load_program("sharing/search")
 watches_green_runs = pytest.mark.skipif(sys.version_info < (3, 12), reason="green runs are watched from Python 3.12 on")
@@ -256,3 +256,14 @@ def test_a_task_may_call_two_copies_of_a_function(open_scene: OpenScene) -> None
     with scene.worker(arguments=["--isolation", "process", "-I", "first,second"]) as worker:
         assert scene.run("first.use_both") == ["first", "second"]
     assert "Cannot watch" not in worker.output
+
+
+@pytest.mark.full
+def test_lock_in_the_local_memory_cache_skips_no_work(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    files = {"shop.py": load_program("sharing/locked_sync")}
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
+    with Worker(scene.folder / "shop", app="shop", files=files, environ=environ, arguments=["-c", "4"]) as worker:
+        results = scene.client.bulk([("shop.sync", (), {}, {})] * 200)
+        assert [each.get(timeout=60) for each in results].count("skipped") == 0
+        worker.wait_for_line("shop.sync uses Django's local-memory cache as a lock")
