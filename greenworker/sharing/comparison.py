@@ -24,11 +24,12 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from greenworker.sharing import objects
+from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
 from greenworker.sharing.calls import CACHE_METHODS, RESETS, SETTERS, WAITS
 from greenworker.sharing.hazards import CACHE_LOCK, CHANGED, CONNECTION, FILE, LOCK, NO_LINE, PROCESS, Hazard, locate
 from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import Rules
-from greenworker.sharing.snapshot import BOOKKEEPERS, HIDDEN, Change, Snapshot
+from greenworker.sharing.snapshot import HIDDEN, Change, Snapshot
 from greenworker.sharing.source import ACCEPTED, module_of
 from greenworker.sharing.variables import read_variable
 from greenworker.sharing.writers import global_switches
@@ -47,6 +48,7 @@ CONNECTIONS = re.compile(
     r"|\w*(psycopg|sql|db)\w*\.\w*(connection|cursor)",
     re.IGNORECASE,
 )
+UMASK_READ = re.compile(r"(\s*)(\w+) = (os\.)?umask\(\w+\)\s*(#.*)?\n\1(os\.)?umask\(\2\)\s*(#.*)?\n?")
 FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedReader, io.BufferedRandom, io.FileIO)))
 PROCESS_STATE: dict[str, Callable[[], object]] = {
     "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
@@ -103,6 +105,8 @@ class Comparison:
     def on_call(self, frame: FrameType, name: str, target: Any) -> None:
         if name in CACHE_METHODS:
             self._on_cache_call(frame, target)
+            return
+        if name == "umask" and _only_reads_umask(frame):
             return
         kind = id(type(target))
         if kind not in self._is_connection:
@@ -197,7 +201,15 @@ class Comparison:
 
 
 def _modules(names: set[str]) -> dict[str, ModuleType]:
-    return {name: sys.modules[name] for name in sorted(names) if name in sys.modules and not BOOKKEEPERS.match(name)}
+    wanted = (name for name in sorted(names) if not is_bookkeeping(Scope.PACKAGE, [name]))
+    return {name: sys.modules[name] for name in wanted if name in sys.modules}
+
+
+def _only_reads_umask(frame: FrameType) -> bool:
+    """Python can only read the umask by setting it. No green run can start if the next line restores it."""
+    path = frame.f_code.co_filename
+    before, line, after = (linecache.getline(path, frame.f_lineno + offset) for offset in (-1, 0, 1))
+    return bool(UMASK_READ.fullmatch(before + line) or UMASK_READ.fullmatch(line + after))
 
 
 def _is_stream(connection: Any) -> bool:

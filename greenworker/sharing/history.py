@@ -8,7 +8,6 @@ from __future__ import annotations
 import datetime
 import dis
 import inspect
-import re
 import time
 from collections.abc import Callable, Iterator
 from functools import lru_cache
@@ -16,6 +15,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from greenworker.base.units import DAY
+from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, locate
 from greenworker.sharing.objects import MISSING, TASK_CLASS, is_same
 from greenworker.sharing.snapshot import ATTRIBUTES, Change, Route
@@ -23,14 +23,6 @@ from greenworker.sharing.source import ProjectCode, module_of
 from greenworker.sharing.writers import Writer, writers_in
 
 MAX_FUNCTIONS = 20_000  # a project may compile code for each run
-BALANCER_COOKIE = re.compile(
-    r"AWS[AE]LB|__?cf|GCI?LB|BIGip|.*Affinity|SERVERID|INGRESSCOOKIE|route|incap_|ak_bmsc|bm_", re.I
-)
-# These keep scratch data, but never wait. That matters only if the project reads it later, as with Markdown's ``Meta``.
-TEXT_PROCESSOR = re.compile(r"(markdown\w*|mistune|bleach|html5lib|html2text|pybars|ply|pyparsing|cssutils)\.")
-CACHE = re.compile(r"cachetools\.|\w+\.LRUCache")  # their order changes with each read
-# In these, logging lists all handlers, and paramiko lists and numbers the threads of all connections.
-REGISTRIES = ("_handlerList", "_active_threads", "_g_thread_counter")
 MEASUREMENTS = (float, datetime.datetime, datetime.timedelta)
 
 
@@ -128,7 +120,7 @@ class TaskHistory:
 
     def _is_scratch_data(self, route: Route) -> bool:
         for step in route.steps():
-            if any(map(TEXT_PROCESSOR.match, step.owner if step.parent else [f"{step.key}."])):
+            if is_bookkeeping(Scope.SCRATCH, step.owner_names(), step.key):
                 return step is not route or str(route.key).lower() not in self._project_names
         return False
 
@@ -171,11 +163,9 @@ def _is_known_habit(changes: list[Change]) -> bool:
     route, old, new = changes[0]
     if route.form == ATTRIBUTES and TASK_CLASS in route.owner:
         return type(old) is not list  # see isolation/repairs/task_attributes
-    if route.key in REGISTRIES or any(map(CACHE.match, route.owner)):
+    if is_bookkeeping(Scope.PLACE, route.owner_names(), route.key):
         return True
     if "logging.Logger" in route.owner and route.key == "handlers" and type(old) is list:
         return len(changes) == 1 and old[:-1] == new  # the run removes its own: see isolation/repairs/run_output
-    if "http.CookieJar" in route.owner and BALANCER_COOKIE.match(str(route.key)):
-        return True
     is_timestamp = type(new) is int and time.time() - DAY < new < time.time() + DAY
     return is_timestamp or (type(new) in MEASUREMENTS and len(changes) == 1)

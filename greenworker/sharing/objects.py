@@ -14,6 +14,7 @@ from contextlib import suppress
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
+from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
 from greenworker.sharing.sites import ParsedFunction
 from greenworker.sharing.variables import read_variable
 
@@ -162,7 +163,8 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 def is_private(value: Any) -> bool:
-    return any(name.endswith(PRIVATE) for name in class_names(value))
+    names = class_names(value)
+    return any(name.endswith(PRIVATE) for name in names) or is_bookkeeping(Scope.LENT, names)
 
 
 def is_task(value: Any) -> bool:

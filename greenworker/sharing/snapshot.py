@@ -14,7 +14,6 @@ import datetime
 import functools
 import gc
 import io
-import re
 import threading
 import types
 from collections import deque
@@ -24,21 +23,12 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from greenworker.sharing import objects
+from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
 from greenworker.sharing.objects import MISSING
 
 MAX_ITEMS = 2_000  # a larger container is a table or a cache
 MAX_BYTES = 100_000  # that are compared of a buffer
 ATTRIBUTES, ITEMS, SEQUENCE, HIDDEN = "attributes", "items", "sequence", "hidden"  # the last is only passed through
-# These keep their own books of concurrent runs: the worker's machinery, telemetry, tools of tests, caches, type maps.
-BOOKKEEPERS = re.compile(
-    r"_*(greenworker|gevent|eventlet|kombu|amqp|billiard|threading|concurrent|asyncio|weakref(set)?|(frozen_)?importlib"
-    r"|typing|pymongo|prometheus_client|sentry_sdk|opentelemetry|ddtrace|datadog|newrelic|elasticapm"
-    r"|pytest\w*|pluggy|coverage|unittest|responses|requests_mock|respx|fakeredis|moto"
-    r"|django.core.cache.backends|psycopg2.extensions|sqlalchemy.pool)\b"
-)
-MADE_FOR_SHARING = re.compile(
-    r"(Pool|PoolManager|Queue|BaseCache|AdaptersMap)$|enum\.|sqlalchemy\..*(Cache|Registry|Dispatch|Attribute)$"
-)
 VALUES = objects.PLAIN_TYPES | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}
 LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 KEPT = VALUES | {id(LAZY_IMPORT)}
@@ -60,6 +50,11 @@ class Route(NamedTuple):
 
     def steps(self) -> list[Route]:
         return [self] if self.parent is None else [*self.parent.steps(), self]
+
+    def owner_names(self) -> tuple[str, ...]:
+        """Return ``owner``, and for a module or one of its globals also the module's name."""
+        root = self.parent or self
+        return (*self.owner, root.key) if root.parent is None else self.owner
 
 
 class Change(NamedTuple):
@@ -184,7 +179,7 @@ class Snapshot:
         if id(kind) not in self._layouts:
             names = objects.class_names(target)
             foreign = [name for name in names if name.partition(".")[0] not in self._packages]
-            is_closed = BOOKKEEPERS.match(names[0]) or any(map(MADE_FOR_SHARING.search, foreign))
+            is_closed = is_bookkeeping(Scope.PACKAGE, names[:1]) or is_bookkeeping(Scope.CLASS, foreign)
             is_closed = is_closed or any(name.endswith(objects.PRIVATE) for name in foreign)
             self._layouts[id(kind)] = tuple(names), [] if is_closed else list(_readers(kind))
         return self._layouts[id(kind)]

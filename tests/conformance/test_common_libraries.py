@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-import json
+import ast
+import os
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import ThreadingHTTPServer
 from itertools import pairwise
 from socketserver import StreamRequestHandler
-from typing import Any
 
 import pytest
 
+from tests.support.celery_compat.celery_versions import install
 from tests.support.celery_compat.promotion import causes_of, promote
+from tests.support.execution.isolation import isolation_of
 from tests.support.programs import fill, load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres
-from tests.support.worker import Worker
-
-pytestmark = pytest.mark.full
+from tests.support.servers.web_services import LATENCY, Api
+from tests.support.worker import REPOSITORY, Worker
 
 HTTP = ("urllib", "requests", "httpx", "aiohttp", "botocore", "openai", "stripe")
 DRIVERS = ("redis", "psycopg", "psycopg_pool", "psycopg2")
@@ -28,7 +29,11 @@ ORMS = ("django_orm", "sqlalchemy")
 MAILERS = ("smtplib", "django_mail")
 NAMES = {library: f"shop.with_{library}" for library in HTTP + DRIVERS + ORMS + MAILERS}
 WARM_UP = dict.fromkeys(NAMES.values(), ("warm-up",))
-LATENCY = 0.1  # seconds
+SDKS = [
+    *("anthropic==2.25.0", "azure-storage-blob==12.31.1", "django-ses==4.11.1", "elasticsearch==9.6.2"),
+    *("google-cloud-storage==3.18.2", "hvac==2.4.0", "minio==7.2.20", "opensearch-py==3.2.0", "PyGithub==2.11.0"),
+    *("python-gitlab==9.1.0", "sendgrid==6.12.5", "slack-sdk==3.53.0", "twilio==9.14.1"),
+]
 BACKLOG = 20  # tasks for each library
 
 
@@ -37,24 +42,6 @@ class Server(ThreadingHTTPServer):
 
     request_queue_size = 128
     subjects: list[str]
-
-
-class Api(BaseHTTPRequestHandler):
-    """Answers with the last part of the path."""
-
-    protocol_version = "HTTP/1.1"
-
-    def do_GET(self) -> None:
-        time.sleep(LATENCY)
-        body = json.dumps({"id": self.path.rpartition("/")[2]}).encode()
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *args: Any) -> None:
-        pass
 
 
 class Mailbox(StreamRequestHandler):
@@ -95,11 +82,35 @@ def customers_of(library: str, release: int) -> list[str]:
     return [f"{library}-{release}-{number}" for number in range(BACKLOG)]
 
 
-def check_backlog(scene: Scene, worker: Worker, release: int, subtests: pytest.Subtests) -> None:
+def new_customer() -> list[str]:
+    """The examination overlooks a value that a library sets if it is the same in all runs."""
+    return [f"warm-up-{time.monotonic_ns()}"]
+
+
+def environ_of(scene: Scene, database: str, api: Server, mailbox: Server) -> dict[str, str]:
+    return {
+        "BROKER": scene.url,
+        "BACKEND": scene.results_url,
+        "DATABASE": database,
+        "API": f"http://127.0.0.1:{api.server_port}",
+        "SMTP_PORT": str(mailbox.server_port),
+        "no_proxy": "127.0.0.1",
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "NO_GCE_CHECK": "true",
+    }
+
+
+def create_orders(postgresql: Postgres) -> None:
+    postgresql.execute("DROP TABLE IF EXISTS library_orders")
+    postgresql.execute("CREATE TABLE library_orders (id serial PRIMARY KEY, customer text)")
+    postgresql.execute("GRANT ALL ON library_orders, library_orders_id_seq TO PUBLIC")
+
+
+def check_backlog(scene: Scene, worker: Worker, names: dict[str, str], release: int, subtests: pytest.Subtests) -> None:
     """Send the tasks of all libraries at once. Each must be right, and each library must let green runs overlap."""
     sent = {
         library: scene.send_each(name, [[customer] for customer in customers_of(library, release)])
-        for library, name in NAMES.items()
+        for library, name in names.items()
     }
     for library, ids in sent.items():
         with subtests.test(library, release=release):
@@ -107,34 +118,54 @@ def check_backlog(scene: Scene, worker: Worker, release: int, subtests: pytest.S
             assert [run["answer"] for run in runs] == customers_of(library, release)
             assert {run["release"] for run in runs} == {release}
             green = sorted((run["began"], run["ended"]) for run in runs if run["pid"] == worker.pid)
-            assert any(began < ended for (_, ended), (began, _) in pairwise(green)), causes_of(scene, WARM_UP)
+            assert any(began < ended for (_, ended), (began, _) in pairwise(green)), causes_of(scene, names.values())
 
 
+@pytest.mark.full
 @pytest.mark.timeout(480)
 def test_libraries_go_green_and_stay_right_across_a_deploy(
     open_scene: OpenScene, postgresql_session: Postgres, subtests: pytest.Subtests
 ) -> None:
     scene = open_scene("redis", results="redis")
     database = postgresql_session.url()
-    postgresql_session.execute("CREATE TABLE library_orders (id serial PRIMARY KEY, customer text)")
-    postgresql_session.execute("GRANT ALL ON library_orders, library_orders_id_seq TO PUBLIC")
+    create_orders(postgresql_session)
     with serving(Api) as api, serving(Mailbox) as mailbox:
-        environ = {
-            "BROKER": scene.url,
-            "BACKEND": scene.results_url,
-            "DATABASE": database,
-            "API": f"http://127.0.0.1:{api.server_port}",
-            "SMTP_PORT": str(mailbox.server_port),
-            "no_proxy": "127.0.0.1",
-        }
+        environ = environ_of(scene, database, api, mailbox)
         for release, first_cause in (1, "new"), (2, "changed"):
             files = {"shop.py": fill(load_program("common_libraries/shop"), release=release)}
             with Worker(scene.folder / f"release{release}", app="shop", files=files, environ=environ) as worker:
                 assert causes_of(scene, WARM_UP) == dict.fromkeys(WARM_UP, first_cause)
                 promote(scene, WARM_UP)
-                check_backlog(scene, worker, release, subtests)
+                check_backlog(scene, worker, NAMES, release, subtests)
 
     orders = [customer for (customer,) in postgresql_session.execute("SELECT customer FROM library_orders")]
     for libraries, effects in (ORMS, orders), (MAILERS, mailbox.subjects):
         expected = [each for library in libraries for release in (1, 2) for each in customers_of(library, release)]
         assert sorted(each for each in effects if each != "warm-up") == sorted(expected)
+
+
+@pytest.mark.packages
+@pytest.mark.timeout(1200)
+def test_thirty_clients_go_green_and_their_hazards_do_not(
+    open_scene: OpenScene, postgresql_session: Postgres, subtests: pytest.Subtests
+) -> None:
+    # The examination takes code outside a folder named "*-packages" for the project's.
+    packages = install("sdk-packages", ["--constraint", str(REPOSITORY / "constraints.txt"), *SDKS], timeout=600.0)
+    files = {"shop.py": fill(load_program("common_libraries/shop"), release=1)}
+    files["sdks.py"] = load_program("common_libraries/sdks")
+    tasks = [each for each in ast.parse(files["sdks.py"]).body if isinstance(each, ast.FunctionDef)]
+    hazards = {f"sdks.{each.name}": place for each in tasks if (place := ast.get_docstring(each))}
+    names = NAMES | {each.name: f"sdks.{each.name}" for each in tasks if not ast.get_docstring(each)}
+    assert len(names) == 30
+
+    scene = open_scene("redis", results="redis")
+    create_orders(postgresql_session)
+    with serving(Api) as api, serving(Mailbox) as mailbox:
+        environ = environ_of(scene, postgresql_session.url(), api, mailbox)
+        environ["PYTHONPATH"] = os.pathsep.join(map(str, [scene.folder, REPOSITORY, packages]))
+        with Worker(scene.folder, app="sdks", files=files, environ=environ, start_timeout=120.0) as worker:
+            promote(scene, dict.fromkeys(names.values(), new_customer), timeout=480.0)
+            check_backlog(scene, worker, names, 1, subtests)
+            promote(scene, dict.fromkeys(hazards, new_customer), cause="shares")
+            findings = isolation_of(scene)["shared_state"]
+    assert {each["task"]: each["expression"] for each in findings} == hazards

@@ -72,6 +72,34 @@ stripe.api_base = URL
 gauge = prometheus_client.Gauge("running", "Tasks that run")
 pages = jinja2.Environment(loader=jinja2.DictLoader({"one": "{{ brand }}", "two": ""}), autoescape=True)
 template = Engine().from_string("{% for each in rows %}{{ each }}{% endfor %}")
+engine = sqlalchemy.create_engine(site.config["SQLALCHEMY_DATABASE_URI"])
+other_engine = sqlalchemy.create_engine(engine.url)
+last_checkout = {}
+
+
+@sqlalchemy.event.listens_for(engine, "checkout")
+def label_entry(connection, entry, proxy):
+    entry.info["borrower"] = uuid.uuid4().hex
+    if entry.info.get("proxy") != id(proxy):
+        entry.info["proxy"] = id(proxy)
+
+
+@sqlalchemy.event.listens_for(other_engine, "checkout")
+def label_entry_and_process(connection, entry, proxy):
+    entry.info["borrower"] = last_checkout["borrower"] = uuid.uuid4().hex
+
+
+@app.task
+def listener_that_writes_a_pool_entry(n):
+    with engine.connect() as own:
+        own.execute(sqlalchemy.select(1))
+
+
+@app.task
+def listener_that_writes_a_global(n):
+    """last_checkout['borrower']"""
+    with other_engine.connect() as own:
+        own.execute(sqlalchemy.select(1))
 
 
 @app.task

@@ -213,6 +213,36 @@ def locale_in_a_burst(n):
 
 
 @app.task
+def umask_around_a_file(n):
+    """umask()"""
+    mask = os.umask(0o077)
+    Path(uuid.uuid4().hex).touch()
+    os.umask(mask)
+
+
+@app.task
+def umask_that_is_changed_after_reading(n):
+    """umask()"""
+    mask = os.umask(0)
+    os.umask(mask)
+    os.umask(mask | 0o002)
+
+
+@app.task
+def umask_that_is_not_restored(n):
+    """umask()"""
+    mask = os.umask(0)
+    os.umask(mask | 0o002)
+
+
+@app.task
+def umask_that_is_only_read(n):
+    mask = os.umask(0o022)  # there is no other way
+    os.umask(mask)
+    wait()
+
+
+@app.task
 def key_in_a_burst(n):
     """service.key"""
     key = {7: "secret"}[n]
