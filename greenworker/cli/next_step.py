@@ -25,6 +25,7 @@ from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.table import ROW_BY_NAME
 
 WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
+NO_CANDIDATE = "no task has so far been busy, mostly waited, and been able to run in green threads"
 HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and ask the doctor again after the restart."
 
 
@@ -57,15 +58,14 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
         return
     waiting = [task for task in tasks.values() if task["per_core"]]
     if not (waiting and setup["may_grow"]):
-        seen = (
-            "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
-            if waiting
-            else "no task has so far been busy and mostly waited"
-        )
+        seen = "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that" if waiting else NO_CANDIDATE
         yield Proposal("worker", {}, f"The concurrency stays as it is, because {seen}")
         return
-    if setup["is_fixed"]:
+    if setup["is_fixed"] and setup.get("is_thread_safe"):
+        yield Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
+    elif setup["is_fixed"]:
         seen = f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well"
+        seen += f", so {baseline} is no longer an upper limit"
         if not setup["is_prefork"]:
             seen += ". Its green tasks are not examined, so check first that they keep no run's data in a global"
         yield Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
@@ -79,7 +79,7 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
 
 def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
     for name, seen in known_to_share(facts).items():
-        advice = "If it refreshes that for other tasks, they need the same isolation"
+        advice = "If other tasks read what it stores there, give them the same isolation"
         yield Proposal(section_for("task", name), {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
     may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
     for name, task in tasks.items():
@@ -147,10 +147,9 @@ def _present_values(proposal: Proposal, facts: Facts) -> tuple[dict[str, str], s
     """Return the section that applies to a proposal's tasks at present, and any reason against replacing it."""
     kind, _, pattern = proposal.section.partition(" ")
     count = proposal.values.get("max_running")
-    is_for_cluster = proposal.values.get("running_scope") == "cluster"
     present = None
     for node in facts.values():
-        if is_for_cluster and not node["setup"]["has_limit_store"]:
+        if count and not node["setup"]["has_limit_store"]:
             return {}, "it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server"
         given = [(*name.rsplit(".", 1), value) for name, value in node["setup"]["task_settings"].items()]
         for name in patterns.matching(node["tasks"], pattern):

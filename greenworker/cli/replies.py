@@ -22,6 +22,7 @@ MAX_GROUP_ROWS = 5  # tasks listed above a stack that they share
 MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
 NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapped
 WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
+PLACES = {"barred": "children only"}  # in the words of a reader without the glossary
 CHILD_FIELDS = ("children", "max_children", "busy", "waiting", "hangs")  # shown above the verdicts
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
@@ -104,7 +105,7 @@ def verdict_table(verdicts: Iterable[tuple[str, str, str]]) -> Table:
     """Render task names, each with its place and reason. Those that agree in both share a row."""
     names: dict[tuple[str, str], list[str]] = {}
     for name, place, reason in sorted(verdicts):
-        names.setdefault((place, reason), []).append(name)
+        names.setdefault((PLACES.get(place, place), reason), []).append(name)
     table = Table("Tasks", "Place", "Reason")
     for verdict in sorted(names):
         table.add_row(", ".join(names[verdict]), *verdict)

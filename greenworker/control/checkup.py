@@ -77,6 +77,7 @@ def _setup(node: Node) -> dict[str, Any]:
         "baseline": baseline.concurrency,
         "is_prefork": baseline.is_prefork,
         "is_fixed": has_fixed_concurrency(node.settings) and worker.autoscale is None and is_below_auto,
+        "is_thread_safe": node.settings.task.begins_green,
         "may_grow": worker.pool in GREEN_POOLS and not needs_process,
         "processes": worker.processes,
         "cores": cpu_count(),

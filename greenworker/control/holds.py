@@ -19,7 +19,7 @@ from greenworker.diagnosis.holds import describe_hold
 from greenworker.execution.request import Stage
 from greenworker.isolation.placement.verdicts import Cause
 from greenworker.scheduling.stats import TaskStats
-from greenworker.scheduling.waits import CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, Wait
+from greenworker.scheduling.waits import CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, SLOT, Wait
 from greenworker.settings.baseline import baseline_of, has_fixed_concurrency
 
 logger = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ LOG_AFTER = 8.0  # quick tasks are examined and up to speed before that
 COUNT_INTERVAL = 10.0
 
 MAX_HOLDS = 20  # in a report
-CAUTIOUS_WAITS = (CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY)
+CAUTIOUS_WAITS = (CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, SLOT)
 FIXED_LIMITS = ("mail", "ssh", "lock")  # these and the next are causes in ``ConcurrencyPolicy.explain``
 GROWING_LIMITS = ("backlog", "unrelated_failures")
 SKIPPED_BY_FLAG = (Cause.NEW, Cause.CHANGED, Cause.INCONCLUSIVE)  # --thread-safe makes such a name green
@@ -40,8 +40,9 @@ Row = Mapping[str, Any]
 
 
 class Count(NamedTuple):
-    """The tasks of a name that wait in this worker, and those of any name that wait in its queue."""
+    """The tasks of a name that run and wait in this worker, and those of any name that wait in its queue."""
 
+    running: int
     waiting: int
     queued: int
 
@@ -99,7 +100,9 @@ class Holds:
         """Count both places at one moment, because a worker that looks ahead moves messages between them."""
         try:
             depths = self._count(sorted({stats.queue for stats in held}))
-            self._counts = {stats.task.name: Count(stats.waiting, depths.get(stats.queue, 0)) for stats in held}
+            self._counts = {
+                stats.task.name: Count(stats.task.running, stats.waiting, depths.get(stats.queue, 0)) for stats in held
+            }
         finally:
             self._is_counting = False
 
@@ -129,10 +132,8 @@ class Holds:
         children = self._isolation()
         for stats, wait in lasting.items():
             cause = self._cause(stats, wait, children)
-            verdict = children["verdicts"].get(stats.task.name, {})
             if cause is not None:
-                shares_state = verdict.get("cause") == Cause.SHARES
-                yield stats, {"cause": cause, "reason": verdict.get("reason"), "shares_state": shares_state}
+                yield stats, {"cause": cause, **_placement(stats.task.name, children)}
 
     def _cause(self, stats: TaskStats, wait: Wait, children: Row) -> str | None:
         """Return a key of ADVISERS, or None if a setting, a service or the CPU holds the tasks."""
@@ -145,13 +146,15 @@ class Holds:
             return limit_cause
         if wait in (MEMORY, EXPECTED_MEMORY):
             return "memory"
-        if wait is not CHILD and limit_cause not in GROWING_LIMITS:
+        lacks_child = wait in (CHILD, SLOT) or limit_cause == "maximum"  # there may be a slot for each child
+        is_at_given_concurrency = wait is SLOT and has_fixed_concurrency(self._node.settings)
+        if is_at_given_concurrency or not (lacks_child or limit_cause in GROWING_LIMITS):
             return None
         if stats.task.name in children["tasks"]:
-            return self._cause_in_children(stats.task.name, wait, children)
-        return None if wait is CHILD else "growth"  # if it is the former, the name has just gone green
+            return self._cause_in_children(stats.task.name, children, lacks_child=lacks_child)
+        return None if lacks_child else "growth"
 
-    def _cause_in_children(self, name: str, wait: Wait, children: Row) -> str | None:
+    def _cause_in_children(self, name: str, children: Row, *, lacks_child: bool) -> str | None:
         if self._computes(name, children):
             return None
         verdict = children["verdicts"][name]["cause"]
@@ -160,9 +163,11 @@ class Holds:
         fitting = children["fitting_children"]
         if fitting is not None and children["busy"] >= fitting:
             return "memory"
-        if verdict == Cause.SETTING:
-            return None if wait is CHILD else "growth"
-        return "children"
+        if verdict == Cause.SETTING and not lacks_child:
+            return "growth"
+        settings = self._node.settings
+        has_chosen_number = has_fixed_concurrency(settings) or settings.worker.children is not None
+        return None if verdict == Cause.SETTING and has_chosen_number else "children"
 
     def _computes(self, name: str, children: Row) -> bool:
         """Return whether more runs at once would only share the same cores."""
@@ -180,7 +185,7 @@ class Holds:
         return {
             "task": stats.task.name,
             "queue": stats.queue,
-            "running": stats.task.running,
+            "has_limit_store": self._node.vitals.has_limit_store,
             "host": server and server.host,
             "worker": settings.worker_name,
             "processes": processes,
@@ -191,3 +196,12 @@ class Holds:
             "database_connections": worker.database_connections,
             "memory_budget": worker.memory_budget or default_memory_budget(),
         }
+
+
+def _placement(name: str, children: Row) -> Row:
+    verdict = children["verdicts"].get(name, {})
+    return {
+        "reason": verdict.get("reason"),
+        "shares_state": verdict.get("cause") == Cause.SHARES,
+        "examined_runs": children["examined_runs"].get(name, 0),
+    }

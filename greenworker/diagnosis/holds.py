@@ -58,16 +58,18 @@ def _examination(hold: Row) -> Advice:
         restart = f"{_restart_with(calls)}\n--thread-safe {_concurrency_flag(hold, calls)}"
     return Advice(
         "the worker keeps a task in child processes until it has checked that its runs share no data "
-        f"({hold['reason']})",
-        f"wait for that check. Or, if your tasks are thread-safe, {restart}\n"
-        f"To say that of this task only, replace --thread-safe by begins_green = yes in [{_section('task', hold)}].",
-        "a task that keeps a run's data in a global can mix up runs until the worker notices",
+        f"({hold['examined_runs']} runs checked; it takes five, or two long ones)",
+        f"wait for that check. Or, if your tasks are thread-safe, {restart}",
+        "a task that keeps a run's data in a global mixes up its runs until the worker notices, which can take several "
+        "backlogs. The flags apply to all of the worker's tasks, also to those that send mail",
     )
 
 
 def _children(hold: Row) -> Advice:
     running = max(1, hold["running"]) * hold["processes"]
     children = CHILDREN_FACTOR * running
+    if hold["is_fixed"]:
+        children = min(children, hold["baseline"])
     flag = _minimum_flag(hold, children)
     if hold["is_fixed"] or hold["has_children_limit"] or children > MAX_PREFORK_CONCURRENCY:
         flag = f"--children {children}"
@@ -91,11 +93,17 @@ def _growth(hold: Row) -> Advice:
 
 def _logins(hold: Row) -> Advice:
     logins = max(LOGINS[hold["cause"]], 2 * hold["running"] * hold["processes"])
+    lift = (
+        f"add this to the worker's INI file (-C), and restart it:\n[{_section('limit', hold)}]\nmax_running = {logins}"
+    )
+    scope = "The limits of several task names add up"
+    if not hold["has_limit_store"]:  # which max_running needs
+        lift = f"restart the worker with:\n{_minimum_flag(hold, logins)}"
+        scope = "The number also applies to other tasks, which may each take a child process"
     return Advice(
         f"the worker does not test how many connections {hold['host']} accepts, which would lose work",
-        f"if that server accepts {logins} connections at once, add this to the worker's INI file (-C), and restart it:"
-        f"\n[{_section('limit', hold)}]\nmax_running = {logins}",
-        "if it accepts fewer, the runs that it refuses fail, unless the task retries them",
+        f"if that server accepts {logins} connections at once from each worker, {lift}",
+        f"if it accepts fewer, the runs that it refuses fail, unless the task retries them. {scope}",
     )
 
 

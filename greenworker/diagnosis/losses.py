@@ -47,6 +47,7 @@ class Losses:
         self.bad: Counter[str] = Counter()
         self.bursts: Counter[str] = Counter()  # on the node with the most, because one outage hits them all
         self.errors: Counter[str] = Counter()
+        self.refused = 0
         self.caught = self.for_customer = self.baseline = self.met_limit = 0
         self.sign = ""
         self.locks: set[str] = set()
@@ -59,6 +60,7 @@ class Losses:
                 self.bad.update(tally["bad"])
                 self.bursts |= Counter(tally.get("bursts", tally["bad"]))  # 0.9.0 does not count them
                 self.errors.update(tally["errors"])
+                self.refused += tally.get("refused", 0)
                 self.caught += tally["caught"]
                 self.for_customer += tally["for_customer"]
                 if met := node["tasks"][name].get("met_limit"):
@@ -89,6 +91,10 @@ class Losses:
     @property
     def has_failed_repeatedly(self) -> bool:
         return self.bursts["all"] >= MIN_BURSTS
+
+    @property
+    def is_mostly_refused(self) -> bool:
+        return 2 * self.refused > self.errors.total()
 
     @property
     def gives_up_at_lock(self) -> bool:
@@ -154,12 +160,13 @@ def _compare(task: Losses) -> list[Finding]:
         return [_finding(task.describe("all"), "set the limit that the worker has found, to stay below it", met)]
     if task.fails_under_load and not task.lock:
         found.append(_finding(task.describe("above", "within"), "run fewer at once", limit))
-    if task.is_clearly_worse("green", "children"):
+    may_be_the_place = not task.is_mostly_refused  # a service does not care where a task runs
+    if may_be_the_place and task.is_clearly_worse("green", "children"):
         fix = (
             f"unless an outage or the load explains that, set isolation = process in [{section_for('task', task.name)}]"
         )
         found.append(Finding(WARNING, "losses", task.describe("green", "children"), fix))
-    if task.is_clearly_worse("children", "green"):
+    if may_be_the_place and task.is_clearly_worse("children", "green"):
         fix = "unless an outage explains that, look for a cache or connection that only the worker's own process has"
         found.append(Finding(WARNING, "losses", task.describe("children", "green"), fix))
     if found or task.share("all") < NOTABLE_SHARE:

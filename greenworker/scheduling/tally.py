@@ -77,6 +77,7 @@ class RunTally:
         return {
             **counts,
             "bursts": {"all": self.bursts.total, "above": self.bursts.above},
+            "refused": self._errors[REFUSAL.kind],
             "caught": self._caught,
             "for_customer": self._for_customer,
             "errors": dict(self._errors),

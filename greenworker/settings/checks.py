@@ -178,7 +178,9 @@ def _pattern(named: table.Section, pattern: str) -> Iterator[Violation]:
         section = f"{named.name} {pattern}"
         names = tuple((section, key) for key in named.keys)
         yield Violation(
-            names, f"[{section}] expected a single task name or pattern, such as shop.*; write a section for each"
+            names,
+            f"[{section}] expected a single task name or pattern, such as shop.*; write a section for each, "
+            "or [,] for a comma in a name",
         )
 
 

@@ -386,6 +386,7 @@ class Isolation:
         return (no_children if self._gate is None else self._gate.info()) | {
             **self._child_numbers(),
             "computing": computing,
+            "examined_runs": {name: each.examination.progress for name, each in known.items() if not each.is_green},
             "verdicts": {name: each.verdict.describe() | {"reason": reasons[name]} for name, each in known.items()},
             "outlook": self._outlook(),
             "tasks": {name: reasons[name] for name in in_children},

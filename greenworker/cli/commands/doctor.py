@@ -51,6 +51,7 @@ PROBE_ID = "00000000-0000-0000-0000-000000000000"  # a task id that has no resul
 MAX_TASKS = 30  # rows
 FIGURES = ("Task", "Runs", "Failed", "Retried", "Caught", "Average")
 JUDGEMENT = ("Behavior", "Isolation", "Suits")
+LEGEND = "Runs: started so far. Caught: succeeded despite an error. Suits: the isolation setting that fits the task."
 MAX_NOT_RUN = 12
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
@@ -133,6 +134,8 @@ def run(namespace: argparse.Namespace) -> int:
             _print_restart(namespace.write, changes, commands)
         elif should_write:
             remarks = [f"{each.seen}." for each in proposals if not each.values]
+            if any(each.kind == HELD for each in results):
+                remarks = ["The fix at the top depends on what only you know, so apply it yourself if it suits."]
             Console().print("", "There is no setting to propose, so no file was written.", *remarks)
     return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
 
@@ -330,7 +333,7 @@ def _print_tasks(tasks: Mapping[str, Mapping[str, Any]], not_run: Sequence[str])
     console = Console()
     shown = dict(list(tasks.items())[:MAX_TASKS])
     if tasks:
-        console.print(_task_table(shown, console.width))
+        console.print(_task_table(shown, console.width), Text(LEGEND, "dim"))
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has all")
         console.print()

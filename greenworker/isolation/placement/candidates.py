@@ -162,6 +162,8 @@ class Candidates:
         progress = f"{profile.examination.progress} of {EXAMINED_RUNS} runs"
         if verdict.cause in EDITED:
             return f"{verdict.reason}: {progress}"
+        if verdict.cause is Cause.BEGINS_GREEN and self._must_be_examined(profile):
+            return f"{verdict.reason}, and the examination for shared state has only seen {progress}"
         if verdict.cause is not Cause.NEW:
             return verdict.reason
         if not profile.has_been_busy:

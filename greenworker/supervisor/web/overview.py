@@ -67,7 +67,7 @@ class Point:
     wait_p95: float | None
     stamped: float  # the share of the runs whose wait includes their queue
     running: int
-    waiting: int | None  # messages in the queues; None if the broker cannot be asked
+    waiting: int | None  # in the queues and in workers; None if the broker cannot be asked
     depths: Mapping[str, int]
 
 
@@ -221,6 +221,11 @@ class Overview:
             if self._evicted is not None and evicted > self._evicted:
                 self._evicted_at = time.time()
             self._evicted = evicted
+
+    def waiting(self) -> dict[str, int]:
+        """Return the tasks of each queue that have not started, on the broker and in workers."""
+        prefetched = self.backlog.get("prefetched", {})
+        return {name: depth + prefetched.get(name, 0) for name, depth in self.backlog.get("depths", {}).items()}
 
     def liveness_problem(self) -> str:
         """Return why the supervisor itself is unhealthy, or an empty string."""

@@ -48,7 +48,7 @@ def held(shop, because):
 
     def find():
         report = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)
-        return [each for each in report["findings"] if each["kind"] == "held" and because in each["text"]]
+        return [each for each in report["findings"] if each["kind"] == "held" and re.search(because, each["text"])]
 
     return wait_for_value(find)[0]
 
@@ -76,7 +76,7 @@ def test_a_new_user_hears_of_the_examination_and_can_skip_it(shop):
         waiting, running = map(int, re.match(r"(\d+) task.* wait.*, and only (\d+) run", logged).groups())
         assert running == cpu_count()
         assert 50 < waiting <= 100  # some may have been on their way between the broker and the worker
-        finding = held(shop, "being examined for shared state: 0 of 5 runs")
+        finding = held(shop, "its runs share no data")
         assert flags_of(finding) == ["--thread-safe", "-c", "100"]
         assert "\n--thread-safe -c 100\n" in logged
 
@@ -100,11 +100,12 @@ def test_a_new_user_hears_of_the_examination_and_can_skip_it(shop):
     [
         ("ask", 15, 40, ["--thread-safe"], "allows one more for each run that succeeds"),
         ("charge", 0.5, 600, [], "overwrite shared state"),
+        ("ask", 1, 600, ["--isolation", "process"], "each needs a child process .isolation = process"),
         ("sync", 0.3, 400, ["--thread-safe"], "under one Redis lock"),
         ("export", 2, 600, ["--thread-safe", "--worker-memory-budget", "250MiB"], "memory budget of 250 MiB"),
         ("book", 2, 400, ["--thread-safe", "-c", "50", "--worker-database-connections", "4"], "database connections"),
     ],
-    ids=["growth", "bar", "lock", "memory", "connections"],
+    ids=["growth", "bar", "process", "lock", "memory", "connections"],
 )
 def test_the_advised_flags_let_more_run_at_once(shop, request, *, task, seconds, count, arguments, because):
     if task == "book":
@@ -124,7 +125,7 @@ def test_the_advised_flags_let_more_run_at_once(shop, request, *, task, seconds,
         restart(shop, worker, service, *arguments, *flags_of(finding))
         send(shop, f"shop.{task}", host, count)
         wait_until(lambda: running() >= 1.5 * before, 60.0, state=lambda: (running(), finding))
-        if task in ("ask", "charge"):  # these promise a number
+        if "--min-concurrency" in flags_of(finding):  # which promises a number
             wait_until(lambda: service.peak >= min(count, int(flags_of(finding)[-1])), state=lambda: service.peak)
 
 
@@ -156,6 +157,19 @@ def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
         for command in "pause_task", "resume_task":
             done = shop.run("control", command, EMAIL, "--timeout", "10s")
             assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_without_a_limit_store_the_advice_on_mail_is_a_flag(open_scene):
+    shop = Shop(open_scene("rabbitmq"), "celery")
+    (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/holds"))
+    service = Service(seconds=0.5, is_mail=True)
+    with service.running() as host:
+        worker = start(shop, "--thread-safe")
+        send(shop, EMAIL, host, 500)
+        flags = flags_of(held(shop, "how many connections"))
+        restart(shop, worker, service, "--thread-safe", *flags)
+        send(shop, EMAIL, host, 500)
+        wait_until(lambda: service.peak == int(flags[-1]), 60.0, state=lambda: service.peak)
 
 
 def test_tasks_that_compute_or_wait_for_a_setting_are_no_finding(shop):

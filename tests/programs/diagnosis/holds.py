@@ -9,7 +9,6 @@ import redis
 from celery import Celery
 
 app = Celery("shop", broker=os.environ["BROKER"])
-store = redis.Redis.from_url(os.environ["BROKER"])
 
 if "DATABASE" in os.environ:
     import django
@@ -55,7 +54,8 @@ def send_digest(host, number):
 
 @app.task
 def sync(host, number):
-    with store.lock("sync", timeout=60, blocking_timeout=60, sleep=0.01):
+    store = redis.Redis.from_url(os.environ["BROKER"])
+    with store, store.lock("sync", timeout=60, blocking_timeout=60, sleep=0.01):
         call(host)
 
 

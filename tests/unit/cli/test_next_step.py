@@ -9,7 +9,7 @@ from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.losses import check_losses
 from greenworker.diagnosis.model import max_running
-from greenworker.isolation.placement.failures import Symptom
+from greenworker.isolation.placement.failures import REFUSAL, Symptom
 from greenworker.scheduling.tally import Bursts, RunTally
 
 SETUP = {
@@ -45,6 +45,16 @@ def test_a_place_is_blamed_only_with_enough_runs_in_the_other(green, children, e
         (),
     )
     assert [each.text.partition("an error in ")[2].removesuffix(" (OSError)") for each in found] == expected
+
+
+def test_refusals_are_not_blamed_on_a_place():
+    tally = RunTally()
+    tally.runs = [[20, 0], [20, 0]]
+    for _ in range(10):
+        tally.add_bad(REFUSAL, in_child=False, is_above=False)
+    task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False}
+    (found,) = check_losses({"node": {"setup": SETUP, "tasks": {"a": task}}}, ())
+    assert "10 of 40 runs since the start" in found.text
 
 
 @pytest.mark.parametrize(
@@ -97,6 +107,7 @@ def test_an_outage_is_one_burst(runs, bursts):
         ([{}, {}], 12, {**GROW, "processes": 3}),
         ([{}], 3, {**GROW, "processes": 4}),
         ([{"baseline": 4, "processes": 2}], 3, GROW),
+        ([{"is_thread_safe": True}], 100, {}),
         ([{}], None, {}),
         ([{"may_grow": False}], 3, {}),
         ([{}, {"baseline": 2}], 3, {}),

@@ -77,7 +77,7 @@ def problems(
         (
             "[route shop.*, mail.*]\nqueue = mail",
             "shop.ini:2: [route shop.*, mail.*] expected a single task name or pattern, such as shop.*; write a "
-            "section for each",
+            "section for each, or [,] for a comma in a name",
         ),
         (
             "[zzz]\n",
