@@ -412,6 +412,8 @@ def _behavior_in_worker(task: Mapping[str, Any]) -> dict[str, str]:
 
 def _behavior_in_child(task: Mapping[str, Any]) -> dict[str, str]:
     """A wait in C code looks like any other here, and shows as a block once the task is green."""
+    if task["outlook"] == Cause.NEW:
+        return {"behavior": "too few runs", "suits": UNKNOWN}
     if task["outlook"] == Cause.COMPUTES:
         return {"behavior": "CPU-bound", "suits": PROCESS}
     return {"behavior": "short" if task["is_short"] else "mostly waits", "suits": AUTO}

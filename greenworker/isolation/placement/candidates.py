@@ -15,7 +15,7 @@ from greenworker.isolation.children.channel import Examined
 from greenworker.isolation.children.process import ChildProcess
 from greenworker.isolation.children.sizes import gpu_device
 from greenworker.isolation.placement.footprints import WHOLE_PROJECT, combine
-from greenworker.isolation.placement.profiles import EXAMINED_RUNS, LONG_EXAMINATION, Profile
+from greenworker.isolation.placement.profiles import BRIEF_RUN, EXAMINED_RUNS, LONG_EXAMINATION, Profile
 from greenworker.isolation.placement.saturation import MIN_CORES
 from greenworker.isolation.placement.table import VerdictTable
 from greenworker.isolation.placement.verdicts import EDITED, Cause, Place
@@ -24,6 +24,7 @@ from greenworker.sharing.hazards import Hazard
 # A run "mostly waits" if it computes for less than a share of its time. The share is the one at which the children
 # together could use little more than one core, within these bounds.
 MIN_LOAD, MAX_LOAD = 0.25, 0.5
+MIN_WARM_RUNS = 2  # before the doctor is told that short runs compute; first runs also import
 EXAMINER_TIMEOUT = 60.0  # seconds; if a task keeps it that much longer than expected, another child starts over
 EXAMINER_WAIT = 5.0  # seconds around the expected end of its run
 # Libraries that cannot run in a monkey-patched process, by a module that each use of them enters
@@ -146,8 +147,10 @@ class Candidates:
 
     def outlook(self, profile: Profile) -> Cause:
         """Return what ``auto`` would make of the runs of a name with ``isolation = process``."""
-        if not profile.in_children.may_gain(self._max_load):
-            return Cause.COMPUTES
+        runs = profile.in_children
+        if not runs.may_gain(self._max_load):
+            is_certain = len(runs.recent) >= MIN_WARM_RUNS or runs.cpu >= BRIEF_RUN
+            return Cause.COMPUTES if is_certain else Cause.NEW
         if profile.examination.passed >= EXAMINED_RUNS:
             return Cause.EXAMINED
         return Cause.MAY_GAIN

@@ -51,7 +51,8 @@ def test_doctor_distinguishes_cpu_bound_from_waiting_tasks(open_scene: OpenScene
     """This is how a project that migrates from prefork learns which tasks can go green."""
     scene = open_scene("sqlite", results=True)
     with shop(scene, "app", "-P", "threads", "--isolation", "process", "-c", "1"):
-        scene.run("compute", 0.5)
+        for _ in range(3):  # a first run could be importing
+            scene.run("compute", 0.2)
         scene.run("block_in_c", 1.0)
         done = run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3")
     tasks = json.loads(done.stdout)["tasks"]

@@ -32,6 +32,7 @@ def profile_of(task):
     ("isolation", "reported", "expected"),
     [
         ("process", {"outlook": "computes", "is_short": False}, ("CPU-bound", "process")),
+        ("process", {"outlook": "new", "is_short": True}, ("too few runs", "unknown")),
         ("process", {"outlook": "may_gain", "is_short": False}, ("mostly waits", "auto")),
         ("process", {"outlook": "examined", "is_short": True}, ("short", "auto")),
         ("process", {"outlook": None, "is_short": False}, ("not measured", "process")),
