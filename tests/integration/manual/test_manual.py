@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.options import TaskOptions
-from greenworker.app.remote.generated import NAMES
 from greenworker.cli import main
+from greenworker.control.command_table import COMMANDS
 from greenworker.settings.command_line import WORDS
 from greenworker.settings.table import find_row
 from tests.conftest import new_broker_url
@@ -98,7 +98,8 @@ def test_inline_commands_on_page_parse(page: Path) -> None:
         except SystemExit as exc:
             assert exc.code == 0, command  # --help
         else:
-            assert name not in {"inspect", "control"} or {*getattr(given, WORDS)[:1]} <= NAMES, command
+            if name in {"inspect", "control"}:
+                assert all(word in COMMANDS for word in getattr(given, WORDS)[:1]), command
 
 
 def test_pages_referenced_in_code_exist() -> None:
