@@ -605,11 +605,11 @@ def log_unsent_links(request: Request) -> None:
     """Log the tasks that were to follow a success, if its worker has stopped before they were certainly sent."""
     message = request.message
     signatures = [*(message.callbacks or ()), *reversed(message.chain or ()), message.chord]
-    names = [f"{task.task}[{task.id}]" for task in map(as_message, filter(None, signatures))]
+    names = [f"{task.task}[{task.id}]" if task.id else task.task for task in map(as_message, filter(None, signatures))]
     if names:
         logger.error(
             "Task %s succeeded, but its worker stopped, so what follows it may not have been sent: %s. No errback is "
-            "called. If those tasks have not run, send them again",
+            "called. If those tasks neither run nor wait in their queues, send them again",
             request,
             ", ".join(names),
         )

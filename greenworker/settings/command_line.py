@@ -241,7 +241,7 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
     soft, hard = settings.task.soft_time_limit, settings.task.time_limit
     if soft and hard and soft > hard:
         ignored += (
-            f"[task] soft_time_limit ({format_duration(soft)}) has no effect, because time_limit "
+            f"[task] soft_time_limit ({format_duration(soft)}) has no effect by default, because time_limit "
             f"({format_duration(hard)}) stops a task first; set the soft limit below the hard one",
         )
     has_auto_section = any(section.isolation == AUTO for section in settings.tasks.values())

@@ -22,7 +22,9 @@ METHODS = QUERIES | {"sendall", "recv", "recv_into", "query", "perform", "readli
 SETTERS = frozenset({"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"})
 RESETS = frozenset({"seed", "setstate", "cache_clear"})
 # Methods of Django's local-memory cache, by their qualified names
-CACHE_METHODS = frozenset({"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.delete"})
+CACHE_METHODS = frozenset(
+    {"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.incr", "LocMemCache.delete"}
+)
 BUILT_INS = WAITS | METHODS | SETTERS | RESETS
 METHODS_IN_PYTHON = QUERIES | CACHE_METHODS
 

@@ -48,7 +48,7 @@ CONNECTIONS = re.compile(
     r"|\w*(psycopg|sql|db)\w*\.\w*(connection|cursor)",
     re.IGNORECASE,
 )
-UMASK_READ = re.compile(r"(\s*)(\w+) = (os\.)?umask\(\w+\)\s*(#.*)?\n\1(os\.)?umask\(\2\)\s*(#.*)?\n?")
+UMASK_READ = re.compile(r"(\s*)(\w+) *= *(os\.)?umask\(\w+\)\s*(#.*)?\n\1(os\.)?umask\(\2\)\s*(#.*)?\n?")
 FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedReader, io.BufferedRandom, io.FileIO)))
 PROCESS_STATE: dict[str, Callable[[], object]] = {
     "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
@@ -149,14 +149,12 @@ class Comparison:
             return
         method = frame.f_code.co_name
         key = read_variable(frame, "key", None)
-        if method == "set":
-            if objects.is_plain(key):
-                self._cached_keys.add(key)
-            return
-        if method == "delete":
-            is_lock = objects.is_plain(key) and key in self._cached_keys
-        else:
-            is_lock = (frame.f_back or frame).f_code.co_name not in ("get_or_set", "aget_or_set")
+        key = key if objects.is_plain(key) else object()
+        is_caching = (frame.f_back or frame).f_code.co_name in ("get_or_set", "aget_or_set")
+        is_release = key in self._cached_keys  # a run that changes one key twice takes it, and gives it back
+        is_lock = is_release or (method in ("add", "aadd") and not is_caching)
+        if method not in ("delete", "aadd"):  # the latter goes on to call ``add``
+            self._cached_keys.add(key)
         if is_lock:
             self._note_use(frame, CACHE_LOCK, f"cache.{method}()")
 

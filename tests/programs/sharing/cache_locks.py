@@ -17,6 +17,7 @@ settings.configure(
 )
 app = Celery(fixups=())
 guard = threading.Lock()
+cache.set("running", 0, None)
 
 
 def wait():
@@ -26,7 +27,7 @@ def wait():
 def singleton(body):
     """Stands in for a library's decorator."""
     scope = {"__name__": "library", "cache": cache, "body": body}
-    return functools.wraps(body)(eval("lambda n: cache.add('running', True) and body(n)", scope))
+    return functools.wraps(body)(eval("lambda n: cache.add('running-library', True) and body(n)", scope))
 
 
 @app.task
@@ -65,10 +66,35 @@ def lock_made_of_get_and_set(n):
 
 
 @app.task
+def lock_that_is_a_flag(n):
+    """cache.set()"""
+    if not cache.get("flag"):
+        cache.set("flag", True)
+        wait()
+        cache.set("flag", False)
+
+
+@app.task
+def lock_made_of_get_or_set(n):
+    """cache.delete()"""
+    if cache.get_or_set("owner", n) == n:
+        wait()
+        cache.delete("owner")
+
+
+@app.task
+def lock_that_is_a_counter(n):
+    """cache.incr()"""
+    cache.incr("running")
+    wait()
+    cache.decr("running")
+
+
+@app.task
 @singleton
 def lock_of_a_library(n):
     """cache.add()"""
-    cache.clear()
+    cache.delete("running-library")
 
 
 @app.task
