@@ -121,7 +121,8 @@ def _connections(hold: Row) -> Advice:
     return Advice(
         "all the database connections that the worker allows itself are in use",
         f"if the database has room for {connections} connections of this worker, restart the worker with:\n"
-        f"--worker-database-connections {connections}\nIf DATABASES configures a pool, raise its size instead.",
+        f"--worker-database-connections {connections}\nIf DATABASES configures a pool, raise its size instead. "
+        "If the log says that the database has refused a connection, it has no room.",
         "a database that is full refuses your web processes too",
     )
 
