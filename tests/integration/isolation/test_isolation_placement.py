@@ -115,7 +115,7 @@ def test_runs_that_catch_an_error_do_not_pass_the_examination(open_scene: OpenSc
     scene = open_scene("redis", results="redis")
     with fragile_shop(scene, "-c", "2") as worker:
         assert worker.pid not in run_all(scene, "always_warns", count=70)
-        worker.wait_for_line("always_warns stays in child processes: too few of its examined runs")
+        worker.wait_for_line("always_warns stays in child processes: too few of its runs have succeeded")
 
 
 @full

@@ -79,7 +79,7 @@ def test_doctor_recommends_green_only_for_what_was_examined_without_a_finding(op
     assert re.search(r"search.build .* process +process \(shares state\)", report)
     assert re.search(r"search.bill .* process +unknown", report)
     assert re.search(r"warning +shared state +search.build saves and restores index.name", report)
-    assert "index.name. If it refreshes that for other tasks" in proposed
+    assert "index.name. If other tasks read what it stores" in proposed
     assert "shared state: search.borrow, search.export, search.refresh, search.reindex, search.render" in report
     parser = configparser.ConfigParser()
     parser.read_string(proposed)
