@@ -340,9 +340,9 @@ def test_observation_can_be_turned_off(shop):
 def test_subprocesses_stay_within_the_memory_budget(shop, place, arguments):
     budget = 300 + 100 * cpu_count()
     with shop.worker(*arguments, worker={"memory_budget": f"{budget}MiB"}) as worker:
-        results = [shop.client.send_task(f"{place}.convert") for _ in range(30 * cpu_count())]
+        results = [shop.client.send_task(f"{place}.convert") for _ in range(60 * cpu_count())]
         memory = TreeMemory(worker.pid)
         used = []
         wait_until(lambda: used.append(memory.measure() >> 20) or all(each.ready() for each in results), 100)
         assert 0.6 * budget < max(used) < 1.1 * budget
-        assert "memory_budget" in worker.output
+        assert "would not fit into the worker's memory budget" in worker.output
