@@ -519,11 +519,18 @@ CELLS = {
         counted_from=90,
     ),
     "live-blip": live_cell(
-        "Ten calls of 3 s a second; the service is down for 3 s",
+        "Ten calls of 3 s a second; the service is down for 3 s, after 55 s",
         6,
         Service(seconds=3, outage=(55, 58)),
         live.steady(10, until=80),
         counted_from=50,
+    ),
+    "live-blip-early": live_cell(
+        "Ten calls of 3 s a second; the service is down for 3 s, after 35 s",
+        6,
+        Service(seconds=3, outage=(35, 38)),
+        live.steady(10, until=60),
+        counted_from=30,  # the worker may still be catching up with the backlog of its start
     ),
     "live-flaky": live_cell(
         "The same, with 2 % random 503s instead",
