@@ -105,6 +105,7 @@ class Cell:
     ``shown``: the figures that docs/explanation/performance.md has a row for, where one is not enough.
     ``tall``: it has too many figures for columns, so each is printed as a row.
     ``note``: what a reader has to know to judge its figures.
+    ``learned_from``: what greenworker has run before the measurement begins, if anything.
     """
 
     title: str
@@ -118,6 +119,7 @@ class Cell:
     shown: Sequence[str] = ()
     tall: bool = False
     note: str = ""
+    learned_from: str = ""
 
 
 def fair_cells() -> dict[str, Cell]:
@@ -157,6 +159,7 @@ def order_cell(broker: str) -> Cell:
         (who, PREFORK_32),
         (Goal(order.P95, read(who, order.P95), most=32),),
         shown=(order.MEDIAN, order.P95),
+        learned_from="one task",
     )
 
 
@@ -333,7 +336,8 @@ def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arr
     measure = partial(live.traffic, service=service, arrivals=arrivals, **options)
     figure = live.MEDIAN if "restart_at" in options else live.P95
     goal = Goal(figure, read(NO_FLAGS, figure), most=most_wait)
-    return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS, "celery (-P gevent -c 500)"), (goal,), once=True)
+    contenders = (NO_FLAGS, CELERY_NO_FLAGS, "celery (-P gevent -c 500)")
+    return Cell(title, measure, contenders, (goal,), once=True, learned_from=f"{options['counted_from']} s of traffic")
 
 
 def slow_calls_cell(count: int, others: Sequence[str], *goals: Goal) -> Cell:
@@ -658,6 +662,7 @@ CELLS = {
         rates.auto_beside_green,
         (PROJECT,),
         (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=5),),
+        learned_from="a short warm-up",
         note="Both workers run at once on the same processors, so each needs more CPU time than it would alone.",
     ),
     "child-noop": Cell(
@@ -679,6 +684,7 @@ CELLS = {
             Goal("times less memory than prefork", ratio(PREFORK_32, DEFAULT, mixed.PSS), least=6),
         ),
         shown=(mixed.DELAY_P50, mixed.DELAY_P99, mixed.DRAIN, mixed.PSS),
+        learned_from=f"about {mixed.WARMUP} tasks",
         note="The delay is that of the tasks that wait, after a warm-up in which greenworker learns which task "
         "computes. Memory is that of all processes, during the backlog. Results are stored. Workers share all "
         "processors with Redis and the client. On a slow machine this rate saturates prefork, whose delay then is "
@@ -718,6 +724,7 @@ CELLS = {
         rates.cost_of_watch,
         (PROJECT,),
         (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=1),),
+        learned_from="a short warm-up",
         note="Python 3.11 does not watch green runs, so measure this with PYTHON=python3.12 or newer.",
     ),
     "metrics": Cell(

@@ -8,10 +8,9 @@ from html import escape
 
 from packaging.version import Version
 
-from benchmarks import deploys, fairness, live, postgresql, record, slow_calls, streams
+from benchmarks import deploys, live, postgresql, record, slow_calls, streams
 from benchmarks.cells import (
     ALL_CORES,
-    BROKERS,
     CELLS,
     DJANGO,
     DJANGO_POOLS,
@@ -62,6 +61,10 @@ TEXT = """\
 
 Compare only the figures of one benchmark, because the [machine and its speed](#method) vary between them.
 
+A new worker has to learn [which tasks can run green](isolation.md#how-auto-decides), and
+[how many at once](concurrency.md). So each table says whether greenworker had learned anything before the measurement
+began, and which version was measured.
+
 ## A Django project
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
@@ -81,7 +84,7 @@ The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for e
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
 A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
 the lead.
-{cores}{named}{kept}{overload}{hazards}{live}{slow_calls}{deploys}{fair}{streams}{postgresql}
+{cores}{named}{kept}{overload}{hazards}{live}{slow_calls}{deploys}{streams}{postgresql}
 ## Overhead, latency and memory
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better, except for tasks/s.
@@ -101,8 +104,6 @@ In `mixed`, a slow machine saturates prefork; on a fast one, the delays are abou
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
   and the Django projects. The counts of Redis commands include those inside scripts.
 - Rows that leave the CPUs mostly idle were measured several at a time.
-
-{versions}
 
 {places}
 """
@@ -150,8 +151,8 @@ HAZARDS = """
 ## Services with limits
 
 These tasks of that project catch their errors, so a refused call is lost work that looks like a success. A call
-takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags or anything
-learned, and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
+takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags,
+and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
 Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate. In `upload`,
 that takes about 12 of the round's 45 s.
 
@@ -161,7 +162,7 @@ LIVE = """
 ## Live traffic
 
 Here the tasks of that project arrive over time, for twenty accounts. The figures are the seconds from sending a task to
-its start, after a warm-up of 10 to 90 s and without the tasks of a refused account. A task that has not started
+its start, after a warm-up and without the tasks of a refused account. A task that has not started
 {grace:.0f} s after the last was sent counts with its wait until then. Celery without flags runs one task per core,
 which most of this traffic exceeds.
 
@@ -170,12 +171,13 @@ which most of this traffic exceeds.
 The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end. In `live-deploy`,
 a worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its
 full `-c`. After the restart, the worker goes on with the concurrency that it had reached.
+`scripts/bench live-blip-early` has its outage while the worker may still be catching up with its start.
 """
 SLOW_CALLS = """
 ## Calls to a language model
 
 A Celery project calls a local stand-in for a language model through the `openai` SDK, with one global client. All N
-calls are queued on Redis before the worker starts. The worker has two cores and has learned nothing yet, and the
+calls are queued on Redis before the worker starts. The worker has two cores, and the
 seconds count from its command. The memory is that of all its processes (PSS).
 
 {table}
@@ -196,14 +198,9 @@ The worker has caught up when the queued tasks have started, and no other has be
 seconds count from the worker's command. A run is wrong if it used another customer's key, or was lost or repeated.
 
 {table}
-"""
-FAIR = """
-## Customers take turns
 
-A Celery project runs {slots} tasks at once with [`fair`](../how-to/fairness.md). A small customer's wait is measured
-once the backlog is sorted. `BROKER` is `rabbitmq`, `redis` or `embedded`.
-
-{table}
+{version}
+At the first start, the worker had learned nothing. The later ones began with what it had stored on the broker.
 """
 STREAMS = """
 ## Streamed answers
@@ -242,10 +239,9 @@ def write() -> None:
 
 def _page(cells: Mapping[str, Measured]) -> str:
     measured = {name: cells[name] for name in CELLS if name in cells and _has_enough_rounds(cells[name])}
-    fair = {name: cell for name, cell in measured.items() if name.startswith("fair-")}
     django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
     overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
-    others = {name: cell for name, cell in measured.items() if name not in {*django, *overload, *fair}}
+    others = {name: cell for name, cell in measured.items() if name not in {*django, *overload}}
     hazards = {name: cell for name, cell in overload.items() if LOST in cell.medians().get(NO_FLAGS, ())}
     traffic = {name: cell for name, cell in overload.items() if live.P95 in cell.medians().get(NO_FLAGS, ())}
     overload = {name: cell for name, cell in overload.items() if name not in hazards and name not in traffic}
@@ -267,24 +263,27 @@ def _page(cells: Mapping[str, Measured]) -> str:
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
-        live=LIVE.format(table="\n".join(live_rows), grace=live.GRACE) if traffic else "",
-        slow_calls=SLOW_CALLS.format(table="\n".join(slow_rows)) if slow else "",
+        live=LIVE.format(table=_table(live_rows, traffic), grace=live.GRACE) if traffic else "",
+        slow_calls=SLOW_CALLS.format(table=_table(slow_rows, slow)) if slow else "",
         deploys=_deploys_section(deployed),
-        fair=FAIR.format(table="\n".join(_fair_rows(fair)), slots=fairness.SLOTS) if fair else "",
-        hazards=HAZARDS.format(table="\n".join(hazard_rows), budget=BUDGET_MB) if hazards else "",
-        postgresql=POSTGRESQL.format(table="\n".join(postgresql_rows)) if on_postgresql else "",
-        streams=STREAMS.format(table="\n".join(stream_rows), rate=chunk_rate) if streamed else "",
-        cores=CORES.format(table="\n".join(eight_rows)) if eight else "",
-        named=NAMED.format(table="\n".join(named_rows)) if named else "",
-        django="\n".join(_django_rows(django)),
+        hazards=HAZARDS.format(table=_table(hazard_rows, hazards), budget=BUDGET_MB) if hazards else "",
+        postgresql=POSTGRESQL.format(table=_table(postgresql_rows, on_postgresql)) if on_postgresql else "",
+        streams=STREAMS.format(table=_table(stream_rows, streamed), rate=chunk_rate) if streamed else "",
+        cores=CORES.format(table=_table(eight_rows, eight)) if eight else "",
+        named=NAMED.format(table=_table(named_rows, named)) if named else "",
+        django=_table(_django_rows(django), django),
         most_children=_most_children(django),
-        kept=KEPT.format(rows="\n".join(_kept_rows(kept))) if kept else "",
-        overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
-        table="\n".join(_rows(others)),
+        kept=KEPT.format(rows=_table(_kept_rows(kept), kept)) if kept else "",
+        overload=OVERLOAD.format(table=_table(_overload_rows(overload), overload)) if overload else "",
+        table=_table(_rows(others), others),
         least=MIN_ROUNDS,
-        versions=_versions(measured),
         places=_places(measured),
     )
+
+
+def _table(rows: Iterable[str], measured: Mapping[str, Measured]) -> str:
+    """The rows, followed by a paragraph on the workers that were measured."""
+    return "\n".join([*rows, "", _versions(measured), _learning(measured)])
 
 
 def _has_enough_rounds(cell: Measured) -> bool:
@@ -357,29 +356,7 @@ def _deploys_section(cell: Measured | None) -> str:
         figures = " | ".join(number(medians[start.figure(unit)]) for unit in deploys.UNITS)
         rows.append(f"| {start.title.capitalize()} | {figures} | {label} |")
         label = ""
-    return DEPLOYS.format(table="\n".join(rows), queued=deploys.QUEUED)
-
-
-def _fair_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
-    """A row for each case and figure, and a column for each broker."""
-    brokers = {broker: title for title, broker in BROKERS.items()}
-    rows: dict[tuple[str, str, str], dict[str, str]] = {}
-    for name, cell in measured.items():
-        case, _, broker = name.rpartition("-")
-        title = CELLS[name].title.partition(": ")[2].capitalize()
-        for medians in cell.medians().values():
-            for unit, figure in medians.items():
-                rows.setdefault((case, title, unit), {})[broker] = number(figure)
-    yield f"| Case | Figure | {' | '.join(brokers.values())} | `scripts/bench` |"
-    yield f"|---|---|{'---:|' * len(brokers)}---|"
-    last_case = ""
-    for (case, title, unit), figures in rows.items():
-        values = " | ".join(figures.get(each, "") for each in brokers)
-        if case == last_case:
-            yield f"|  | {unit} | {values} |  |"
-        else:
-            yield f"| {title} | {unit} | {values} | `{case}-BROKER` |"
-        last_case = case
+    return DEPLOYS.format(table="\n".join(rows), queued=deploys.QUEUED, version=_versions({"deploys": cell}))
 
 
 def _overload_rows(
@@ -422,18 +399,42 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
 
 
 def _versions(measured: Mapping[str, Measured]) -> str:
-    """A paragraph that names the latest version that was measured, and the rows that are older."""
-    versions = {
-        name: Version(rounds.version.split()[-1])
-        for name, cell in measured.items()
-        for who, rounds in cell.contenders.items()
-        if who.startswith(OURS) and rounds.figures
-    }
-    latest = max(versions.values())
-    older = [name for name, version in versions.items() if version < latest]
+    """A sentence that says on which version each row was measured."""
+    by_version: dict[Version, list[str]] = {}
+    for name, cell in measured.items():
+        ours = [rounds for who, rounds in cell.contenders.items() if who.startswith(OURS) and rounds.figures]
+        if ours:
+            by_version.setdefault(Version(ours[0].version.split()[-1]), []).append(name)
+    if not by_version:
+        return ""
+    latest, *older = sorted(by_version, reverse=True)
     if not older:
-        return f"The figures are those of greenworker {latest}."
-    return f"The figures are those of greenworker {latest}, except in these rows, which are older: {_names(older)}."
+        return f"Measured on {_release(latest)}."
+    exceptions = _listed([f"{_names(by_version[version])} on {_release(version)}" for version in older])
+    return f"Measured on {_release(latest)}, but {exceptions}."
+
+
+def _release(version: Version) -> str:
+    """The version in words. One such as ``0.9.0+COMMIT`` stands for a commit between two releases."""
+    if version.local:
+        return f"a development version after {version.public}"
+    return f"version {version}"
+
+
+def _learning(measured: Mapping[str, Measured]) -> str:
+    """Sentences that say what greenworker had learned from in each row."""
+    warm_ups = [f"{CELLS[name].learned_from} in `{name}`" for name in measured if CELLS[name].learned_from]
+    if not warm_ups:
+        return "The worker had learned nothing."
+    text = f"The worker had learned from {_listed(warm_ups)}."
+    if len(warm_ups) < len(measured):
+        text += " In the other rows, it had learned nothing."
+    return text
+
+
+def _listed(phrases: list[str]) -> str:
+    *others, last = phrases
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _names(cells: Iterable[str]) -> str:

@@ -133,20 +133,36 @@ def test_page_names_the_rows_from_another_machine() -> None:
     machine = "a server, Debian"
     cells = {name: Measured("2026-01-02", machine, "", cell.contenders) for name, cell in record.read().items()}
     assert page.files(cells)[page.PAGE]().endswith("\nThe benchmarks ran on a server, Debian, 2026-01-02.\n")
-    cells["django-https"].machine = cells["idle"].machine = "a laptop, Debian"
-    cells["idle"].date = "2026-01-01"
+    cells["django-https"].machine = cells["mixed"].machine = "a laptop, Debian"
+    cells["mixed"].date = "2026-01-01"
     assert page.files(cells)[page.PAGE]().endswith(
         "\nThe benchmarks ran on a server, Debian, 2026-01-02.\n"
-        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `django-https`, `idle`.\n"
+        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `django-https`, `mixed`.\n"
     )
 
 
-def test_page_names_the_rows_from_older_versions() -> None:
+def test_each_table_names_the_versions_of_its_rows() -> None:
     cells = record.read()
+    versions = {"mixed": "0.9.0", "deploys": "0.9.0+abc"}
     for name, cell in cells.items():
         for rounds in cell.contenders.values():
-            rounds.version = "greenworker 0.9.0" if name == "idle" else "greenworker 0.10.0"
-    assert "greenworker 0.10.0, except in these rows, which are older: `idle`.\n" in page.files(cells)[page.PAGE]()
+            rounds.version = f"greenworker {versions.get(name, '0.10.0')}"
+    text = page.files(cells)[page.PAGE]()
+    assert text.count("|\n\nMeasured on ") == text.count("\n|---|")
+    assert "Measured on version 0.10.0, but `mixed` on version 0.9.0.\n" in text
+    assert "Measured on a development version after 0.9.0.\nAt the first start" in text
+
+
+def test_each_table_says_what_the_worker_had_learned() -> None:
+    recorded = record.read()
+    cells = {name: recorded[name] for name in (*page.DRAWN, "live-blip", "mixed", "project")}
+    cells["live-blip-early"] = cells["live-blip"]
+    lines = page.files(cells)[page.PAGE]().splitlines()
+    assert [line for line in lines if line.startswith("The worker had learned")] == [
+        "The worker had learned nothing.",
+        "The worker had learned from 50 s of traffic in `live-blip` and 30 s of traffic in `live-blip-early`.",
+        "The worker had learned from about 300 tasks in `mixed`. In the other rows, it had learned nothing.",
+    ]
 
 
 def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
