@@ -63,9 +63,9 @@ def _abandon_greenlets(pool: str) -> None:
 
         hubs.use_hub()
     elif not _ForkState.keeps_hub:
-        from gevent._hub_local import get_hub_if_exists, set_hub
+        from gevent.hub import _get_hub, set_hub
 
-        hub = get_hub_if_exists()
+        hub = _get_hub()  # ``get_hub`` would create one
         if hub is not None:
             hub.loop.reinit()
             hub.loop.destroy()
@@ -78,9 +78,9 @@ def _abandon_greenlets(pool: str) -> None:
 def _move_sockets_when_used(old_hub: Any) -> None:
     """Make gevent's sockets move their watchers to the new loop on first use. Finding them would scan the heap."""
     from gevent import get_hub
-    from gevent._socketcommon import SocketMixin
+    from gevent.socket import socket as green_socket
 
-    hub_slot, read_slot, write_slot = (vars(SocketMixin)[name] for name in SOCKET_SLOTS)
+    hub_slot, read_slot, write_slot = (getattr(green_socket, name) for name in SOCKET_SLOTS)
 
     def get(slot: Any, socket: Any) -> Any:
         if hub_slot.__get__(socket) is old_hub and read_slot.__get__(socket) is not None:
@@ -92,8 +92,8 @@ def _move_sockets_when_used(old_hub: Any) -> None:
         return slot.__get__(socket)
 
     for name in SOCKET_SLOTS:
-        slot = vars(SocketMixin)[name]
-        setattr(SocketMixin, name, property(partial(get, slot), slot.__set__))
+        slot = getattr(green_socket, name)
+        setattr(green_socket, name, property(partial(get, slot), slot.__set__))
 
 
 def _use_as_file(function: Callable[..., Any], fd: int, *args: Any, **kwargs: Any) -> Any:

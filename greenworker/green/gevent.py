@@ -16,14 +16,14 @@ from functools import partial
 from typing import Any
 
 import gevent
-import gevent._socketcommon
 import gevent.monkey
 import gevent.select
 import gevent.selectors
+import gevent.socket
 import gevent.subprocess
 import gevent.thread
 from gevent import get_hub
-from gevent._hub_local import set_hub
+from gevent.hub import set_hub
 from greenlet import getcurrent, greenlet
 
 from greenworker.base.current import context_for_thread
@@ -234,7 +234,7 @@ class GeventBackend(Backend):
         if hasattr(gevent.thread, "_ThreadHandle"):  # Python 3.13 and later
             share(gevent.thread._ThreadHandle, "join")
         share(gevent.thread.LockType, "acquire", "release")
-        share(gevent._socketcommon.SocketMixin, "_wait", "_internal_connect", "_drop_events_and_close", "shutdown")
+        share(gevent.socket.socket, "_wait", "_internal_connect", "_drop_events_and_close", "shutdown")
         share(gevent.subprocess.Popen, "__init__", "communicate", "poll", "wait")
         share(gevent.select, "select")
         share(select, "select")

@@ -77,8 +77,8 @@ def _rebind_wrapped_methods(green: type, native: type) -> None:
 
 def _leave_gevent(lock_class: Any) -> None:
     from gevent import get_hub, monkey
-    from gevent._socketcommon import SocketMixin
     from gevent.lock import BoundedSemaphore
+    from gevent.socket import socket as green_socket
 
     monkey.saved.clear()  # libraries ask it whether the process is patched
     hooks = getattr(sys.modules["gevent.threading"], "_ForkHooks", None)
@@ -88,7 +88,7 @@ def _leave_gevent(lock_class: Any) -> None:
     get_hub().loop.reset_sigchld()
     signal.signal(signal.SIGCHLD, signal.getsignal(signal.SIGCHLD) or signal.SIG_DFL)  # libev's reaps every process
     _poll_for_locks(lock_class, lambda lock: BoundedSemaphore.acquire(lock, False))
-    wait_in_hub = SocketMixin._wait
+    wait_in_hub = green_socket._wait
 
     def wait(sock: Any, watcher: Any, timeout_exc: BaseException | None = None) -> None:
         if sock.hub is get_hub():
@@ -99,7 +99,7 @@ def _leave_gevent(lock_class: Any) -> None:
         if not poll.poll(None if sock.timeout is None else sock.timeout * 1000):
             raise timeout_exc or TimeoutError("timed out")
 
-    SocketMixin._wait = wait
+    green_socket._wait = wait
 
 
 def _leave_eventlet(lock_class: Any) -> None:

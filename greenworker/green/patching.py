@@ -389,6 +389,10 @@ class _Loader:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
+        # Step aside, because pkg_resources and others choose what to do by the class of a module's loader.
+        if module.__spec__ is not None and module.__spec__.loader is self:
+            module.__spec__.loader = self._loader
+            module.__loader__ = self._loader
         self._loader.exec_module(module)
         self._call()
 

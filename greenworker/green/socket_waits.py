@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from gevent import get_hub, getcurrent
+from gevent.socket import socket
 
 
 def wait_with_bare_timers() -> None:
     """Call this after monkey-patching. It does nothing if gevent's sockets wait in another way than expected."""
-    mixin: Any = getattr(sys.modules.get("gevent._socketcommon"), "SocketMixin", None)
-    original: Any = getattr(mixin, "_wait", None)
+    original: Any = getattr(socket, "_wait", None)
     if getattr(original, "__name__", "") != "wait_on_socket":
         return
 
@@ -24,7 +23,7 @@ def wait_with_bare_timers() -> None:
             timer.start(_time_out, getcurrent(), timeout_exc, update=True)
             self.hub.wait(watcher)
 
-    mixin._wait = wait
+    socket._wait = wait
 
 
 def _time_out(waiting: Any, error: BaseException | None) -> None:

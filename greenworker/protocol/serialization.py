@@ -186,7 +186,7 @@ def decode(
         check_accepted(content_type, accept)
     encoding = _ENCODINGS.get(content_encoding or "utf-8") if isinstance(content_encoding, (str, type(None))) else None
     # Only JSON needs the encoding here. Other decoders take bytes, and a custom serializer may use any encoding.
-    if encoding is None and (content_type == JSON or not registry._decoders.get(content_type)):
+    if encoding is None and (content_type == JSON or not DECODERS.get(content_type)):
         encoding = _lookup_encoding(content_encoding)
     if not body:
         raise MalformedMessage(f"body: expected {content_type}, got an empty body")
@@ -219,7 +219,7 @@ def check_accepted(content_type: Any, accept: Collection[str]) -> None:
 
 def serializer_names() -> list[str]:
     """Return the names of the serializers that are available for encoding."""
-    return sorted(name for name in registry.name_to_type if registry._encoders.get(name))
+    return sorted(name for name in registry.name_to_type if not _ENCODERS or _ENCODERS.get(name))
 
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:

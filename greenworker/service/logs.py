@@ -423,7 +423,7 @@ def use_native_handler_locks(backend: Backend) -> None:
     its lock, and a native lock would let that thread in.
     """
     make_lock = backend.original("_thread", "RLock")
-    for reference in tuple(logging._handlerList):  # type: ignore[attr-defined]
+    for reference in tuple(getattr(logging, "_handlerList", ())):
         handler = reference()
         if isinstance(handler, logging.StreamHandler) and not isinstance(handler, LogHandler):
             handler.lock = make_lock()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import os
+import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -70,7 +71,7 @@ class SettingsHelpFormatter(argparse.HelpFormatter):
         self,
         usage: str | None,
         actions: Iterable[argparse.Action],
-        groups: Iterable[argparse._MutuallyExclusiveGroup],
+        groups: Iterable[Any],
         prefix: str | None = None,
     ) -> None:
         """Add the usage line, leaving out settings that have no one-letter flag."""
@@ -78,7 +79,7 @@ class SettingsHelpFormatter(argparse.HelpFormatter):
         super().add_usage(usage, short, groups, prefix)
 
     def _format_action_invocation(self, action: argparse.Action) -> str:  # as Python 3.13 does
-        if not action.option_strings or action.nargs == 0:
+        if sys.version_info >= (3, 13) or not action.option_strings or action.nargs == 0:
             return super()._format_action_invocation(action)
         value = self._format_args(action, self._get_default_metavar_for_optional(action))
         return f"{', '.join(action.option_strings)} {value}"
@@ -153,7 +154,7 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
     end = arguments.index("--") if "--" in arguments else len(arguments)
     namespace, unknown = parser.parse_known_intermixed_args(list(arguments[:end]))
     getattr(namespace, WORDS, unknown).extend(arguments[end + 1 :])
-    known = tuple(parser._option_string_actions)  # argparse has no public way to list a parser's flags
+    known = tuple(getattr(parser, "_option_string_actions", ()))  # argparse has no public way to list the flags
     if hasattr(namespace, EXTRA):
         setattr(namespace, EXTRA, ExtraArguments(parser.prog.split()[-1], tuple(unknown), known))
     elif unknown:

@@ -6,7 +6,7 @@ Short strings are shared between messages too, since half of them repeat from th
 occurs three times. That saves 0.5 KB per message in memory. Publishing takes a fifth of the time, because many messages
 can be written at once, whereas py-amqp writes each one separately and polls for input every time.
 
-Field types that Celery's messages do not use (decimals, timestamps, floats) are left to py-amqp, to avoid a second
+Field types that Celery's messages do not use (such as decimals and timestamps) are left to py-amqp, to avoid a second
 implementation.
 
 Formats: AMQP 0-9-1 specification, sections 4.2.3 to 4.2.6, with RabbitMQ's errata for the field types.
@@ -15,14 +15,11 @@ Formats: AMQP 0-9-1 specification, sections 4.2.3 to 4.2.6, with RabbitMQ's erra
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from itertools import chain
 from typing import Any
 
-from amqp.basic_message import Message as _StockMessage
-from amqp.serialization import _read_item as _stock_read_item
-from amqp.serialization import _write_item as _stock_write_item
+from amqp import FrameSyntaxError, Message, serialization
 
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
@@ -33,9 +30,10 @@ _U32 = struct.Struct(">I").unpack_from
 _I32 = struct.Struct(">i").unpack_from
 _I64 = struct.Struct(">q").unpack_from
 _U64 = struct.Struct(">Q").unpack_from
+_F64 = struct.Struct(">d").unpack_from
 
 _BASIC_CLASS = 60
-_LONG_STRING, _VOID, _INT32, _INT64, _BOOLEAN, _TABLE, _ARRAY = b"SVIltFA"
+_LONG_STRING, _VOID, _INT32, _INT64, _DOUBLE, _BOOLEAN, _TABLE, _ARRAY = b"SVIldtFA"
 _MAX_TEXTS, _MAX_TEXT_BYTES = 1000, 64  # longer strings rarely repeat
 
 # The short-string properties and their flags, in wire order: before, between and after the other properties.
@@ -64,6 +62,10 @@ MAX_NAME_BYTES = 255
 _MAX_CACHED = 1000  # cached header names and method frames; bounded in case a sender keeps using new ones
 
 
+class _RareTypeError(Exception):
+    """A header has a type that is left to py-amqp, which has no public function to decode a single value."""
+
+
 class PropertyDecoder:
     """Decodes message properties. Each connection has its own decoder, which caches names and short strings."""
 
@@ -86,7 +88,10 @@ class PropertyDecoder:
         properties: dict[str, Any] = {}
         at = self._short_strings(data, 2, flags, SHORT_STRINGS_FIRST, properties)
         if flags & 0x2000:
-            properties["application_headers"], at = self._table(data, at)
+            try:
+                properties["application_headers"], at = self._table(data, at)
+            except _RareTypeError:
+                return _read_stock(data)
         if flags & 0x1000:
             properties["delivery_mode"] = data[at]
             at += 1
@@ -154,7 +159,9 @@ class PropertyDecoder:
             return _I32(data, at + 1)[0], at + 5
         if kind == _INT64:
             return _I64(data, at + 1)[0], at + 9
-        return _read_rare(data, at)
+        if kind == _DOUBLE:
+            return _F64(data, at + 1)[0], at + 9
+        raise _RareTypeError
 
     def _new_name(self, raw: bytes) -> str:
         name = raw.decode("utf-8", "surrogatepass")
@@ -192,25 +199,13 @@ class PropertyDecoder:
 
 def _read_stock(data: bytes) -> dict[str, Any]:
     """Decode all properties with py-amqp."""
-    stock = _StockMessage()
-    with _check_timestamps():
-        stock._load_properties(_BASIC_CLASS, data, 0)
-    return dict(stock.properties)
-
-
-def _read_rare(data: bytes, at: int) -> tuple[Any, int]:
-    """Decode a value of any type with py-amqp, and return it with its end offset."""
-    with _check_timestamps():
-        value, after = _stock_read_item(data, at)
-    return value, after
-
-
-@contextmanager
-def _check_timestamps() -> Iterator[None]:
+    stock = Message()
+    class_and_body_size = struct.pack(">HxxQ", _BASIC_CLASS, 0)
     try:
-        yield
+        stock.inbound_header(class_and_body_size + data)
     except (OverflowError, OSError) as exc:  # from datetime; an OSError would look like a lost connection
         raise ValueError(f"timestamp out of range: {exc}") from exc
+    return dict(stock.properties)
 
 
 class FrameEncoder:
@@ -297,7 +292,7 @@ class FrameEncoder:
             parts.append(self._names.get(name) or self._new_name(name))
             try:
                 self._add_value(value, parts)
-            except (ValueError, struct.error):
+            except (ValueError, struct.error, FrameSyntaxError):
                 raise EncodeError(
                     f"header {name!r}: expected a value that AMQP can represent, got {preview(value)}"
                 ) from None
@@ -322,7 +317,8 @@ class FrameEncoder:
                 self._add_value(each, array)
             parts += b"A", _PACK_U32(sum(map(len, array))), *array
         else:
-            _stock_write_item(value, parts.append, [])
+            array_of_one = serialization.dumps("A", [[value]])  # no public function encodes a single value
+            parts.append(array_of_one[4:])  # without the array's length
 
     def _new_name(self, name: str) -> bytes:
         raw = _short_string(name)

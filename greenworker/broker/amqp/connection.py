@@ -368,8 +368,13 @@ class AmqpConnection(pyamqp.Connection):
 
     def _receive(self) -> None:
         transport = self.transport
+        sock = transport.sock
+        if sock is None:  # another thread is in ``collect``
+            raise ConnectionResetError("the connection was shut down")
+        # After a shutdown, a TLS socket's ``recv`` would return encrypted bytes.
+        read = sock.recv if self._decrypted is None else sock.read
         try:
-            chunk = transport._quick_recv(CHUNK_BYTES)
+            chunk = read(CHUNK_BYTES)
         except TimeoutError as exc:
             if exc.errno is None:
                 raise

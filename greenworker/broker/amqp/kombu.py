@@ -78,8 +78,8 @@ class AmqpListening(ListeningConnection):
         message = channel.prepare_message(
             NOOP_COMMAND, None, "application/json", "utf-8", {}, {"delivery_mode": TRANSIENT}
         )
-        # The public method might wait for the confirm.
-        channel._basic_publish(message, mailbox.exchange.name, mandatory=True)
+        # With ``confirm_publish``, the instance has a method of its own, which would wait for the confirm.
+        type(channel).basic_publish(channel, message, mailbox.exchange.name, mandatory=True)
         deadline = time.monotonic() + COUNT_TIMEOUT
         while not confirmed:
             if getattr(connection, "blocked", False):  # only our own connections have this attribute

@@ -34,7 +34,7 @@ class KombuConnection(Connection):
 
     def collect(self, socket_timeout: float | None = None) -> None:
         opened = self._connection
-        channels = [] if opened is None else [*opened.channels, *opened._avail_channels]
+        channels = [] if opened is None else list(opened.channels)
         super().collect(socket_timeout)  # type: ignore[no-untyped-call]
         for channel in channels:
             channel._disconnect_pools()
@@ -196,7 +196,7 @@ def open_kombu(url: str, options: ConnectionOptions) -> Any:
         connection.collect()
         raise connect_error(url, options, exc) from exc
     transport = connection.transport
-    for reader in (transport, *transport._avail_channels):  # the first channel was created while connecting
+    for reader in (transport, *transport.channels):  # the first channel was created while connecting
         reader.brpop_timeout = READ_TIMEOUT
     return connection
 
