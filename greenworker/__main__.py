@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.base.platforms import IS_LINUX
 from greenworker.cli.order import command_first
+from greenworker.errors import EXIT_INTERRUPTED, VersionError
 from greenworker.integrations.apm import postpone_agents, start_agents
 
 if TYPE_CHECKING:
@@ -42,14 +43,16 @@ def main() -> int:
         from greenworker.settings.early import is_supervised, wants_supervisor
 
         if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
-            findings = _patch(arguments[1:], agents)
+            try:
+                findings = _patch(arguments[1:], agents)
+            except VersionError as exc:
+                sys.stderr.write(f"greenworker worker: {exc}\n")
+                return exc.exit_code
     try:
         from greenworker.cli.main import run
 
         return run(arguments, findings)
     except KeyboardInterrupt:  # may arrive during the imports, which dominate a short command's run time
-        from greenworker.errors import EXIT_INTERRUPTED
-
         return EXIT_INTERRUPTED
 
 

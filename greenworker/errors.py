@@ -60,6 +60,12 @@ class PatchError(GreenworkerError):
     exit_code = EXIT_CONFIG
 
 
+class VersionError(GreenworkerError):
+    """The installed version of Python or of a package lacks something that greenworker cannot do without."""
+
+    exit_code = EXIT_CONFIG
+
+
 class BrokerError(GreenworkerError):
     """The broker is unreachable, refused access or closed the connection. The operation can be retried later."""
 

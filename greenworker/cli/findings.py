@@ -10,11 +10,11 @@ from greenworker.app.remote.survey import Survey
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.broker.postgresql import schema
+from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing, section_for
 from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
-from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.connections import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
 from greenworker.isolation.placement.verdicts import UNDECIDED, Cause

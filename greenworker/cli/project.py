@@ -83,7 +83,7 @@ def _wrap_celery(celery: Any, name: str, extra: ExtraArguments | None) -> App:
         raise AppError(f"reading the Celery project {name} needs Linux: on this system, use 'celery -A {name} call'")
     from greenworker.celery_compat.versions import importing_celery_compat  # imported lazily: it imports Celery
 
-    with importing_celery_compat(celery):
+    with importing_celery_compat():
         from greenworker.celery_compat.app import CeleryApp
         from greenworker.celery_compat.options import parse_user_options
 

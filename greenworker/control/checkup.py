@@ -16,10 +16,10 @@ from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.resources import cpu_count
+from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.control.node import Node
 from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.green.stacks import IMPORTING
-from greenworker.integrations.catalog import INTEGRATIONS
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.isolation.placement.blocks import HEAVY, LONG_BLOCK, blocks_heavily

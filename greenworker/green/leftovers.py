@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from greenworker.catalog import guard
 from greenworker.green.unpatching import after_undo, copy_function, forward_calls, native_of, on_undo, referrers
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.000_05, 0.002  # seconds
@@ -147,7 +148,8 @@ def _convert_events(green: Any) -> None:
             setattr(green, name, method)
     for event, is_set in events:
         threading.Event.__init__(event)
-        event._flag = is_set
+        if is_set:
+            threading.Event.set(event)
 
 
 def _keep_asgiref_locals(green_thread_id: int) -> None:
@@ -161,6 +163,8 @@ def _fork_by_default() -> None:
     """Make ``fork`` the start method of ``multiprocessing``, unless the project has chosen one."""
     from multiprocessing import context
 
+    if not guard.is_usable("multiprocessing_start"):
+        return
     default: Any = context._default_context
     if default._actual_context is default._default_context:
         default._actual_context = None

@@ -19,6 +19,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from greenworker.catalog import guard
 from greenworker.errors import PatchError
 from greenworker.green import unpatching
 
@@ -72,12 +73,20 @@ BLOCKING_DRIVERS = (
 def patch(pool: str) -> tuple[PatchFinding, ...]:
     """Monkey-patch the process for the pool named ``pool``, and return the problems caused by earlier imports.
 
-    Do nothing for pools without green threads. Raise ValueError if there is no such pool.
+    Do nothing for pools without green threads. Raise ValueError if there is no such pool, and VersionError if Python
+    or the pool's library lacks something that the patches need.
     """
     if pool not in POOLS:
         raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(POOLS)}")
+    guard.require("thread_context")
     if pool not in GREEN_POOLS:
         return ()
+    guard.require("threading")  # now, because patching replaces the classes
+    with guard.relying_on(guard.ROWS[pool].tested):
+        return _patch_green(pool)
+
+
+def _patch_green(pool: str) -> tuple[PatchFinding, ...]:
     import _thread  # noqa: F401 - ddtrace-run unloads it, and _capture_findings needs its lock types
 
     truststore = _unload_truststore()
@@ -99,7 +108,8 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         leftovers.prepare(pool)
         patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
         patch_processes(pool, patch_when_imported)
-    pin_context_setters()
+    if guard.is_usable("tls_contexts"):
+        pin_context_setters()
     if sys.version_info < (3, 12):
         from greenworker.green.cached_properties import yield_for_cached_properties
 
@@ -197,7 +207,8 @@ def _notify_without_yielding() -> None:
     import threading
 
     condition: Any = threading.Condition
-    if (original := getattr(condition, "_is_owned", None)) is not None:
+    if guard.is_usable("conditions"):
+        original = condition._is_owned
         condition._is_owned = lambda self: self._lock.locked() if hasattr(self._lock, "locked") else original(self)
 
 
@@ -213,6 +224,7 @@ def _patch_gevent() -> list[PatchFinding]:
 
         with cached_entry_points():
             monkey.patch_all()
+    guard.require("gevent")
     from greenworker.green.socket_waits import wait_with_bare_timers  # these must not be imported before patching
     from greenworker.green.tls import patch_tls
 
@@ -294,6 +306,7 @@ def _patch_eventlet() -> list[PatchFinding]:
             _patch_join()
         else:
             eventlet.monkey_patch(psycopg=False, subprocess=False)
+    guard.require("eventlet")
     # eventlet's version changes the class of the context, which is green already, and may be truststore's.
     vars(ssl).update(create_default_context=create_context, _create_default_https_context=create_context)
     return []
@@ -322,6 +335,7 @@ def _patch_resolver() -> None:
 
 
 def _patch_asyncio(pool: str) -> None:
+    guard.require("asyncio")
     from greenworker.green.aio.loops import patch_asyncio
     from greenworker.green.backends import get_backend
 

@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from greenworker.catalog import guard
 from greenworker.green.backends import get_backend
 from greenworker.green.forking import patch_fork
 from greenworker.green.locks import patch_file_locks
@@ -47,6 +48,8 @@ def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], N
 def _spawn_by_default(pool: str) -> None:
     from multiprocessing import context
 
+    if not guard.is_usable("multiprocessing_start"):
+        return
     default: Any = context._default_context
     default._default_context = context.SpawnContext()  # a new one, so that a project's own choice can be told from it
     if pool == "gevent" and sys.version_info >= (3, 14):  # there, patching sets the start method to "fork"
@@ -55,6 +58,8 @@ def _spawn_by_default(pool: str) -> None:
 
 def _patch_connections(package: str, pool: str, waits: Waits) -> None:
     """Make pipes wait in the hub. Writes are limited to PIPE_BUF, so that they never block on a writable pipe."""
+    if not guard.is_usable(f"{package}_pipes"):
+        return
     module: Any = sys.modules[f"{package}.connection"]
 
     def read(fd: int, size: int) -> bytes:
@@ -83,6 +88,8 @@ def _patch_connections(package: str, pool: str, waits: Waits) -> None:
 
 def _patch_locks(package: str) -> None:
     """Make inter-process locks wait by polling, since nothing notifies the hub when one is released."""
+    if not guard.is_usable(f"{package}_locks"):
+        return
     lock = sys.modules[f"{package}.synchronize"].SemLock
     make_methods = lock._make_methods
 
@@ -117,6 +124,8 @@ def _patch_managers() -> None:
     """Make a manager's server process, which is not patched, create its own native locks and queues."""
     from multiprocessing import managers
 
+    if not guard.is_usable("multiprocessing_managers"):
+        return
     registry: Any = managers.SyncManager._registry  # type: ignore[attr-defined]
     for name, (make, *others) in registry.items():
         module = "queue" if name.endswith("Queue") else "threading"

@@ -1,4 +1,4 @@
-"""Installs the integrations of ``catalog``, and knows which of them are active in this process.
+"""Installs the integrations of ``catalog/integrations``, and knows which of them are active in this process.
 
 Rules:
 
@@ -15,10 +15,12 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
+from greenworker.catalog import guard
+from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.catalog.rows import Kind, Row
 from greenworker.green import unpatching
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, call_when_imported, patch_when_imported
-from greenworker.integrations.catalog import INTEGRATIONS, Integration, Kind
 
 if TYPE_CHECKING:
     from greenworker.integrations.drivers.threads import DriverThreads
@@ -86,17 +88,15 @@ class Registry:
         try:
             resolve_name(f"greenworker.integrations.{INTEGRATIONS[name].installer}")(*args)
         except MISMATCHES as exc:
-            self._decline(name, exc)
+            self._decline(name, str(exc))
 
     def admit(self, name: str) -> bool:
         """Return whether an integration is enabled and has its private names. If so, it counts as active."""
         if self.is_off(name):
             return False
-        try:
-            for private_name in INTEGRATIONS[name].private_names:
-                resolve_name(private_name)
-        except MISMATCHES as exc:
-            self._decline(name, exc)
+        missing = guard.first_missing(INTEGRATIONS[name].private_names)
+        if missing:
+            self._decline(name, f"it lacks {missing}")
             return False
         self.states[name] = ACTIVE
         return True
@@ -113,7 +113,7 @@ class Registry:
         """Return whether an integration is disabled or has declined."""
         return self.states.get(name) in (DECLINED, DISABLED)
 
-    def _rows(self, kind: Kind) -> list[Integration]:
+    def _rows(self, kind: Kind) -> list[Row]:
         return [row for row in INTEGRATIONS.values() if row.kind is kind and not self.is_off(row.name)]
 
     def _adapt(self, name: str, pool: str) -> None:
@@ -122,11 +122,18 @@ class Registry:
         self._threads[name] = DriverThreads(get_backend(pool))
         self.install(name, self._threads[name])
 
-    def _decline(self, name: str, error: Exception) -> None:
+    def _decline(self, name: str, problem: str) -> None:
         self.states[name] = DECLINED
         if not self._is_quiet:
             row = INTEGRATIONS[name]
-            logger.warning("Cannot adapt %s (%s), so the %s integration is off. %s", row.module, error, name, row.loss)
+            logger.warning(
+                "Cannot adapt %s (%s), so the %s integration is off. This is %s. %s",
+                row.module,
+                problem,
+                name,
+                guard.describe_versions(row.tested),
+                row.loss,
+            )
 
 
 registry = Registry()  # the patches are the process's, so there is one

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from greenworker.base import units
 from greenworker.base.records import record
+from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.settings.kinds import (
     MAX_SLOTS,
     AutoSlots,
@@ -40,13 +41,7 @@ _CLASSES = Names(
     "names such as package.module:Class separated by commas",
     r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*",
 )
-# The rows of ``integrations/catalog``, which is in a higher layer. A test compares them.
-INTEGRATION_NAMES = (
-    "aiohttp", "asgiref", "asyncssh", "certificates", "channels_redis", "ddtrace", "django", "django_cache",
-    "django_queries", "grpc", "http", "httpx", "httpx2", "logging", "mysql", "newrelic", "opentelemetry", "paramiko",
-    "proxies", "psycopg", "psycopg2", "pycurl", "redis", "redis_lock", "scoped_session", "smtp", "sqlalchemy",
-    "sqlalchemy_queries", "sqlite", "trio", "urllib3", "urllib3_pool", "uvloop",
-)  # fmt: skip
+INTEGRATION_NAMES = sorted(INTEGRATIONS)
 _INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))
 _RELEASES = Names(
     "NAME,...",

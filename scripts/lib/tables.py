@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.bootsteps import Step
+from greenworker.catalog import brokers, celery, green, integrations, runs
+from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.catalog.rows import Kind, Row
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
-from greenworker.integrations.catalog import INTEGRATIONS, Versions
 from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
@@ -39,17 +41,27 @@ def _metrics() -> Iterator[str]:
 
 
 def _integrations() -> Iterator[str]:
-    yield from ("| Name | What it changes | Tested with | In children |", "|---|---|---|---|")
+    yield from ("| Name | What it changes | In children |", "|---|---|---|")
     for row in INTEGRATIONS.values():
-        tested = _versions(row.tested) if row.tested else f"Python's `{row.module}`"
-        yield f"| `{row.name}` | {row.change} | {tested} | {'yes' if row.in_children else 'no'} |"
+        yield f"| `{row.name}` | {row.change} | {'yes' if row.in_children else 'no'} |"
 
 
-def _versions(tested: Versions) -> str:
-    package = tested.package.partition("[")[0]
-    if tested.oldest == tested.newest:
-        return f"{package} {tested.newest}"
-    return f"{package} {tested.oldest} and {tested.newest}"
+def _integration_reasons() -> Iterator[str]:
+    yield from ("| Name and tested versions | Why | Without it |", "|---|---|---|")
+    for row in integrations.ROWS:
+        yield f"| `{row.name}`, {row.tested} | {_reason(row)} | {row.loss}. |"
+
+
+def _patches(rows: tuple[Row, ...]) -> Iterator[str]:
+    yield from ("| Name and tested versions | What changes | Why | Without it |", "|---|---|---|---|")
+    for row in rows:
+        required = "**Required.** " if row.kind is Kind.REQUIRED else ""
+        yield f"| `{row.name}`, {row.tested} | {row.change} | {_reason(row)} | {required}{row.loss}. |"
+
+
+def _reason(row: Row) -> str:
+    links = [f"([upstream]({url}))" for url in row.upstream]
+    return " ".join([row.reason, *links])
 
 
 def _steps() -> Iterator[str]:
@@ -66,4 +78,9 @@ TABLES: Mapping[str, Callable[[], Iterator[str]]] = {
     "metrics": _metrics,
     "steps": _steps,
     "integrations": _integrations,
+    "reasons for integrations": _integration_reasons,
+    "patches for green threads": partial(_patches, green.ROWS),
+    "patches for runs": partial(_patches, runs.ROWS),
+    "patches of brokers' clients": partial(_patches, brokers.ROWS),
+    "patches of Celery": partial(_patches, celery.ROWS),
 }

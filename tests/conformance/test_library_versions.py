@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from greenworker.integrations.catalog import INTEGRATIONS
+from greenworker.catalog.integrations import INTEGRATIONS
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install, python_with
 from tests.support.runner.reruns import RERUN
@@ -71,11 +71,11 @@ TESTS = {
     "uvloop": [f"{LOOPS}::test_uvloop_run_yields_to_other_green_threads[gevent]"],
 }
 # test_database_drivers.py has both versions of mysqlclient, which has no wheels. test_agents.py has one of each agent.
-TESTED_ELSEWHERE = {"mysqlclient", "ddtrace", "newrelic", "opentelemetry-instrumentation"}
+TESTED_ELSEWHERE = {"Python", "mysqlclient", "ddtrace", "newrelic", "opentelemetry-instrumentation"}
 
 
 def test_every_library_has_tests():
-    assert {row.tested.package for row in INTEGRATIONS.values() if row.tested} == TESTS.keys() | TESTED_ELSEWHERE
+    assert {row.tested.requirement for row in INTEGRATIONS.values()} == TESTS.keys() | TESTED_ELSEWHERE
 
 
 @pytest.mark.packages
@@ -83,7 +83,7 @@ def test_every_library_has_tests():
 @pytest.mark.parametrize("age", ["oldest", "newest"])
 @pytest.mark.parametrize("package", TESTS)
 def test_integration(package, age, tmp_path):
-    rows = [row for row in INTEGRATIONS.values() if row.tested and row.tested.package == package]
+    rows = [row for row in INTEGRATIONS.values() if row.tested.requirement == package]
     requirement = package
     if age == "oldest":
         if sys.version_info >= (3, 12):

@@ -42,6 +42,7 @@ from kombu.transport import pyamqp
 from greenworker.base.platforms import IS_LINUX
 from greenworker.base.units import DAY
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
+from greenworker.catalog import guard
 from greenworker.green.base import LoopWaiter
 
 CHUNK_BYTES = 32_768  # about 40 typical messages; at four times this size, each costs 25 % more CPU time
@@ -160,6 +161,7 @@ class AmqpConnection(pyamqp.Connection):
     def __init__(
         self, *args: Any, waiter: LoopWaiter | None = None, reply_timeout: float = 30.0, **kwargs: Any
     ) -> None:
+        guard.require("amqp")
         self.write_lock = threading.RLock()
         self.heartbeat_writer = HeartbeatWriter()
         self.sinks: dict[tuple[int, bytes], DeliverySink] = {}

@@ -29,6 +29,7 @@ from greenworker.broker.kombu.pgmq_channel import corrected_pgmq_channel
 from greenworker.broker.kombu.source import KombuSource, kombu_queue
 from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.source import Source, SourceOptions
+from greenworker.catalog import guard
 from greenworker.errors import BrokerError, RefusedError
 from greenworker.green.base import LoopWaiter
 from greenworker.settings.urls import scheme_of
@@ -58,9 +59,7 @@ class KombuDriver(Driver):
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
         connection = self.open(self.urls[0], self.connecting)
         transport = connection.transport
-        if transport.driver_type == "sqs" and all(
-            hasattr(transport.Channel, name) for name in ("_get_bulk", "_new_queue")
-        ):
+        if transport.driver_type == "sqs" and guard.is_usable("kombu_sqs"):
             from greenworker.broker.kombu.sqs import SqsSource  # needs boto3
 
             return SqsSource(connection, on_delivery, waiter)

@@ -47,6 +47,7 @@ from greenworker.broker.redis.master import (
     timeouts,
 )
 from greenworker.broker.redis.scripts import Argument, ScriptCall
+from greenworker.catalog import guard
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
 
@@ -287,6 +288,7 @@ def open_redis_connection(url: str, options: ConnectionOptions) -> RedisConnecti
     Raise BrokerError if Redis is unreachable, and LoginRefusedError if it refuses the login or its certificate is not
     trusted. The errors never contain the password.
     """
+    guard.require("redis_sockets")
     try:
         address = parse_address(url)
     except ValueError as exc:

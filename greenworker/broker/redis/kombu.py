@@ -21,6 +21,7 @@ from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.connection import connect_error, following, master_of, open_redis_connection, tls_options
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
+from greenworker.catalog import guard
 
 REPLY_TIMEOUT = 60.0  # seconds until a popped message is redelivered if the reply that carried it was lost
 READ_TIMEOUT = 0.1  # seconds that a BRPOP blocks. Closing a channel has to wait for it; kombu's default is 1 s
@@ -59,11 +60,6 @@ def lossless_channel(channel: type[Any]) -> type[Any]:
         def basic_consume(self, queue: str, no_ack: bool, *args: Any, **options: Any) -> Any:
             (self._unacked_queues.discard if no_ack else self._unacked_queues.add)(queue)
             return super().basic_consume(queue, no_ack, *args, **options)
-
-        def _on_connection_disconnect(self, connection: Any) -> None:
-            super()._on_connection_disconnect(connection)
-            if self.connection and self.connection.cycle:
-                _forget_closed_sockets(self.connection.cycle, self)
 
         def _brpop_start(self, timeout: float | None = None) -> None:
             queues = self._queue_cycle.consume(len(self.active_queues))
@@ -111,6 +107,18 @@ def lossless_channel(channel: type[Any]) -> type[Any]:
             return True
 
     return LosslessChannel
+
+
+def _tidy_channel(channel: type[Any]) -> type[Any]:
+    """Return a subclass of kombu's Redis ``channel`` that calls ``_forget_closed_sockets`` after each disconnect."""
+
+    class TidyChannel(channel):  # type: ignore[misc]
+        def _on_connection_disconnect(self, connection: Any) -> None:
+            super()._on_connection_disconnect(connection)
+            if self.connection and self.connection.cycle:
+                _forget_closed_sockets(self.connection.cycle, self)
+
+    return TidyChannel
 
 
 def _forget_closed_sockets(cycle: Any, channel: Any) -> None:
@@ -177,6 +185,8 @@ class RedisListening(ListeningConnection):
 
 def open_kombu(url: str, options: ConnectionOptions) -> Any:
     """Connect and return a ``kombu.Connection``. Raises the same errors as ``open_kombu``."""
+    guard.require("kombu")
+    guard.require("kombu_redis")
     options = with_url_parameters(options, url)
     open_redis_connection(url, options).drop()  # try our own connection first: its errors are more helpful than kombu's
     address = parse_address(url)
@@ -186,7 +196,10 @@ def open_kombu(url: str, options: ConnectionOptions) -> Any:
         connect_timeout=options.connect_timeout,
         transport_options=_transport_options(address, options),
     )
-    channel = connection.transport.Channel = lossless_channel(connection.transport.Channel)
+    channel = _tidy_channel(connection.transport.Channel)
+    if guard.is_usable("kombu_redis_consumers"):
+        channel = lossless_channel(channel)
+    connection.transport.Channel = channel
     master = master_of(address, options)
     channel.connection_class = following(channel.connection_class, master)
     channel.connection_class_ssl = following(channel.connection_class_ssl, master)

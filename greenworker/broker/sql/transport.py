@@ -36,6 +36,7 @@ from greenworker.broker.sql.store import (
     parse_declaration,
 )
 from greenworker.broker.virtual import decode_message
+from greenworker.catalog import guard
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -306,6 +307,7 @@ class SqlTransport(_Transport):  # type: ignore[misc]
         raise NotImplementedError
 
     def establish_connection(self) -> SqlTransport:
+        guard.require("kombu_sql")
         self.store = self.open_store()
         super().establish_connection()
         return self

@@ -15,9 +15,11 @@ from typing import Any
 from celery.app import backends
 from celery.exceptions import TimeoutError
 
+from greenworker.catalog import guard
 from greenworker.celery_compat.results.async_backends import SharedRedis, SharedRpc
 from greenworker.celery_compat.results.backends import NoBackend, SharedBackend, SharedCache, SharedDatabase
 from greenworker.celery_compat.results.batched import DocumentWriter
+from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 from greenworker.protocol.results import PENDING, ResultMeta
 from greenworker.settings.secrets import mask_url
@@ -42,6 +44,9 @@ def share_backend(celery: Any, connections: int = CONNECTIONS) -> Any:
     with _creating_backend(celery) as wanted:
         kind, url = backends.by_url(wanted, celery.loader)
         backend = _shared_class(kind)(app=celery, url=url, connections=connections)
+    is_only_read = bool(reason_for_fallback())  # by a command: a worker then has Celery's own backend
+    if isinstance(backend, SharedRedis) and not is_only_read:
+        guard.require("celery_redis_results")
     # Celery looks up the per-thread backend and reply queue in these two attributes.
     celery._local = SimpleNamespace(oid=celery.oid)
     celery._backend_cache = backend

@@ -144,13 +144,15 @@ class Socket:
     """A fake py-amqp transport that returns ``data`` in two pieces and discards writes."""
 
     connected = True
-    sock = SimpleNamespace(setsockopt=lambda *option: None, shutdown=lambda how: None, close=lambda: None)
 
     def __init__(self, data: bytes) -> None:
         half = len(data) // 2
         self._pieces = [piece for piece in (data[:half], data[half:]) if piece]
+        self.sock = SimpleNamespace(
+            recv=self.recv, setsockopt=lambda *option: None, shutdown=lambda how: None, close=lambda: None
+        )
 
-    def _quick_recv(self, size: int) -> bytes:
+    def recv(self, size: int) -> bytes:
         if not self._pieces:
             raise TimeoutError("timed out")
         return self._pieces.pop(0)

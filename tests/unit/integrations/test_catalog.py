@@ -1,24 +1,16 @@
-"""The table of integrations agrees with the installed libraries, the settings and our own modules."""
+"""The table of integrations agrees with the installed libraries and our own modules."""
 
-import inspect
-import re
 from pkgutil import resolve_name
 
+import django
 import pytest
 
-from greenworker.integrations.catalog import INTEGRATIONS
+from greenworker.catalog.guard import first_missing
+from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.integrations.registry import DECLINED, Registry
-from greenworker.settings.worker import INTEGRATION_NAMES
 
 # The job `packages` installs these for their own tests.
 NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis", "paramiko", "asyncssh"}
-
-
-def exists(name):
-    """Return whether the name resolves, or its class assigns it to instances."""
-    owner_name, attribute = re.fullmatch(r"(.+)[.:](\w+)", name).groups()
-    owner = resolve_name(owner_name)
-    return hasattr(owner, attribute) or attribute in inspect.unwrap(owner.__init__).__code__.co_names
 
 
 @pytest.mark.parametrize("name", INTEGRATIONS)
@@ -28,13 +20,9 @@ def test_names_resolve(name):
         pytest.importorskip(row.module)
     resolve_name(row.module)
     assert Registry().admit(name)
-    assert [each for each in row.optional_names if not exists(each)] == []
+    assert first_missing(row.optional_names) == ""
     if row.installer:
         assert callable(resolve_name(f"greenworker.integrations.{row.installer}"))
-
-
-def test_the_setting_knows_every_name():
-    assert sorted(INTEGRATIONS) == list(INTEGRATION_NAMES)
 
 
 def test_a_missing_private_name_declines_with_one_warning(monkeypatch, caplog):
@@ -43,5 +31,6 @@ def test_a_missing_private_name_declines_with_one_warning(monkeypatch, caplog):
     assert [registry.admit("django") for _ in range(2)] == [False, False]
     assert registry.states == {"django": DECLINED}
     (warning,) = caplog.messages
-    assert "'_close'" in warning
+    assert "BaseDatabaseWrapper._close" in warning
+    assert f"django {django.__version__} (tested: django 4.1 to" in warning
     assert INTEGRATIONS["django"].loss in warning

@@ -37,12 +37,12 @@ class Chunks:
     """A fake py-amqp transport that returns the given chunks and then times out."""
 
     connected = True
-    sock = None
 
     def __init__(self, pieces: list[bytes]) -> None:
         self._pieces = pieces
+        self.sock = self
 
-    def _quick_recv(self, size: int) -> bytes:
+    def recv(self, size: int) -> bytes:
         if not self._pieces:
             raise TimeoutError("timed out")
         return self._pieces.pop(0)
@@ -140,7 +140,7 @@ def test_buffered_frames_do_not_cause_a_blocking_read(rest: bytes, monkeypatch: 
     recorder = Recorder([frame(1, 1, b"\0\x0a\0\x0areply") + rest])
     recorder.connection.drain_events(timeout=1)
     assert recorder.connection.buffered
-    monkeypatch.setattr(recorder.connection.transport, "_quick_recv", lambda size: pytest.fail("it read the socket"))
+    monkeypatch.setattr(recorder.connection.transport, "recv", lambda size: pytest.fail("it read the socket"))
     recorder.connection.read_ready()
     assert not recorder.connection.buffered
 
@@ -175,7 +175,7 @@ def test_etimedout_is_connection_error_not_read_timeout(monkeypatch: pytest.Monk
         raise TimeoutError(errno.ETIMEDOUT, "Connection timed out")
 
     recorder = Recorder([])
-    monkeypatch.setattr(recorder.connection.transport, "_quick_recv", recv)
+    monkeypatch.setattr(recorder.connection.transport, "recv", recv)
     with pytest.raises(ConnectionError, match="network"):
         recorder.connection.read_ready()
 

@@ -1,0 +1,153 @@
+"""Checks the rows of the catalog against the installed packages.
+
+Rule: a version is judged by its names, not by its number. Most new releases keep them, and then nothing is logged.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import pkgutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from greenworker.catalog import brokers, celery, green, integrations, runs
+from greenworker.catalog.rows import PYTHON, Names, Versions
+from greenworker.errors import VersionError
+
+ROWS = {row.name: row for table in (integrations, green, runs, brokers, celery) for row in table.ROWS}
+
+
+@functools.cache
+def require(name: str) -> None:
+    """Raise VersionError if the installed package lacks a private name of this row."""
+    row = ROWS[name]
+    missing = first_missing(row.private_names)
+    if missing:
+        raise _refusal(row.tested, missing)
+
+
+@contextmanager
+def relying_on(tested: Versions) -> Iterator[None]:
+    """Raise VersionError if the block misses any name, even a public one. The block must run none of the project."""
+    try:
+        yield
+    except (ImportError, AttributeError) as exc:
+        raise _refusal(tested, str(exc)) from exc
+
+
+@functools.cache
+def is_usable(name: str) -> bool:
+    """Return whether the installed package has the private names of this row. If not, warn once."""
+    row = ROWS[name]
+    missing = first_missing(row.private_names)
+    if missing:
+        _warn(f"Cannot adapt {describe_versions(row.tested)}, which lacks {missing}. {row.loss}")
+    return not missing
+
+
+def warn_of_fallbacks() -> None:
+    """Log a line for each row that lacks an optional name. Call after the project's import: this imports nothing."""
+    for row in ROWS.values():
+        imported = {owner: names for owner, names in row.optional_names.items() if _module_of(owner) in sys.modules}
+        missing = first_missing(imported)
+        if missing:
+            tested = PYTHON if _package_of(missing) in sys.stdlib_module_names else row.tested
+            _warn(f"Cannot adapt all of {describe_versions(tested)}, which lacks {missing}. At worst: {row.loss}")
+
+
+def first_missing(names: Names) -> str:
+    """Return the first of these names that this Python should have and does not, or "". This imports their modules."""
+    for owner, attributes in names.items():
+        for each in attributes.split():
+            attribute, _, oldest_python = each.partition(">=")
+            if oldest_python and sys.version_info < parse_version(oldest_python):
+                continue
+            if not _exists(owner, attribute):
+                return full_name(owner, attribute)
+    return ""
+
+
+def full_name(owner: str, attribute: str) -> str:
+    """Return ``module:attribute`` or ``module:Class.attribute``."""
+    separator = "." if ":" in owner else ":"
+    return owner.removesuffix("()") + separator + attribute
+
+
+def parse_version(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in version.split("."))
+
+
+def describe_versions(tested: Versions) -> str:
+    """Return a text such as "kombu 5.8.0 (tested: kombu 5.3 to 5.7)"."""
+    return f"{tested.package} {_installed_version(tested)} (tested: {tested})"
+
+
+def _installed_version(tested: Versions) -> str:
+    from importlib import metadata  # lazy: it imports socket
+
+    if tested is PYTHON:
+        return sys.version.split()[0]
+    for distribution in tested.package, tested.package.removesuffix("-binary"):
+        for found in metadata.distributions(name=distribution):
+            return found.version
+    return "of an unknown version"
+
+
+def _refusal(tested: Versions, missing: str) -> VersionError:
+    if tested is PYTHON:
+        remedy = f"use Python {tested.newest}"
+    else:
+        remedy = f"pip install '{tested.package}=={tested.newest}.*'"
+    return VersionError(
+        f"expected {tested}, got {_installed_version(tested)}, which lacks what greenworker needs ({missing}): "
+        f"upgrade greenworker, or {remedy}"
+    )
+
+
+def _warn(text: str) -> None:
+    logging = importlib.import_module("logging")  # lazy: its locks must be created after patching
+    logging.getLogger(__name__).warning("%s", text)
+
+
+def _module_of(name: str) -> str:
+    return name.partition(":")[0]
+
+
+def _package_of(name: str) -> str:
+    return _module_of(name).partition(".")[0]
+
+
+def _exists(owner_name: str, attribute: str) -> bool:
+    module_name, _, path = owner_name.removesuffix("()").partition(":")
+    try:
+        owner = pkgutil.resolve_name(f"{module_name}:{path}")
+    except AttributeError:  # the class has gone too
+        return False
+    except ImportError as exc:
+        # If the whole package or one of its dependencies is not installed, its user reports that, with better advice.
+        has_moved = (exc.name or "").startswith(f"{_package_of(module_name)}.")
+        return not has_moved
+    if hasattr(owner, attribute):
+        return True
+    return owner_name.endswith("()") and _is_used_by_methods(owner, attribute)
+
+
+def _is_used_by_methods(owner: type, attribute: str) -> bool:
+    """Return whether a method of the class mentions the attribute, as in ``self._sock = None``.
+
+    Making an instance to look at would often need a server.
+    """
+    for base in owner.__mro__:
+        for member in vars(base).values():
+            if isinstance(member, property):
+                function = member.fget
+            elif inspect.isfunction(member):
+                function = inspect.unwrap(member)  # an APM agent may have wrapped it
+            else:
+                continue
+            if inspect.isfunction(function) and attribute in function.__code__.co_names:
+                return True
+    return False

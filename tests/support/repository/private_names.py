@@ -1,0 +1,97 @@
+"""Finds the private names of other packages in greenworker's source.
+
+Without types, this is a heuristic: a name counts as foreign if its file does not define it. So it misses
+``other._lock`` in a file that also has a ``self._lock`` of its own.
+"""
+
+import ast
+import functools
+import re
+from pathlib import Path
+
+import greenworker
+
+PACKAGE = Path(greenworker.__file__).parent
+PRIVATE = re.compile(r"_(?!greenworker|GREENWORKER)[A-Za-z]\w*")
+DOTTED_NAME = re.compile(r"[\w.:]+")
+DOCUMENTED = {
+    *("_asdict", "_fields", "_make", "_replace"),  # of named tuples
+    *("_current_frames", "_exit", "_getframe", "_thread"),
+    "_get_current_object",  # of the proxies of Flask and Celery
+    *("_instrument", "_uninstrument"),  # what an instrumentor of OpenTelemetry implements
+}
+# We use only those of their names that the modules without the underscore document.
+C_MODULES = {"_queue", "_signal", "_socket", "_ssl", "_threading_local"}
+# Strings that only look like attributes
+NOT_ATTRIBUTES = {"_bytes", "_factory", "_mysql_connector", "_target", "_until"}
+# The second has a table of its own, whose rows do nothing if their names have gone.
+TABLES = ("catalog/", "sharing/bookkeeping.py")
+
+
+@functools.cache
+def sources():
+    """Return the text of each module, by its path in the package."""
+    found = {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py")}
+    return {path: text for path, text in found.items() if not path.startswith(TABLES)}
+
+
+def files_of(row):
+    return [path for path in sources() if path.startswith(tuple(row.code.split()))]
+
+
+def foreign_names(texts):
+    """Return a set of names for each of these modules."""
+    nodes = {path: list(ast.walk(ast.parse(text))) for path, text in texts.items()}
+    defined = {path: set(_definitions(each)) for path, each in nodes.items()}
+    defined_anywhere = set().union(*defined.values())
+    called_anywhere = set().union(*(_own_references(each) for each in nodes.values()))
+    found = {}
+    for path, each in nodes.items():
+        of_others = set(_uses_of_others(each)) - defined[path]
+        inherited = {node.attr for node in each if _is_attribute_of_self(node)} - defined_anywhere
+        overridden = {node.name for node in each if isinstance(node, ast.FunctionDef) and not node.decorator_list}
+        names = of_others | inherited | (overridden - called_anywhere)
+        found[path] = set(filter(PRIVATE.fullmatch, names)) - DOCUMENTED - C_MODULES - NOT_ATTRIBUTES
+    return found
+
+
+def _is_attribute_of_self(node):
+    return isinstance(node, ast.Attribute) and getattr(node.value, "id", None) in ("self", "cls")
+
+
+def _is_attribute_of_super(node):
+    return isinstance(node.value, ast.Call) and getattr(node.value.func, "id", None) == "super"
+
+
+def _definitions(nodes):
+    for node in nodes:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.name
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+        elif _is_attribute_of_self(node) and isinstance(node.ctx, ast.Store):
+            yield node.attr
+
+
+def _own_references(nodes):
+    """A private method that none of these names is called only by another package's base class."""
+    for node in nodes:
+        if isinstance(node, ast.Name):
+            yield node.id
+        elif isinstance(node, ast.Attribute) and not _is_attribute_of_super(node):
+            yield node.attr
+
+
+def _uses_of_others(nodes):
+    in_f_strings = {id(part) for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values}
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and not _is_attribute_of_self(node):
+            yield node.attr
+        elif isinstance(node, ast.keyword) and node.arg:
+            yield node.arg
+        elif isinstance(node, ast.alias):
+            yield from node.name.split(".")
+        elif isinstance(node, ast.ImportFrom):
+            yield from node.module.split(".")
+        elif isinstance(node, ast.Constant) and id(node) not in in_f_strings and DOTTED_NAME.fullmatch(str(node.value)):
+            yield from re.split("[.:]", str(node.value))
