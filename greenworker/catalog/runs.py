@@ -136,6 +136,16 @@ ROWS = (
         optional_names={"django.db.transaction:Atomic()": "_from_testcase"},
     ),
     Row(
+        name="django_results",
+        kind=Kind.BUILT_IN,
+        change="The backend for Django's tasks sets the return value of a `TaskResult`.",
+        reason="It has no public setter.",
+        loss="The results of Django's tasks cannot be read: install a tested version of Django",
+        code="django/records.py",
+        tested=DJANGO._replace(oldest="6.0"),
+        optional_names={"django.tasks.base:TaskResult()": "_return_value"},
+    ),
+    Row(
         name="structlog",
         kind=Kind.BUILT_IN,
         change="The worker warns if structlog logs local variables.",

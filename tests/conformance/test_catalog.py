@@ -2,6 +2,7 @@
 
 import re
 
+import django
 import pytest
 from celery import Celery
 
@@ -31,7 +32,9 @@ def test_every_private_name_in_the_source_has_a_row():
         for path in files_of(row):
             unknown[path] -= words(row.private_names, row.optional_names, row.unchecked_names)
     unknown = {path: names for path, names in unknown.items() if names}
-    assert not unknown, f"use public names, or add these to rows of greenworker/catalog that have their files: {unknown}"
+    assert not unknown, (
+        f"use public names, or add these to rows of greenworker/catalog that have their files: {unknown}"
+    )
 
 
 @pytest.mark.parametrize(
@@ -59,8 +62,11 @@ def test_a_row_has_only_names_that_its_code_uses(name):
 
 
 def test_the_installed_packages_have_the_names():
+    skipped = {*INTEGRATIONS, "eventlet"}  # the first have a test of their own, and importing eventlet warns
+    if django.VERSION < (6,):
+        skipped.add("django_results")
     for row in guard.ROWS.values():
-        if row.name not in INTEGRATIONS and row.name != "eventlet":  # its import warns; its workers check it
+        if row.name not in skipped:
             assert guard.first_missing(row.private_names) == ""
             assert guard.first_missing(row.optional_names) == ""
 

@@ -50,6 +50,8 @@ def test_hidden_name(row, name, is_optional, *, installed, tmp_path, redis_url, 
     modules = [owner.partition(":")[0] for owner in (*row.private_names, *row.optional_names)]
     if modules[0].partition(".")[0] not in installed:
         pytest.skip(f"{modules[0]} is not installed")
+    if row.name == "django_results":
+        pytest.importorskip("django", minversion="6")
     broker = redis_url
     arguments = []
     if row.name == "amqp":

@@ -24,6 +24,7 @@ DOCUMENTED = {
 C_MODULES = {"_queue", "_signal", "_socket", "_ssl", "_threading_local"}
 # Strings that only look like attributes
 NOT_ATTRIBUTES = {"_bytes", "_factory", "_mysql_connector", "_target", "_until"}
+OURS = {"_definition", "_owner"}  # assigned through ``vars``
 # The second has a table of its own, whose rows do nothing if their names have gone.
 TABLES = ("catalog/", "sharing/bookkeeping.py")
 
@@ -51,7 +52,7 @@ def foreign_names(texts):
         inherited = {node.attr for node in each if _is_attribute_of_self(node)} - defined_anywhere
         overridden = {node.name for node in each if isinstance(node, ast.FunctionDef) and not node.decorator_list}
         names = of_others | inherited | (overridden - called_anywhere)
-        found[path] = set(filter(PRIVATE.fullmatch, names)) - DOCUMENTED - C_MODULES - NOT_ATTRIBUTES
+        found[path] = set(filter(PRIVATE.fullmatch, names)) - DOCUMENTED - C_MODULES - NOT_ATTRIBUTES - OURS
     return found
 
 
