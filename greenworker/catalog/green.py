@@ -35,6 +35,7 @@ ROWS = (
         private_names={
             "gevent.hub": "_get_hub set_hub",
             "gevent.socket:socket": "_wait _internal_connect _drop_events_and_close _read_event _write_event _sock",
+            "gevent.thread": "_start_new_greenlet>=3.13",
         },
         unchecked_names={
             "gevent.thread": "_start_new_greenlet _ThreadHandle",
@@ -312,7 +313,9 @@ ROWS = (
         },
         private_names={
             "asyncio": "_enter_task _leave_task _get_running_loop _set_running_loop",
-            "asyncio:SelectorEventLoop": "_check_closed _check_running _check_thread _close_self_pipe _make_self_pipe _write_to_self",
+            "asyncio:SelectorEventLoop": (
+                "_check_closed _check_running _check_thread _close_self_pipe _make_self_pipe _write_to_self"
+            ),
             "asyncio:SelectorEventLoop()": "_default_executor _selector",
             "asyncio.unix_events": "_UnixDefaultEventLoopPolicy",
             "asyncio.unix_events:_ThreadedChildWatcher()": "_do_waitpid>=3.14 _threads>=3.14",

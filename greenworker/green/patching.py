@@ -404,8 +404,9 @@ class _Loader:
 
     def exec_module(self, module: ModuleType) -> None:
         # Step aside, because pkg_resources and others choose what to do by the class of a module's loader.
-        if module.__spec__ is not None and module.__spec__.loader is self:
-            module.__spec__.loader = self._loader
+        spec: Any = module.__spec__
+        if spec is not None and spec.loader is self:
+            spec.loader = self._loader
             module.__loader__ = self._loader
         self._loader.exec_module(module)
         self._call()

@@ -132,7 +132,7 @@ msgspec_decode: Callable[[bytes], Any] | None = None if msgspec is None else msg
 
 # kombu has no public way to ask which functions are registered. Without these names, assume that they are its own.
 _ENCODERS: Mapping[str, Any] = getattr(registry, "_encoders", {})
-DECODERS: Mapping[str, Any] = getattr(registry, "_decoders", {})
+DECODERS: Mapping[str | None, Any] = getattr(registry, "_decoders", {})
 _STOCK_JSON_ENCODER, STOCK_JSON_DECODER = kombu_json.dumps, kombu_json.loads
 
 

@@ -61,9 +61,9 @@ def namespaces():
 def is_ours(value):
     kind = type(value)  # isinstance would evaluate proxies
     if kind is types.FunctionType:
-        if value.__code__.co_name == "_forward":  # in a child, a green function that now calls the native one
-            return False
-        return value.__code__.co_filename.startswith(PACKAGE) or is_ours(vars(value).get("__wrapped__"))
+        is_undone = value.__code__.co_name == "_forward"  # in a child, a green function that calls the native one
+        has_our_code = value.__code__.co_filename.startswith(PACKAGE) and not is_undone
+        return has_our_code or is_ours(vars(value).get("__wrapped__"))
     if kind in (types.MethodType, classmethod, staticmethod):
         return is_ours(value.__func__)
     if kind in (functools.partial, functools.partialmethod, functools.cached_property):
