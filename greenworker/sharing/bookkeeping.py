@@ -22,7 +22,11 @@ class Scope(enum.Enum):
 
 
 class Row(NamedTuple):
-    """``owner`` matches the start of a module's name or of "package.Class", and ``key`` a whole attribute or key."""
+    """One piece of harmless state. ``owner`` and ``key`` are regular expressions.
+
+    ``owner`` matches the start of a module's name or of "package.Class". ``key`` matches the whole name of an attribute
+    or the key of an item, and by default any.
+    """
 
     scope: Scope
     owner: str
@@ -80,8 +84,9 @@ ROWS = (
     ),
     Row(
         Scope.PLACE,
-        r"azure\._SansIOHTTPPolicyRunner$",  # not any policy: one that the project passes in may serve other clients
-        "The client of a container or a blob links its parent's pipeline again, to the same transport.",
+        # Only Azure's own wrapper is covered. A policy that the project passes in may serve other clients too.
+        r"azure\._SansIOHTTPPolicyRunner$",
+        "Creating a blob's client rebuilds the parent client's chain of HTTP policies, with the same transport.",
         key="next",
     ),
     Row(
@@ -102,15 +107,20 @@ ROWS = (
         "Text processors keep scratch data, but never wait.",
     ),
 )
-_PATTERNS = {
-    scope: [(re.compile(row.owner), re.compile(row.key)) for row in ROWS if row.scope is scope] for scope in Scope
-}
+
+
+def _compile_rows(scope: Scope) -> list[tuple[re.Pattern[str], re.Pattern[str]]]:
+    rows = [row for row in ROWS if row.scope is scope]
+    return [(re.compile(row.owner), re.compile(row.key)) for row in rows]
+
+
+_PATTERNS = {scope: _compile_rows(scope) for scope in Scope}
 
 
 def is_bookkeeping(scope: Scope, owners: Iterable[str], key: object = "") -> bool:
     """Return whether a row of this scope covers the key in any of these modules or classes."""
-    return any(
-        owner_pattern.match(owner) and key_pattern.fullmatch(str(key))
-        for owner in owners
-        for owner_pattern, key_pattern in _PATTERNS[scope]
-    )
+    for owner in owners:
+        for owner_pattern, key_pattern in _PATTERNS[scope]:
+            if owner_pattern.match(owner) and key_pattern.fullmatch(str(key)):
+                return True
+    return False

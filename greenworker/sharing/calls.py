@@ -14,14 +14,19 @@ from typing import Any
 
 from greenworker.sharing.variables import read_variable
 
-MAX_REPORTS = 2_000  # for each name, since a loop may read or write without end
+MAX_REPORTS = 2_000  # for each function name, since a loop may read or write without end
+
+# Calls are recognized by the function's name alone, which is cheap. ``comparison`` then checks their object.
+# These functions block. "control" is the method with which a kqueue waits.
 WAITS = frozenset({"sleep", "select", "poll", "control", "waitpid", "system", "getaddrinfo"})
-# Methods of connections and files. Those of the first group are also followed if they are written in Python.
+# These are methods of connections and files. QUERIES are also followed if they are written in Python.
 QUERIES = frozenset({"execute", "executemany", "cursor", "commit", "rollback", "send", "wait", "run_until_complete"})
 METHODS = QUERIES | {"sendall", "recv", "recv_into", "query", "perform", "readline", "seek", "close", "__exit__"}
+# These change a setting of the whole process.
 SETTERS = frozenset({"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"})
+# These reset a random generator or an lru_cache, which matters only if that object is shared.
 RESETS = frozenset({"seed", "setstate", "cache_clear"})
-# Methods of Django's local-memory cache, by their qualified names
+# The methods of Django's local-memory cache have names that are too common, so they are listed with their class.
 CACHE_METHODS = frozenset(
     {"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.incr", "LocMemCache.delete"}
 )
@@ -31,8 +36,11 @@ METHODS_IN_PYTHON = QUERIES | CACHE_METHODS
 
 @contextmanager
 def following_functions(on_function: Callable[[FrameType], object], max_calls: int) -> Iterator[None]:
-    """Only report each function of this thread once. A trace function gets a quarter of the events of a profile."""
-    seen: dict[int, CodeType] = {}
+    """Call ``on_function`` when this thread first enters a function. Give up after about ``max_calls`` calls.
+
+    This is cheaper than ``follow_calls``, because a trace function gets a quarter of the events of a profile function.
+    """
+    seen: dict[int, CodeType] = {}  # Keeping the code alive prevents the reuse of its id.
     calls_left = max_calls
 
     def on_call(frame: FrameType, event: str, argument: Any) -> None:
@@ -56,39 +64,45 @@ def following_functions(on_function: Callable[[FrameType], object], max_calls: i
 def follow_calls(
     on_function: Callable[[FrameType], object], on_call: Callable[[FrameType, str, Any], object], max_calls: int
 ) -> Callable[[], bool]:
-    """Report each function of this thread once, and the calls of the names above with their ``self``.
+    """Start to follow this thread, for up to ``max_calls`` calls, and return a function that stops that.
 
-    Return a function that ends this, and says whether it was undisturbed. The state is in a closure for speed.
+    ``on_function(frame)`` is called when the thread first enters a function. ``on_call(frame, name, self)`` is called
+    for the names in BUILT_INS and METHODS_IN_PYTHON. The state is in a closure, which is faster than attributes.
     """
-    seen: dict[int, CodeType] = {}
-    events_left = max_calls
+    seen: dict[int, CodeType] = {}  # Keeping the code alive prevents the reuse of its id.
+    calls_left = max_calls
     reports_left = dict.fromkeys(BUILT_INS | CACHE_METHODS, MAX_REPORTS)
 
     def on_event(frame: FrameType, event: str, function: Any) -> None:
-        nonlocal events_left
-        if event == "call":
-            events_left -= 1
+        nonlocal calls_left
+        if event == "call":  # A Python function begins, and ``frame`` is its own.
+            calls_left -= 1
             code = frame.f_code
             if id(code) not in seen:
                 seen[id(code)] = code
                 on_function(frame)
-            name = code.co_name if code.co_name in QUERIES else code.co_qualname
+            if code.co_name in QUERIES:
+                name = code.co_name  # "execute", in any class
+            else:
+                name = code.co_qualname  # "LocMemCache.add"
             if name in METHODS_IN_PYTHON and reports_left[name]:
                 reports_left[name] -= 1
                 on_call(frame, name, read_variable(frame, "self", None))
-        elif event == "c_call":
-            events_left -= 1
-            if reports_left.get(function.__name__):
-                reports_left[function.__name__] -= 1
-                on_call(frame, function.__name__, function.__self__)
-        elif events_left < 0:
+        elif event == "c_call":  # A built-in function begins, and ``frame`` is its caller's.
+            calls_left -= 1
+            name = function.__name__
+            if reports_left.get(name):
+                reports_left[name] -= 1
+                on_call(frame, name, function.__self__)
+        elif calls_left < 0:  # The other events are returns. It is enough to check the budget there.
             sys.setprofile(None)
 
     def stop() -> bool:
-        if sys.getprofile() is not on_event:  # a profiler has taken over, or an exception has ended it
-            return events_left < 0
-        sys.setprofile(None)
-        return True
+        """Stop following. Return False if a profiler or an exception has removed our hook too early."""
+        if sys.getprofile() is on_event:
+            sys.setprofile(None)
+            return True
+        return calls_left < 0  # Then the hook has removed itself, as planned.
 
     sys.setprofile(on_event)
     return stop

@@ -5,219 +5,318 @@ Rules:
 * Begin at the modules whose code the task's earlier runs have entered. So the cost depends on the task, and not on the
   size of the project.
 * Take a new snapshot for each run, so that it is not blamed for what other runs have done.
+* What one run does may be lazy set-up or a refresh. It becomes a finding when a second run does it too.
+
+It collects *changes*, which the snapshot shows, and *uses*: calls on a shared connection, file, lock or setting of the
+process, whose state no snapshot can read.
 """
 
 from __future__ import annotations
 
-import csv
-import io
-import linecache
-import locale
-import os
-import re
-import socket
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from types import FrameType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
-from greenworker.sharing import objects
+from greenworker.sharing import objects, resources
 from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
 from greenworker.sharing.calls import CACHE_METHODS, RESETS, SETTERS, WAITS
-from greenworker.sharing.hazards import CACHE_LOCK, CHANGED, CONNECTION, FILE, LOCK, NO_LINE, PROCESS, Hazard, locate
-from greenworker.sharing.history import TaskHistory
-from greenworker.sharing.rules import Rules
-from greenworker.sharing.snapshot import HIDDEN, Change, Snapshot
-from greenworker.sharing.source import ACCEPTED, module_of
-from greenworker.sharing.variables import read_variable
-from greenworker.sharing.writers import global_switches
-
-PROJECT_DEPTH, LIBRARY_DEPTH = 8, 5
-MAX_VALUES = 60_000  # for each of the two; noting and comparing that many takes about 0.15 s
-VALUES_PER_TASK = 60_000  # after those, the walk from a module that has shown no change ends at FEW_VALUES
-FEW_VALUES = 8_000
-MAX_WAITS, FEW_WAITS = 20, 4  # at different lines; the latter once a comparison has shown nothing
-FULL_WAITS = (1, 4)  # at the others, only the NEAREST objects are compared
-NEAREST = 300
-MAX_PLACES = 1_000
-ALWAYS = {"builtins", "sys", "os", "logging"}
-CONNECTIONS = re.compile(
-    r"_socket\.socket|sqlalchemy\.(Session|Connection)|pycurl\.Curl|asyncio\.AbstractEventLoop"
-    r"|\w*(psycopg|sql|db)\w*\.\w*(connection|cursor)",
-    re.IGNORECASE,
+from greenworker.sharing.changes import Change, Holder, Route
+from greenworker.sharing.contents import WRAPPED
+from greenworker.sharing.hazards import (
+    CACHE_LOCK,
+    CHANGED,
+    CONNECTION,
+    FILE,
+    LOCK,
+    NO_LINE,
+    PROCESS,
+    Hazard,
+    locate,
+    locate_frame,
 )
-UMASK_READ = re.compile(r"(\s*)(\w+) *= *(os\.)?umask\(\w+\)\s*(#.*)?\n\1(os\.)?umask\(\2\)\s*(#.*)?\n?")
-FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedReader, io.BufferedRandom, io.FileIO)))
-PROCESS_STATE: dict[str, Callable[[], object]] = {
-    "getlocale()": lambda: locale.setlocale(locale.LC_ALL),
-    "getdefaulttimeout()": socket.getdefaulttimeout,
-    "getrecursionlimit()": sys.getrecursionlimit,
-    "field_size_limit()": csv.field_size_limit,
-}
+from greenworker.sharing.history import TaskHistory
+from greenworker.sharing.judgement import judge
+from greenworker.sharing.rules import Rules
+from greenworker.sharing.snapshot import Snapshot
+from greenworker.sharing.source import is_at_accepted_line, module_of, package_of
+from greenworker.sharing.variables import read_variable
+from greenworker.sharing.writers import process_wide_calls
+
+# A snapshot has one walk from the project's modules, and one from those of libraries. These numbers bound their cost.
+PROJECT_DEPTH = 8  # steps from a module
+LIBRARY_DEPTH = 5
+MAX_VALUES = 60_000  # for each walk; noting and comparing that many takes about 0.15 s
+# Once a task's snapshots have noted VALUES_PER_TASK in all, both walks skip the modules that have shown no change.
+# The project's modules among those share a short walk of FEW_VALUES instead.
+VALUES_PER_TASK = 60_000
+FEW_VALUES = 8_000
+
+# A value that a run sets and restores only shows in between. So the state is also compared at some of the run's waits.
+MAX_WAITS = 20
+FEW_WAITS = 4  # if the task's last comparison has shown nothing
+FULLY_COMPARED_WAITS = (1, 4)  # The first and the fourth wait compare the whole snapshot.
+NEAREST_HOLDERS = 300  # The other waits compare only this many objects, nearest to the roots.
+
+MAX_PLACES = 1_000  # that are remembered of one run
+ALWAYS_COMPARED_MODULES = {"builtins", "sys", "os", "logging"}
+
+
+class Suspicion(NamedTuple):
+    hazard: Hazard
+    is_confirmed: bool  # An earlier run has done the same, or once is enough for this kind of hazard.
 
 
 class Comparison:
-    """One run. Without ``take_snapshot``, it only learns which code the task runs."""
+    """The comparison of one run. If ``take_snapshot`` is not called, it only learns which code the task runs."""
 
     def __init__(self, history: TaskHistory, rules: Rules, pause: Callable[[], AbstractContextManager[object]]) -> None:
+        """``pause()`` encloses each comparison in the middle of the run, so that its time is not the task's."""
         self._history = history
         self._rules = rules
         self._pause = pause
-        self._snapshot = Snapshot(history.project_modules, history.names)
-        self._process = {name: read() for name, read in PROCESS_STATE.items()}
-        self._waits: set[tuple[int, ...]] = set()
-        self._is_connection: dict[int, bool] = {}  # by the id of a class
-        self._cached_keys: set[object] = set()  # that the run has set in the local-memory cache
-        # These three go by the hash of a place.
+        self._snapshot = Snapshot(history.project_modules, history.used_names)
+        self._settings_before = resources.read_process_settings()
+        self._compared_waits: set[tuple[int, ...]] = set()  # each as the line numbers of the project's stack
+        self._is_connection_class: dict[int, bool] = {}  # by the id of the class
+        self._cache_keys_set: set[object] = set()  # the keys that the run has set in Django's local-memory cache
+        # A place is identified by a hash here. The history keeps that for later runs, and must not hold any data.
         self._changes: dict[int, list[Change]] = defaultdict(list)
-        self._locked: set[int] = set()
+        self._changed_under_lock: set[int] = set()
         self._uses: dict[int, Hazard] = {}
 
     def take_snapshot(self) -> None:
         history = self._history
-        roots: dict[str, Any] = _modules(history.project_modules)
-        values = [each for module in roots.values() for each in list(objects.attributes_of(module).values())]
-        others = {vars(each).get("__name__", "") for each in values if type(each) is ModuleType}
-        others |= ALWAYS | history.modules | {name.partition(".")[0] for name in history.modules}
+        project_roots: dict[str, Any] = _loaded_modules(history.project_modules)
+        library_names = self._library_names(project_roots)
+        library_roots = _loaded_modules(library_names)
         if history.get_task is not None:
-            roots |= {"self": history.get_task(), "type(self)": type(history.get_task())}
-        quiet = history.known_roots - history.suspect_roots if history.values_noted > VALUES_PER_TASK else set()
-        for group, depth in (roots, PROJECT_DEPTH), (_modules(others), LIBRARY_DEPTH):
-            wanted = {name: root for name, root in group.items() if name not in quiet}
-            history.values_noted += self._snapshot.add(wanted, depth, MAX_VALUES)
-        self._snapshot.add(roots, PROJECT_DEPTH, FEW_VALUES)
-        history.known_roots.update(roots, others)
+            # The name of a root begins the expression in a finding, as in "self.client.key".
+            task = history.get_task()
+            project_roots["self"] = task
+            project_roots["type(self)"] = type(task)
+
+        skipped: set[str] = set()
+        if history.values_noted > VALUES_PER_TASK:  # From now on, save the cost of roots that have shown no change.
+            skipped = history.known_roots - history.suspect_roots
+        history.values_noted += self._snapshot.add(_without(project_roots, skipped), PROJECT_DEPTH, MAX_VALUES)
+        history.values_noted += self._snapshot.add(_without(library_roots, skipped), LIBRARY_DEPTH, MAX_VALUES)
+        # The project's skipped roots still get a short walk. The snapshot ignores those that it has already visited.
+        self._snapshot.add(project_roots, PROJECT_DEPTH, FEW_VALUES)
+        history.known_roots.update(project_roots, library_names)
+
+    def _library_names(self, project_modules: dict[str, ModuleType]) -> set[str]:
+        """Return the modules whose code the task has run, their packages, and those that the project has imported."""
+        names = set(ALWAYS_COMPARED_MODULES)
+        for name in self._history.modules:
+            names.add(name)
+            names.add(package_of(name))  # Settings such as ``stripe.api_key`` are at the top of a package.
+        for module in project_modules.values():
+            for value in list(objects.attributes_of(module).values()):
+                if type(value) is ModuleType:
+                    names.add(vars(value).get("__name__", ""))
+        return names
 
     def on_function(self, frame: FrameType) -> None:
+        """Learn about a function that the run enters for the first time."""
         history = self._history
         history.add_function(frame, self._rules.project)
-        if module_of(frame) not in history.project_modules:
+        module = module_of(frame)
+        if module not in history.project_modules:
             return
-        for name, number in global_switches(frame.f_code):
-            line = locate(frame.f_code, module_of(frame), number)
-            self._uses[hash(line)] = Hazard(history.task, PROCESS, f"{name}()", False, False, *line)
+        for name, line_number in process_wide_calls(frame.f_code):
+            line = locate(frame.f_code, module, line_number)
+            self._uses[hash(line)] = Hazard.at(line, history.task, PROCESS, f"{name}()")
         if history.get_task is None and "celery" in sys.modules:
-            task = sys.modules["celery"].current_task._get_current_object()  # its proxies have no public way
-            history.get_task = None if task is None else objects.reference_to(task)
+            # The next snapshot needs the task object behind Celery's proxy. The public ``current_app.current_task``
+            # would create a default app as a side effect.
+            task = sys.modules["celery"].current_task._get_current_object()
+            if task is not None:
+                history.get_task = objects.reference_to(task)
 
     def on_call(self, frame: FrameType, name: str, target: Any) -> None:
+        """Look at the call ``target.name(...)``, for one of the names that ``calls`` follows."""
         if name in CACHE_METHODS:
             self._on_cache_call(frame, target)
             return
-        if name == "umask" and _only_reads_umask(frame):
+        if name == "umask" and resources.only_reads_umask(frame):
             return
-        kind = id(type(target))
-        if kind not in self._is_connection:
-            self._is_connection[kind] = any(map(CONNECTIONS.fullmatch, objects.class_names(target)))
-        route = self._snapshot.route_to(target)
-        is_dialog = _is_stream(target) if self._is_connection[kind] else kind in FILES and name in ("seek", "readline")
-        if name in SETTERS or (name in RESETS and route):
-            caller = frame.f_back if frame.f_code.co_name == name else frame  # as ``locale`` wraps ``_locale``
-            if name in ("chdir", "seed") or self._rules.project.owns(caller or frame):
-                self._note_use(frame, PROCESS, f"{name}()")
-        elif route and is_dialog:
-            if not any("logging.Handler" in step.owner for step in route.steps()):  # a handler has a lock
+        route = self._snapshot.route_to(target)  # Only a shared object, which is older than the run, has a route.
+        resets_shared_object = name in RESETS and route is not None
+        if name in SETTERS or resets_shared_object:
+            self._on_process_change(frame, name)
+        elif route is not None and self._needs_exclusive_use(target, name):
+            # A logging handler protects its stream with a lock of its own.
+            is_in_handler = any("logging.Handler" in step.owner_classes for step in route.steps())
+            if not is_in_handler:
                 self._note_use(frame, CONNECTION, self._history.expression(route))
-        elif kind in FILES and name in ("close", "__exit__") and (path := _written_path(target)):
-            self._note_use(frame, FILE, "open()", path)
-        if name in WAITS or name == "wait" or self._is_connection[kind]:
+        elif name in ("close", "__exit__") and resources.is_file(target):
+            # A profile function sees neither the arguments nor the result of ``open``, so we look when a file closes.
+            path = resources.overwritten_path(target)
+            if path:
+                self._note_use(frame, FILE, "open()", path)
+
+        may_block = name in WAITS or name == "wait" or self._is_connection(target)
+        if may_block:
             self._on_wait(frame)
 
-    def finish(self) -> Iterator[tuple[Hazard, bool]]:
-        """Yield what is suspicious, and whether an earlier run has done the same."""
-        self._compare(None, is_locked=False)
-        earlier = self._history.suspects.copy()
-        self._history.suspects.update(self._uses, self._changes)
+    def finish(self) -> Iterator[Suspicion]:
+        """Compare once more after the run, yield what is suspicious, and remember it for the next run."""
+        history = self._history
+        self._compare(self._snapshot.holders, is_locked=False)
+        earlier_suspects = history.suspects.copy()
+        history.suspects.update(self._uses.keys(), self._changes.keys())
+
         for place, hazard in self._uses.items():
-            if place in earlier or hazard.kind != FILE:  # most files have a new name in each run
-                yield hazard, place in earlier or hazard.kind in (CONNECTION, CACHE_LOCK)
+            is_repeated = place in earlier_suspects
+            if hazard.kind == FILE and not is_repeated:  # Most files have a new name in each run.
+                continue
+            once_is_enough = hazard.kind in (CONNECTION, CACHE_LOCK)  # These cannot be lazy set-up.
+            yield Suspicion(hazard, is_confirmed=is_repeated or once_is_enough)
+
         for place, changes in self._changes.items():
-            old = changes[0].old
-            is_lazy = len(changes) == 1 and (old is None or old is objects.MISSING)
-            is_new_entry = old is objects.MISSING and place not in earlier  # its key may be the run's own
-            if not (is_lazy or place in self._locked) and (found := self._history.judge(changes)):
-                self._history.suspect_roots.add(changes[0].route.steps()[0].key)
-                if not is_new_entry:
-                    yield found, place in earlier
-        self._history.is_quiet = bool(self._snapshot.holders) and not (self._uses or self._history.suspect_roots)
+            if place not in self._changed_under_lock:
+                suspicion = self._suspicion_about(changes, is_repeated=place in earlier_suspects)
+                if suspicion is not None:
+                    yield suspicion
+
+        has_compared = bool(self._snapshot.holders)
+        history.is_quiet = has_compared and not self._uses and not history.suspect_roots
+
+    def _suspicion_about(self, changes: list[Change], *, is_repeated: bool) -> Suspicion | None:
+        """Judge this run's changes of one place. ``is_repeated`` says that an earlier run has changed it too."""
+        first = changes[0]
+        is_lazy_setup = len(changes) == 1 and objects.is_unset(first.old)
+        if is_lazy_setup:
+            return None
+        hazard = judge(self._history, changes)
+        if hazard is None:
+            return None
+        self._history.suspect_roots.add(first.route.root_name())
+        if first.old is objects.MISSING and not is_repeated:
+            return None  # The key of a new entry may be the run's own, as in ``running[task_id]``.
+        return Suspicion(hazard, is_confirmed=is_repeated)
+
+    def _is_connection(self, target: Any) -> bool:
+        class_id = id(type(target))
+        if class_id not in self._is_connection_class:
+            self._is_connection_class[class_id] = resources.is_connection(target)
+        return self._is_connection_class[class_id]
+
+    def _needs_exclusive_use(self, target: Any, method: str) -> bool:
+        """Return whether concurrent runs would read each other's replies, or move each other's position in a file."""
+        if self._is_connection(target):
+            return resources.is_stream(target)
+        return method in ("seek", "readline") and resources.is_file(target)
+
+    def _on_process_change(self, frame: FrameType, name: str) -> None:
+        """Note a call such as ``os.umask()`` if the project makes it. Libraries are trusted with most of these."""
+        caller = frame
+        # Skip a Python wrapper of the same name: ``locale.setlocale`` calls the built-in ``_locale.setlocale``.
+        if frame.f_code.co_name == name and frame.f_back is not None:
+            caller = frame.f_back
+        counts_in_libraries_too = name in ("chdir", "seed")
+        if counts_in_libraries_too or self._rules.project.owns(caller):
+            self._note_use(frame, PROCESS, f"{name}()")
 
     def _on_cache_call(self, frame: FrameType, cache: Any) -> None:
-        """Report a lock in the local-memory cache. A child always gets it, but green runs would find it taken."""
-        if not self._history.minds_locks or "django.LocMemCache" not in objects.class_names(cache):
+        """Note a lock in Django's local-memory cache, as in ``if cache.add("lock", 1): ...``.
+
+        Each child process has its own cache, and so always gets the lock. Green runs would find it taken.
+        """
+        if not self._history.reports_locks or "django.LocMemCache" not in objects.class_names(cache):
             return
         method = frame.f_code.co_name
         key = read_variable(frame, "key", None)
-        key = key if objects.is_plain(key) else object()
-        is_caching = (frame.f_back or frame).f_code.co_name in ("get_or_set", "aget_or_set")
-        is_release = key in self._cached_keys  # a run that changes one key twice takes it, and gives it back
-        is_lock = is_release or (method in ("add", "aadd") and not is_caching)
-        if method not in ("delete", "aadd"):  # the latter goes on to call ``add``
-            self._cached_keys.add(key)
-        if is_lock:
+        if not objects.is_plain(key):
+            key = object()  # Hashing the real key could run the project's code. This one matches no other.
+
+        caller = frame.f_back or frame
+        is_ordinary_caching = caller.f_code.co_name in ("get_or_set", "aget_or_set")  # These call ``add`` too.
+        takes_lock = method in ("add", "aadd") and not is_ordinary_caching
+        releases_lock = key in self._cache_keys_set  # A run that changes one key twice takes it and gives it back.
+        # The async ``aadd`` goes on to call ``add``, which must not look like a second change.
+        if method not in ("delete", "aadd"):
+            self._cache_keys_set.add(key)
+        if takes_lock or releases_lock:
             self._note_use(frame, CACHE_LOCK, f"cache.{method}()")
 
     def _on_wait(self, frame: FrameType) -> None:
-        if not self._snapshot.holders or len(self._waits) >= (FEW_WAITS if self._history.is_quiet else MAX_WAITS):
+        """Compare the state at a wait, which is where another green run would see it."""
+        holders = self._snapshot.holders
+        max_waits = FEW_WAITS if self._history.is_quiet else MAX_WAITS
+        if not holders or len(self._compared_waits) >= max_waits:
             return
-        lines = tuple(each.f_lineno for each in self._rules.project.frames(frame))
-        if lines and lines not in self._waits:
-            self._waits.add(lines)
-            count = None if len(self._waits) in FULL_WAITS else NEAREST
-            for route, get_lock in self._snapshot.free_locks if self._history.minds_locks else ():
-                if objects.is_held(get_lock()) and "logging.Handler" not in route.owner:
-                    self._note_use(frame, LOCK, self._history.expression(route))
-            with self._pause():
-                self._compare(count, is_locked=self._rules.is_locked(frame))
+        # A wait is identified by the project's lines on the stack, so a wait in a loop is compared only once.
+        wait = tuple(caller.f_lineno for caller in self._rules.project.frames(frame))
+        if not wait or wait in self._compared_waits:
+            return
+        self._compared_waits.add(wait)
+        wait_number = len(self._compared_waits)
+        if wait_number not in FULLY_COMPARED_WAITS:
+            holders = holders[:NEAREST_HOLDERS]
+        if self._history.reports_locks:
+            self._note_held_locks(frame)
+        with self._pause():
+            self._compare(holders, is_locked=self._rules.is_locked(frame))
 
-    def _compare(self, count: int | None, *, is_locked: bool) -> None:
-        for name, read in PROCESS_STATE.items():
-            if read() != self._process[name]:
-                self._uses[hash(name)] = Hazard(self._history.task, CHANGED, name, False, False, *NO_LINE)
-        for holder in self._snapshot.holders[:count]:
+    def _note_held_locks(self, frame: FrameType) -> None:
+        """Note the shared locks that were free before the run, and are held during this wait."""
+        for lock in self._snapshot.free_locks:
+            is_for_logging = "logging.Handler" in lock.route.owner_classes  # Each handler writes under a lock.
+            if objects.is_held(lock.get_object()) and not is_for_logging:
+                self._note_use(frame, LOCK, self._history.expression(lock.route))
+
+    def _compare(self, holders: list[Holder], *, is_locked: bool) -> None:
+        """Collect the changes in ``holders`` and in the process's settings. ``is_locked`` says the run holds a lock."""
+        for name, value in resources.read_process_settings().items():
+            if value != self._settings_before[name]:
+                self._uses[hash(name)] = Hazard.at(NO_LINE, self._history.task, CHANGED, name)
+        for holder in holders:
             for change in holder.changes():
-                place = hash(tuple(step.key for step in change.route.steps() if step.form != HIDDEN))
-                if is_locked and place not in self._changes:
-                    self._locked.add(place)
+                place = _hash_of_place(change.route)
+                is_first_change = place not in self._changes
+                if is_locked and is_first_change:
+                    self._changed_under_lock.add(place)
                 if len(self._changes) < MAX_PLACES:
                     self._changes[place].append(change)
 
     def _note_use(self, frame: FrameType, kind: str, expression: str, path: str = "") -> None:
+        """Record the first use of a resource, at the project's innermost line. ``path`` tells files apart."""
         place = hash((expression, path))
         if place in self._uses or len(self._uses) >= MAX_PLACES:
             return
         callers = list(self._rules.project.frames(frame))
-        lines = (linecache.getline(each.f_code.co_filename, each.f_lineno) for each in callers)
-        if any(map(ACCEPTED.search, lines)):
+        if any(is_at_accepted_line(caller) for caller in callers):
             return
-        if callers and (kind in (LOCK, CACHE_LOCK) or not self._rules.is_locked(frame)):
-            line = locate(callers[0].f_code, module_of(callers[0]), callers[0].f_lineno)
-            self._uses[place] = Hazard(self._history.task, kind, expression, False, False, *line)
-        elif kind == CACHE_LOCK:  # a library's decorator or base class has taken it
-            self._uses[place] = Hazard(self._history.task, kind, expression, False, False, *NO_LINE)
+        if callers:
+            is_about_lock = kind in (LOCK, CACHE_LOCK)
+            if not is_about_lock and self._rules.is_locked(frame):
+                return  # The project protects the resource with a lock.
+            line = locate_frame(callers[0])
+        elif kind == CACHE_LOCK:
+            line = NO_LINE  # A library's decorator or base class has taken the lock for the task.
+        else:
+            return  # The call is outside the task's own code, as when the worker stores the result.
+        self._uses[place] = Hazard.at(line, self._history.task, kind, expression)
 
 
-def _modules(names: set[str]) -> dict[str, ModuleType]:
-    wanted = (name for name in sorted(names) if not is_bookkeeping(Scope.PACKAGE, [name]))
-    return {name: sys.modules[name] for name in wanted if name in sys.modules}
+def _hash_of_place(route: Route) -> int:
+    """Return a number for a place that is the same in each run. Positions in wrappers may vary, and are left out."""
+    keys = [step.key for step in route.steps() if step.form != WRAPPED]
+    return hash(tuple(keys))
 
 
-def _only_reads_umask(frame: FrameType) -> bool:
-    """Python can only read the umask by setting it. No green run can start if the next line restores it."""
-    path = frame.f_code.co_filename
-    before, line, after = (linecache.getline(path, frame.f_lineno + offset) for offset in (-1, 0, 1))
-    return bool(UMASK_READ.fullmatch(before + line) or UMASK_READ.fullmatch(line + after))
+def _loaded_modules(names: set[str]) -> dict[str, ModuleType]:
+    """Return the imported modules with these names, except those whose state is known to be harmless."""
+    modules = {}
+    for name in sorted(names):
+        if name in sys.modules and not is_bookkeeping(Scope.PACKAGE, [name]):
+            modules[name] = sys.modules[name]
+    return modules
 
 
-def _is_stream(connection: Any) -> bool:
-    """Datagrams, as for StatsD, do not get mixed up."""
-    is_socket = issubclass(type(connection), socket.SocketType)
-    return not is_socket or vars(socket.SocketType)["type"].__get__(connection) == socket.SOCK_STREAM
-
-
-def _written_path(file: Any) -> str | None:
-    while id(type(file)) in FILES and type(file) is not io.FileIO:
-        file = file.buffer if type(file) is io.TextIOWrapper else file.raw
-    is_written = type(file) is io.FileIO and file.mode in ("wb", "xb", "rb+")
-    return file.name if is_written and type(file.name) is str and file.name != os.devnull else None
+def _without(roots: dict[str, Any], skipped: set[str]) -> dict[str, Any]:
+    return {name: root for name, root in roots.items() if name not in skipped}

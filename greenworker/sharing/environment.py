@@ -5,49 +5,57 @@ The watch of assignments misses these if the key is computed, or if a library su
 
 from __future__ import annotations
 
-import linecache
 import os
 import sys
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.sharing.hazards import OVERWRITTEN, Hazard, locate
+from greenworker.sharing.hazards import OVERWRITTEN, Hazard, locate_frame
 from greenworker.sharing.rules import WatchedRun
-from greenworker.sharing.source import ACCEPTED, ProjectCode, module_of
+from greenworker.sharing.source import ProjectCode, is_at_accepted_line
 
-MAX_NAMES = 1_000  # tasks may make up a new one for each run
+MAX_NAMES = 1_000  # A task may set a variable with a new name in each run.
 
 
 class EnvironmentWatch:
-    """For a process that runs one task at a time. A change in only one run is taken to be lazy set-up."""
+    """Reports a variable that two runs of a task have changed. A change in only one run is taken to be lazy set-up.
 
-    def __init__(self, project: ProjectCode, current: Callable[[], WatchedRun | None]) -> None:
+    It needs a process that runs one task at a time.
+    """
+
+    def __init__(self, project: ProjectCode, current_run: Callable[[], WatchedRun | None]) -> None:
         self._project = project
-        self._current = current
-        self._run: WatchedRun | None = None
-        self._before_run: dict[bytes, bytes] = {}
-        self._first_runs: dict[tuple[str, bytes], int] = {}  # by task and variable
-        self._putenv = os.putenv
+        self._current_run = current_run
+        self._run: WatchedRun | None = None  # the latest run that has set a variable
+        self._environ_before_run: dict[bytes, bytes] = {}
+        # For each task and variable, this has the number of the first run that changed the variable.
+        self._first_runs: dict[tuple[str, bytes], int] = {}
+        self._original_putenv = os.putenv
 
     def start(self) -> None:
         os.putenv = self._on_putenv
 
     def _on_putenv(self, name: Any, value: Any, /) -> None:
-        """os.environ calls this before it stores the value."""
-        self._putenv(name, value)
-        run = self._current()
+        """``os.environ[name] = value`` calls this first, so ``os.environ`` still has the old value here."""
+        self._original_putenv(name, value)
+        run = self._current_run()
         if run is None or len(self._first_runs) >= MAX_NAMES:
             return
         if run is not self._run:
             self._run = run
-            self._before_run = dict(os.environb)
+            self._environ_before_run = dict(os.environb)
+
         name = os.fsencode(name)
-        if self._before_run.get(name) == os.fsencode(value):
+        is_unchanged = self._environ_before_run.get(name) == os.fsencode(value)
+        if is_unchanged:
             return
-        is_first_run = self._first_runs.setdefault((run.task, name), run.number) == run.number
-        frame = next(self._project.frames(sys._getframe(1)), None)
-        if is_first_run or frame is None:
+        first_run_number = self._first_runs.setdefault((run.task, name), run.number)
+        if run.number == first_run_number:  # This may be lazy set-up.
             return
-        if not ACCEPTED.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
-            place = locate(frame.f_code, module_of(frame), frame.f_lineno)
-            run.report(Hazard(run.task, OVERWRITTEN, f"os.environ[{os.fsdecode(name)!r}]", False, False, *place))
+
+        project_frames = self._project.frames(sys._getframe(1))
+        caller = next(project_frames, None)
+        if caller is None or is_at_accepted_line(caller):
+            return
+        expression = f"os.environ[{os.fsdecode(name)!r}]"
+        run.report(Hazard.at(locate_frame(caller), run.task, OVERWRITTEN, expression))

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from greenworker.base.current import current_run
 from greenworker.sharing.calls import follow_calls, following_functions
-from greenworker.sharing.comparison import Comparison
+from greenworker.sharing.comparison import Comparison, Suspicion
 from greenworker.sharing.environment import EnvironmentWatch
 from greenworker.sharing.hazards import Hazard, Hazards, is_cleared
 from greenworker.sharing.history import TaskHistory
@@ -20,21 +20,30 @@ from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.threads import following_threads
 from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 
-MAX_CALLS, FEW_CALLS = 200_000, 15_000  # to follow in a run, at about 2 microseconds each
-FIRST_RUN_CALLS = 500_000  # a first run also imports
-WATCH_RUNS = 3  # in which the watch of lines, which is more precise, may still settle its own suspicion
+# This many calls are followed in one run, at about 2 microseconds each.
+MAX_CALLS = 200_000
+FEW_CALLS = 15_000  # if the task's last comparison has shown nothing
+FIRST_RUN_CALLS = 500_000  # A first run also imports modules.
+# The watch describes a hazard more precisely than the comparison, so it gets this many runs to settle a suspicion.
+WATCH_RUNS = 3
 
 Pause = Callable[[], AbstractContextManager[object]]
 
 
-class Examiner:
-    """For a process that runs one task at a time. ``result`` has whether the last run was conclusive, and its findings.
+class RunFindings(NamedTuple):
+    is_conclusive: bool  # The whole run was examined, and no suspicion is left open.
+    hazards: list[Hazard]
 
-    Places in ``cleared`` are not reported. Each comparison in the middle of a run happens within ``pause()``.
+
+class Examiner:
+    """Examines runs in a process that runs one task at a time. ``result`` is that of the latest run.
+
+    Places in ``cleared`` are not reported. Each comparison in the middle of a run happens within ``pause()``, so that
+    the caller can stop the task's time limits.
     """
 
     def __init__(self, project: ProjectCode, cleared: Sequence[str] = (), pause: Pause = nullcontext) -> None:
-        self.result: tuple[bool, list[Hazard]] = False, []
+        self.result = RunFindings(is_conclusive=False, hazards=[])
         self._cleared = cleared
         self._pause = pause
         self._run: WatchedRun | None = None
@@ -49,11 +58,13 @@ class Examiner:
 
     @contextmanager
     def examining(self, task: str, *, is_warm: bool) -> Iterator[None]:
-        """Examine one run. State is compared only if it ``is_warm``, and from the name's second examined run on."""
+        """Examine the enclosed run. ``is_warm`` says that the task has already run in this process."""
         found = Hazards()
         history = self.history(task)
-        run = self._run = WatchedRun(task, self._watch.count_run(task), thread_waits, found.add, is_examined=True)
-        if history.is_quiet and run.number > WATCH_RUNS:
+        run_number = self._watch.count_run(task)
+        run = WatchedRun(task, run_number, wait_marker=thread_waits, report=found.add, is_examined=True)
+        self._run = run
+        if history.is_quiet and run_number > WATCH_RUNS:  # Earlier runs have shown nothing, so trace less of this one.
             run.max_events = FEW_CALLS
         compared = ComparedRun(self._watch, history, self._pause)
         try:
@@ -66,22 +77,29 @@ class Examiner:
     @contextmanager
     def preparing(self, task: str) -> Iterator[None]:
         """Only note which code a run enters, so that the next can be compared. That is cheaper than ``examining``."""
-        self.result = False, []
+        self.result = RunFindings(is_conclusive=False, hazards=[])
         history = self.history(task)
         with self._following_threads(history), ComparedRun(self._watch, history).preparing():
             yield
 
     def _following_threads(self, history: TaskHistory) -> AbstractContextManager[None]:
-        """Enter this before the comparison, which would otherwise see its hooks come and go."""
-        return following_threads(partial(history.add_function, project=self._watch.rules.project))
+        """Add the functions that the run's threads enter to the history.
+
+        Enter this before the comparison begins. It patches the thread pool, which would otherwise look like a change.
+        """
+        add_function = partial(history.add_function, project=self._watch.rules.project)
+        return following_threads(add_function)
 
     def history(self, task: str) -> TaskHistory:
         """Return the code that the examined runs of a task name have entered."""
-        return self._histories.setdefault(task, TaskHistory(task, minds_locks=True))
+        return self._histories.setdefault(task, TaskHistory(task, reports_locks=True))
 
     def _current(self) -> WatchedRun | None:
-        run = current_run()
-        return None if run is not None and run.ended else self._run
+        """Return the run under examination, unless the calling thread is left over from an earlier run."""
+        run_of_thread = current_run()
+        if run_of_thread is not None and run_of_thread.ended:
+            return None
+        return self._run
 
 
 class ComparedRun:
@@ -91,51 +109,76 @@ class ComparedRun:
         self._watch = watch
         self._history = history
         self._pause = pause
-        self._is_complete = False
-        self._suspicions: list[tuple[Hazard, bool]] = []
+        self._is_complete = False  # The snapshot covered the run's modules, and nothing disturbed the comparison.
+        self._suspicions: list[Suspicion] = []
 
     def preparing(self) -> AbstractContextManager[None]:
+        """Only learn which functions the enclosed run enters."""
         comparison = Comparison(self._history, self._watch.rules, self._pause)
-        return following_functions(partial(self._safely, comparison.on_function), FIRST_RUN_CALLS)
+        on_function = partial(self._safely, comparison.on_function)
+        return following_functions(on_function, FIRST_RUN_CALLS)
 
     @contextmanager
     def comparing(self, *, is_warm: bool) -> Iterator[None]:
-        if sys.getprofile() is not None:  # a profiler's, or that of a run which calls this one eagerly
+        """Compare the state around the enclosed run. ``is_warm`` says that the task has run in this process before."""
+        if sys.getprofile() is not None:
+            # A thread has only one profile function. A profiler has it, or a run that calls this task eagerly.
             yield
             return
-        comparison = Comparison(self._history, self._watch.rules, self._pause)
-        known_modules = len(self._history.project_modules)
-        self._is_complete = is_warm and bool(self._history.modules)
+        history = self._history
+        comparison = Comparison(history, self._watch.rules, self._pause)
+        module_count_before = len(history.project_modules)
+        # A first run is full of lazy set-up. And only an earlier run can show at which modules the snapshot begins.
+        self._is_complete = is_warm and bool(history.modules)
         if self._is_complete:
             self._safely(comparison.take_snapshot)
-        on_function = partial(self._safely, comparison.on_function)
-        on_call = partial(self._safely, comparison.on_call)
-        stop = follow_calls(on_function, on_call, FEW_CALLS if self._history.is_quiet else MAX_CALLS)
+        stop_following = follow_calls(
+            on_function=partial(self._safely, comparison.on_function),
+            on_call=partial(self._safely, comparison.on_call),
+            max_calls=FEW_CALLS if history.is_quiet else MAX_CALLS,
+        )
         try:
             yield
         finally:
-            self._is_complete &= stop() and len(self._history.project_modules) == known_modules
-            self._safely(self._suspicions.extend, comparison.finish())
-            self._history.is_quiet &= self._is_complete
+            was_undisturbed = stop_following()
+            snapshot_missed_modules = len(history.project_modules) != module_count_before
+            if snapshot_missed_modules or not was_undisturbed:
+                self._is_complete = False
+            self._safely(self._collect_suspicions, comparison)
+            if not self._is_complete:
+                history.is_quiet = False
 
-    def verdict(self, run: WatchedRun, watched: list[Hazard], cleared: Sequence[str] = ()) -> tuple[bool, list[Hazard]]:
-        """Return whether no suspicion is open, and the findings, given those of the watch of lines.
+    def _collect_suspicions(self, comparison: Comparison) -> None:
+        self._suspicions.extend(comparison.finish())
 
-        One cause usually changes many places, so the comparison reports only one, and only if the watch has none.
-        """
-        lines = {(each.path, each.line) for each in watched}
-        suspicions = [
-            (hazard, is_repeated)
-            for hazard, is_repeated in self._suspicions
-            if not is_cleared(hazard.expression, cleared) and (hazard.path, hazard.line) not in lines
-        ]
-        repeated = sorted((hazard for hazard, is_repeated in suspicions if is_repeated), key=lambda each: not each.line)
-        if not run.is_conclusive and run.number <= WATCH_RUNS:
-            repeated = []
-        hazards = [each for each in watched if not is_cleared(each.expression, cleared)] or repeated[:1]
-        return self._is_complete and run.is_conclusive and len(repeated) == len(suspicions), hazards
+    def verdict(self, run: WatchedRun, found_by_watch: list[Hazard], cleared: Sequence[str] = ()) -> RunFindings:
+        """Combine the findings of the watch with the suspicions of the comparison."""
+        lines_found_by_watch = {(hazard.path, hazard.line) for hazard in found_by_watch}
+        # The watch's findings are more precise, so the comparison holds back while the watch may still make one.
+        waits_for_watch = not run.is_conclusive and run.number <= WATCH_RUNS
+        confirmed = []
+        has_open_suspicion = False
+        for suspicion in self._suspicions:
+            hazard = suspicion.hazard
+            is_duplicate = (hazard.path, hazard.line) in lines_found_by_watch
+            if is_duplicate or is_cleared(hazard.expression, cleared):
+                continue
+            if suspicion.is_confirmed and not waits_for_watch:
+                confirmed.append(hazard)
+            else:
+                has_open_suspicion = True
+
+        hazards = [hazard for hazard in found_by_watch if not is_cleared(hazard.expression, cleared)]
+        if confirmed and not hazards:
+            # One cause usually changes many places. So only one is reported, if possible one whose line is known.
+            with_line = [hazard for hazard in confirmed if hazard.line]
+            candidates = with_line or confirmed
+            hazards.append(candidates[0])
+        is_conclusive = self._is_complete and run.is_conclusive and not has_open_suspicion
+        return RunFindings(is_conclusive, hazards)
 
     def _safely(self, step: Callable[..., object], *args: Any) -> None:
+        """Call a step of the comparison. If it fails, the task goes on, but its run is not conclusive."""
         try:
             step(*args)
         except OUR_BUGS as exc:

@@ -4,56 +4,101 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FrameType
 from typing import NamedTuple
 
-from greenworker.sharing.source import find_functions, find_module
+from greenworker.sharing.source import find_functions, find_module, module_of, source_of
 
-MAX_PER_TASK = 10  # tasks may make up a new name for each run
-RESTORED, TEMPORARY, OVERLAPPING = "restored", "temporary", "overlapping"
-OVERWRITTEN, FILLED = "overwritten", "filled"
+MAX_PER_TASK = 10  # A task may change a place with a new name in each run.
+
+# These are the kinds of hazard, which KINDS explains. Their values are saved with the verdicts.
+RESTORED = "restored"
+TEMPORARY = "temporary"
+OVERLAPPING = "overlapping"
+OVERWRITTEN = "overwritten"
+FILLED = "filled"
 SESSION = "session"
-CHANGED, CONNECTION, FILE, PROCESS = "changed", "connection", "file", "process"
-LOCK, CACHE_LOCK = "lock", "cache lock"
-NO_LINE = ("", 0, "", "", 0, 0)  # the fields of a Hazard from ``path`` on
+CHANGED = "changed"
+CONNECTION = "connection"
+FILE = "file"
+PROCESS = "process"
+LOCK = "lock"
+CACHE_LOCK = "cache lock"
+
+
+class Wording(NamedTuple):
+    """How one kind of hazard is explained to the user."""
+
+    problem: str  # what the task does, with {} for the expression
+    cure: str
+
+
 PASS_IT = "pass the value as an argument, or keep it in a ContextVar"
-# What a task does with the expression, and the cure
 KINDS = {
-    RESTORED: ("saves and restores {}", f"change a copy, {PASS_IT}"),
-    TEMPORARY: ("sets {} around a wait", PASS_IT),
-    OVERLAPPING: ("sets {} while another running task relies on its own value", PASS_IT),
-    OVERWRITTEN: ("overwrites {} in each run", PASS_IT),
-    SESSION: ("uses the SQLAlchemy Session or Connection {}", "open one in each run, or use a scoped_session"),
-    FILLED: ("fills and empties {}", "give each run its own, in a local variable"),
-    CHANGED: ("changes {} in run after run", f"give each run its own object, {PASS_IT}"),
-    CONNECTION: ("uses {}, which stays open between runs", "open one in each run, or use a pool"),
-    LOCK: (
+    RESTORED: Wording("saves and restores {}", f"change a copy, {PASS_IT}"),
+    TEMPORARY: Wording("sets {} around a wait", PASS_IT),
+    OVERLAPPING: Wording("sets {} while another running task relies on its own value", PASS_IT),
+    OVERWRITTEN: Wording("overwrites {} in each run", PASS_IT),
+    SESSION: Wording("uses the SQLAlchemy Session or Connection {}", "open one in each run, or use a scoped_session"),
+    FILLED: Wording("fills and empties {}", "give each run its own, in a local variable"),
+    CHANGED: Wording("changes {} in run after run", f"give each run its own object, {PASS_IT}"),
+    CONNECTION: Wording("uses {}, which stays open between runs", "open one in each run, or use a pool"),
+    LOCK: Wording(
         "waits while it holds {}, so its green runs would take turns",
         "give each run its own client, or use a pool",
     ),
-    CACHE_LOCK: (
+    CACHE_LOCK: Wording(
         "uses Django's local-memory cache as a lock, with {}",
         "let the runs wait for each other with max_running instead",
     ),
-    FILE: ("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
-    PROCESS: ("changes a state of the process with {}", "use an object or an argument that only this run has"),
+    FILE: Wording("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
+    PROCESS: Wording("changes a state of the process with {}", "use an object or an argument that only this run has"),
 }
 
 
+class SourceLine(NamedTuple):
+    """A line of the project, with enough about its function to find the line again after a deploy."""
+
+    path: str
+    line: int
+    module: str
+    function: str
+    function_line: int  # the line of its ``def``
+    checksum: int  # of the function's text, or 0 if there is no source
+
+
+# This is for a change that no line of the project is known to have made.
+NO_LINE = SourceLine(path="", line=0, module="", function="", function_line=0, checksum=0)
+
+
 class Hazard(NamedTuple):
-    """A line that changes shared state. The last four fields identify its function in a later version of the code."""
+    """A line that changes shared state."""
 
     task: str
     kind: str
-    expression: str
-    is_firm: bool  # the change cannot be meant for other tasks, so the task name may move away from them
-    needs_restart: bool  # a run may have restored another run's value, which then stays
+    expression: str  # what is shared, such as "client.api_key"
+    is_firm: bool  # The change cannot be meant for other tasks, so this task may move to another process.
+    needs_restart: bool  # A run may have restored another run's value, which then stays.
+    # The rest are the fields of a SourceLine. They are repeated here because a hazard is saved as a flat list.
     path: str
     line: int
     module: str
     function: str
     function_line: int
-    checksum: int  # 0 if there is no source
+    checksum: int
+
+    @classmethod
+    def at(
+        cls,
+        line: SourceLine,
+        task: str,
+        kind: str,
+        expression: str,
+        *,
+        is_firm: bool = False,
+        needs_restart: bool = False,
+    ) -> Hazard:
+        return cls(task, kind, expression, is_firm, needs_restart, *line)
 
     @property
     def evidence(self) -> str:
@@ -61,16 +106,16 @@ class Hazard(NamedTuple):
 
     @property
     def text(self) -> str:
-        deed = KINDS[self.kind][0].format(self.expression)
+        problem = KINDS[self.kind].problem.format(self.expression)
         where = f", at {self.path}:{self.line}" if self.path else ""
-        text = f"{self.task} {deed}{where}. All tasks of a process share it"
+        text = f"{self.task} {problem}{where}. All tasks of a process share it"
         if self.needs_restart:
             text += ". The worker's own copy may have been left wrong, so restart the worker and check recent runs"
         return text
 
     @property
     def cure(self) -> str:
-        cure = f"{KINDS[self.kind][1]}. Otherwise this task needs isolation = process"
+        cure = f"{KINDS[self.kind].cure}. Otherwise this task needs isolation = process"
         if self.kind == SESSION:  # sharing it is never safe
             return cure
         if self.kind == LOCK:
@@ -81,28 +126,43 @@ class Hazard(NamedTuple):
         return f"{cure}. If the value is shared on purpose, {clearing}"
 
     def in_current_code(self) -> Hazard | None:
-        """Return it with its present file and line, or None if its function has changed."""
-        if not self.checksum:
+        """Return this saved hazard with its present file and line, or None if its function has been edited."""
+        if not self.checksum:  # There is no source to compare.
             return self
         path = find_module(self.module) or self.path
         for source in find_functions(path, self.function):
             if source.checksum == self.checksum:
-                line = self.line - self.function_line + source.line
-                return self._replace(path=path, line=line, function_line=source.line)
+                offset_in_function = self.line - self.function_line
+                return self._replace(path=path, line=source.line + offset_in_function, function_line=source.line)
         return None
+
+    def is_graver_than(self, other: Hazard) -> bool:
+        if self.is_firm != other.is_firm:
+            return self.is_firm
+        return self.needs_restart and not other.needs_restart
 
 
 def is_cleared(expression: str, cleared: Iterable[str]) -> bool:
-    """Return whether a place is one of those that the user has cleared, or lies below one."""
-    return any(expression == place or expression.startswith((f"{place}.", f"{place}[")) for place in cleared)
+    """Return whether the user has cleared a place. "shop.client" also clears "shop.client.headers['Host']"."""
+    for place in cleared:
+        is_inside = expression.startswith((f"{place}.", f"{place}["))
+        if expression == place or is_inside:
+            return True
+    return False
 
 
 @lru_cache(maxsize=1_000)
-def locate(code: CodeType, module: str, line: int) -> tuple[str, int, str, str, int, int]:
-    """Return the fields of a Hazard from ``path`` on."""
-    source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
-    identity = (0, 0) if source is None else (source.line, source.checksum)
-    return code.co_filename, line, module, code.co_name, *identity
+def locate(code: CodeType, module: str, line: int) -> SourceLine:
+    """Describe a line of a function."""
+    source = source_of(code)
+    if source is None:
+        return SourceLine(code.co_filename, line, module, code.co_name, function_line=0, checksum=0)
+    return SourceLine(code.co_filename, line, module, code.co_name, source.line, source.checksum)
+
+
+def locate_frame(frame: FrameType) -> SourceLine:
+    """Describe the line that a frame is running."""
+    return locate(frame.f_code, module_of(frame), frame.f_lineno)
 
 
 class Hazards:
@@ -112,15 +172,20 @@ class Hazards:
         self._by_task: dict[str, dict[str, Hazard]] = {}
 
     def add(self, hazard: Hazard) -> bool:
-        """Return whether it is news."""
-        known = self._by_task.setdefault(hazard.task, {})
-        if earlier := known.get(hazard.expression):
-            is_news = (hazard.is_firm, hazard.needs_restart) > (earlier.is_firm, earlier.needs_restart)
+        """Keep a hazard if it is new, or graver than the known one. Return whether it was kept."""
+        by_expression = self._by_task.setdefault(hazard.task, {})
+        earlier = by_expression.get(hazard.expression)
+        if earlier is None:
+            is_kept = len(by_expression) < MAX_PER_TASK
         else:
-            is_news = len(known) < MAX_PER_TASK
-        if is_news:
-            known[hazard.expression] = hazard
-        return is_news
+            is_kept = hazard.is_graver_than(earlier)
+        if is_kept:
+            by_expression[hazard.expression] = hazard
+        return is_kept
 
     def all(self) -> list[Hazard]:
-        return [hazard for known in self._by_task.copy().values() for hazard in known.copy().values()]
+        hazards: list[Hazard] = []
+        # The dictionaries are copied because another thread may add a hazard meanwhile.
+        for by_expression in self._by_task.copy().values():
+            hazards.extend(by_expression.copy().values())
+        return hazards

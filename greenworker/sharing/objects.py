@@ -18,135 +18,185 @@ from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
 from greenworker.sharing.sites import ParsedFunction
 from greenworker.sharing.variables import read_variable
 
-MISSING: Any = object()
-PLAIN_TYPES = frozenset(map(id, (str, bytes, int, float, bool)))
-# Mappings of libraries that are no dictionaries, and safe to read
-READABLE = frozenset({"os._Environ", "requests.CaseInsensitiveDict", "httpx.Headers", "urllib3.HTTPHeaderDict"})
-# How the names of classes end whose state each green thread has to itself, or which stand in for others in tests
-PRIVATE = ("local", "Local", "LocalProxy", "ConnectionProxy", "BaseDatabaseWrapper", "scoped_session", "Mock")
-TASK_CLASS, RUN_ATTRIBUTE = "celery.Task", "greenworker.RunAttribute"  # see isolation/repairs/task_attributes
+MISSING: Any = object()  # stands for a value that does not exist, or that cannot be read safely
+PLAIN_TYPE_IDS = frozenset(map(id, (str, bytes, int, float, bool)))
+
+# The classes below are named as ``class_name`` returns them.
+# These mappings are not dictionaries, but their methods are known to be safe to call.
+READABLE_MAPPINGS = frozenset(
+    {"os._Environ", "requests.CaseInsensitiveDict", "httpx.Headers", "urllib3.HTTPHeaderDict"}
+)
+# A class whose name ends like this keeps separate state for each green thread, or is a mock in a test.
+PRIVATE_SUFFIXES = ("local", "Local", "LocalProxy", "ConnectionProxy", "BaseDatabaseWrapper", "scoped_session", "Mock")
+# The worker gives each run its own attributes on a Celery task object. It does so with a descriptor, RunAttribute, in
+# isolation/repairs/task_attributes.
+TASK_CLASS = "celery.Task"
+RUN_ATTRIBUTE = "greenworker.RunAttribute"
 THREAD_LOCALS = ("_thread._local", "gevent.local", "eventlet.local")
 MUTEXES = frozenset({"_thread.lock", "_thread.RLock", "threading._RLock", "gevent.LockType"})
 LOCK_PACKAGES = ("_thread.", "threading.", "asyncio.", "multiprocessing.", "gevent.", "eventlet.", "greenworker.")
+LOCK_SUFFIXES = ("lock", "locktype", "semaphore", "condition")
 
-bases = vars(type)["__mro__"].__get__  # these three bypass a metaclass
-namespace = vars(type)["__dict__"].__get__
-_describe = type.__repr__
+# These functions return ``cls.__mro__``, ``cls.__dict__`` and ``repr(cls)``. They are taken from ``type`` itself,
+# because the usual spelling would run the code of a metaclass that overrides them.
+mro_of = vars(type)["__mro__"].__get__
+class_dict_of = vars(type)["__dict__"].__get__
+_repr_of_class = type.__repr__
 
 
 class Reached(NamedTuple):
-    """An object. It ``is_shared`` if the way to it leads through a global, a class or a module.
-
-    Otherwise ``way`` has the objects that lead to it, any of which may be long-lived.
-    """
+    """The value of an expression, and how it was reached."""
 
     value: Any = MISSING
-    is_shared: bool = False
-    way: tuple[Any, ...] = ()
+    is_shared: bool = False  # The chain leads through a global, a class or a module, so any run can follow it.
+    chain: tuple[Any, ...] = ()  # For ``a.b.c``, these are the objects ``a``, ``a.b`` and ``a.b.c``.
+
+
+UNKNOWN = Reached()
+# A chain starts at one of these two.
+FROM_GLOBALS = Reached(is_shared=True)
+FROM_RUN = Reached(is_shared=False)
 
 
 def resolve(node: ast.expr, frame: FrameType, function: ParsedFunction, *, follow_alias: bool = True) -> Reached:
-    """Return the value of a name, an attribute or an item."""
+    """Evaluate a constant, a variable, an attribute or an item in a frame. Any other expression is UNKNOWN.
+
+    With ``follow_alias``, a local variable is traced back by one assignment, to find out whether its value is shared.
+    """
     match node:
         case ast.Constant(value=value):
             return Reached(value)
         case ast.Name(id=name):
-            return _resolve_name(name, frame, function, follow_alias)
+            return _resolve_variable(name, frame, function, follow_alias)
         case ast.Attribute(value=inner, attr="__class__") | ast.Call(func=ast.Name(id="type"), args=[inner]):
-            return Reached(type(resolve(inner, frame, function, follow_alias=False).value), is_shared=True)
-        case ast.Attribute(value=inner, attr=name):
-            return _step_to_attribute(resolve(inner, frame, function, follow_alias=follow_alias), name)
-        case ast.Subscript(value=inner, slice=key):
+            # ``inner.__class__`` or ``type(inner)`` is shared, wherever the instance comes from.
+            instance = resolve(inner, frame, function, follow_alias=False)
+            return Reached(type(instance.value), is_shared=True)
+        case ast.Attribute(value=inner, attr=name):  # inner.name
             holder = resolve(inner, frame, function, follow_alias=follow_alias)
-            return _step(holder, read_item(holder.value, resolve(key, frame, function, follow_alias=False).value))
-    return Reached()
+            return _step_to_attribute(holder, name)
+        case ast.Subscript(value=inner, slice=index):  # inner[index]
+            holder = resolve(inner, frame, function, follow_alias=follow_alias)
+            key = resolve(index, frame, function, follow_alias=False)
+            return _step(holder, read_item(holder.value, key.value))
+    return UNKNOWN
 
 
-def _resolve_name(name: str, frame: FrameType, function: ParsedFunction, follow_alias: bool) -> Reached:
+def _resolve_variable(name: str, frame: FrameType, function: ParsedFunction, follow_alias: bool) -> Reached:
     if name not in function.locals:
-        return _step(Reached(is_shared=True), frame.f_globals.get(name, MISSING))
+        return _step(FROM_GLOBALS, frame.f_globals.get(name, MISSING))
     value = read_variable(frame, name, MISSING)
     if follow_alias and name in function.aliases:
+        # After ``headers = client.headers``, the local variable is as shared as ``client.headers``, provided that
+        # both are still the same object.
         origin = resolve(function.aliases[name], frame, function, follow_alias=False)
         if origin.value is value:
             return origin
-    return _step(Reached(), value)
-
-
-def reference_to(value: Any) -> Callable[[], Any]:
-    """Return a weak reference if possible. A dead one returns a new object, because None is a value too."""
-    try:
-        weak = weakref.ref(value)
-    except TypeError:
-        return lambda: value
-    return lambda: object() if (found := weak()) is None else found
+    return _step(FROM_RUN, value)
 
 
 def _step(holder: Reached, value: Any) -> Reached:
-    is_shared = holder.is_shared or issubclass(type(value), (type, ModuleType))
-    return Reached(value, is_shared, (*holder.way, value))
+    """Extend the chain of ``holder`` by a value that was found in it."""
+    is_class_or_module = issubclass(type(value), (type, ModuleType))
+    return Reached(value, is_shared=holder.is_shared or is_class_or_module, chain=(*holder.chain, value))
 
 
 def _step_to_attribute(holder: Reached, name: str) -> Reached:
-    if type(_class_attribute(type(holder.value), name)) is property:
-        name = f"_{name}"  # where a lazy client is usually kept
+    cls = type(holder.value)
+    if type(_class_attribute(cls, name)) is property:
+        # We must not call the property. But a property ``client`` usually keeps its value in ``_client``.
+        name = f"_{name}"
     value = read_attribute(holder.value, name)
-    if value is _class_attribute(type(holder.value), name):
-        holder = holder._replace(is_shared=True)
-    elif is_task(holder.value):
-        holder = Reached()
+    if value is _class_attribute(cls, name):  # All instances share an attribute of their class.
+        return _step(holder._replace(is_shared=True), value)
+    if is_task(holder.value):  # The task object is global, but each run has its own attributes on it.
+        return _step(FROM_RUN, value)
     return _step(holder, value)
 
 
+def reference_to(value: Any) -> Callable[[], Any]:
+    """Return a function that returns ``value``, without keeping the value alive if Python allows that.
+
+    Once the value has been freed, the function returns a new ``object()``. None could be mistaken for a real value.
+    """
+    try:
+        weak_reference = weakref.ref(value)
+    except TypeError:  # Lists, dictionaries and plain values have no weak references.
+        return lambda: value
+
+    def get_value() -> Any:
+        found = weak_reference()
+        return object() if found is None else found
+
+    return get_value
+
+
 def read_attribute(holder: Any, name: str) -> Any:
-    kind = holder if issubclass(type(holder), type) else type(holder)
-    inherited = _class_attribute(kind, name)
-    if kind is not holder:
-        if type(inherited) is MemberDescriptorType or class_name(type(inherited)) == RUN_ATTRIBUTE:
-            with suppress(AttributeError):  # it has no value
-                return inherited.__get__(holder)
-        if _class_attribute(type(inherited), "__set__") is not MISSING:
+    """Look up an attribute in the same order as ``getattr``, but return MISSING where that would run code."""
+    is_class = issubclass(type(holder), type)
+    cls = holder if is_class else type(holder)
+    from_class = _class_attribute(cls, name)
+    if not is_class:
+        # Two descriptors are safe to call: that of an entry in ``__slots__``, and our own.
+        is_slot = type(from_class) is MemberDescriptorType
+        if is_slot or class_name(type(from_class)) == RUN_ATTRIBUTE:
+            with suppress(AttributeError):  # The attribute has no value yet.
+                return from_class.__get__(holder)
+        # A data descriptor, such as a property, overrides the instance's dictionary.
+        is_data_descriptor = _class_attribute(type(from_class), "__set__") is not MISSING
+        if is_data_descriptor:
             return MISSING
-        own = attributes_of(holder)
-        if name in own:
-            return own[name]
-        if "_wrapped" in own:  # Django's settings, and its other lazy objects
-            return read_attribute(own["_wrapped"], name)
-    return inherited if _class_attribute(type(inherited), "__get__") is MISSING else MISSING
+        attributes = attributes_of(holder)
+        if name in attributes:
+            return attributes[name]
+        if "_wrapped" in attributes:  # Django's settings and its other lazy objects keep the real object there.
+            return read_attribute(attributes["_wrapped"], name)
+    is_descriptor = _class_attribute(type(from_class), "__get__") is not MISSING
+    return MISSING if is_descriptor else from_class
 
 
 def attributes_of(holder: Any) -> dict[str, Any]:
-    getter = dictionary_getter(type(holder))
-    own = getter(holder) if getter else None
-    return own if type(own) is dict else {}
+    """Return the ``__dict__`` of an instance or a module, or an empty one if it cannot be read safely."""
+    get_dictionary = dictionary_getter(type(holder))
+    if get_dictionary is None:
+        return {}
+    attributes = get_dictionary(holder)
+    return attributes if type(attributes) is dict else {}
 
 
-def dictionary_getter(kind: type) -> Callable[[Any], Any] | None:
-    getter = _class_attribute(kind, "__dict__")
-    is_builtin = type(getter) is GetSetDescriptorType or type(getter) is MemberDescriptorType
-    # A proxy that is written in C, such as wrapt's, would evaluate what it wraps.
-    is_proxy = type(_class_attribute(kind, "__wrapped__")) is GetSetDescriptorType
-    return getter.__get__ if is_builtin and not is_proxy else None
+def dictionary_getter(cls: type) -> Callable[[Any], Any] | None:
+    """Return a function that reads the ``__dict__`` of an instance of ``cls``, or None if that could run code."""
+    descriptor = _class_attribute(cls, "__dict__")
+    is_written_in_c = type(descriptor) is GetSetDescriptorType or type(descriptor) is MemberDescriptorType
+    # A proxy that is written in C, such as wrapt's, would evaluate the lazy object that it wraps.
+    is_proxy = type(_class_attribute(cls, "__wrapped__")) is GetSetDescriptorType
+    is_safe = is_written_in_c and not is_proxy
+    return descriptor.__get__ if is_safe else None
 
 
 def read_item(holder: Any, key: Any) -> Any:
-    """Return an item. The key ``...`` stands for all items of a READABLE mapping."""
+    """Return ``holder[key]``, or MISSING if there is no such item or reading it could run the project's code."""
     if issubclass(type(holder), dict):
+        # A subclass may override ``get``, and hashing a key that is not plain may run code too.
         return dict.get(holder, key, MISSING) if is_plain(key) else MISSING
-    if type(holder) is list and type(key) is int and key < len(holder):
-        return holder[key] if key >= 0 else MISSING
-    if class_name(type(holder)) not in READABLE:
+    if type(holder) is list:
+        is_valid_index = type(key) is int and 0 <= key < len(holder)
+        return holder[key] if is_valid_index else MISSING
+    if class_name(type(holder)) not in READABLE_MAPPINGS:
         return MISSING
     if key is ...:
-        return str([item for item in holder.items() if all(map(is_plain, item))])
+        # This is ``sites.ALL_KEYS``. The items are joined into one string, which differs if any of them changes.
+        plain_items = [(name, value) for name, value in holder.items() if is_plain(name) and is_plain(value)]
+        return str(plain_items)
     return holder.get(key, MISSING) if type(key) is str else MISSING
 
 
 def thread_local_values(value: Any) -> list[Any]:
-    """Return what a ``threading.local`` holds for the caller. Any other value holds nothing."""
-    for base in bases(type(value)):
+    """Return what a ``threading.local`` holds for the calling thread. Any other value holds nothing."""
+    for base in mro_of(type(value)):
         if class_name(base) in THREAD_LOCALS:
-            return list(base.__getattribute__(value, "__dict__").values())
+            attributes = base.__getattribute__(value, "__dict__")  # This bypasses a subclass of the project.
+            return list(attributes.values())
     return []
 
 
@@ -155,16 +205,25 @@ def is_container(value: Any) -> bool:
 
 
 def is_plain(value: Any) -> bool:
-    return id(type(value)) in PLAIN_TYPES
+    return id(type(value)) in PLAIN_TYPE_IDS
+
+
+def is_unset(value: Any) -> bool:
+    return value is None or value is MISSING
 
 
 def is_same(one: Any, other: Any) -> bool:
-    return one is other or (is_plain(one) and type(one) is type(other) and one == other)
+    """Compare plain values by equality, and all others by identity, since their ``__eq__`` could run any code."""
+    if one is other:
+        return True
+    return is_plain(one) and type(one) is type(other) and one == other
 
 
 def is_private(value: Any) -> bool:
+    """Return whether a run has an object's state to itself, as with a thread-local or an entry lent by a pool."""
     names = class_names(value)
-    return any(name.endswith(PRIVATE) for name in names) or is_bookkeeping(Scope.LENT, names)
+    is_per_thread = any(name.endswith(PRIVATE_SUFFIXES) for name in names)
+    return is_per_thread or is_bookkeeping(Scope.LENT, names)
 
 
 def is_task(value: Any) -> bool:
@@ -172,28 +231,40 @@ def is_task(value: Any) -> bool:
 
 
 def is_held(mutex: Any) -> bool:
-    """Before Python 3.14, only its repr says that of an RLock."""
-    return mutex.locked() if hasattr(mutex, "locked") else repr(mutex).startswith("<locked")
+    """Return whether any thread holds a Lock or an RLock."""
+    if hasattr(mutex, "locked"):
+        return bool(mutex.locked())
+    return repr(mutex).startswith("<locked")  # An RLock has no ``locked()`` before Python 3.14.
 
 
 def is_lock(value: Any) -> bool:
-    """A lock in Redis or in a cache does not count: it is usually for one key, so that other runs go on."""
-    names = (name.lower() for name in class_names(value) if name.startswith(LOCK_PACKAGES))
-    return any(name.endswith(("lock", "locktype", "semaphore", "condition")) for name in names)
+    """Return whether a value is a lock that keeps the other runs of this process out.
+
+    A lock in Redis or in a cache does not count. It is usually for one key, so runs with other keys go on.
+    """
+    candidates = [name for name in class_names(value) if name.startswith(LOCK_PACKAGES)]
+    return any(name.lower().endswith(LOCK_SUFFIXES) for name in candidates)
 
 
-def _class_attribute(kind: type, name: str) -> Any:
-    for base in bases(kind):
-        if name in (own := namespace(base)):
-            return own[name]
+def _class_attribute(cls: type, name: str) -> Any:
+    """Return what a class defines or inherits under a name, or MISSING. A descriptor is returned, and not called."""
+    for base in mro_of(cls):
+        attributes = class_dict_of(base)
+        if name in attributes:
+            return attributes[name]
     return MISSING
 
 
 def class_names(value: Any) -> list[str]:
-    return [class_name(base) for base in bases(type(value))]
+    """Return the name of a value's class, and then those of its base classes."""
+    return [class_name(base) for base in mro_of(type(value))]
 
 
-def class_name(kind: type) -> str:
-    """Return "package.Class"."""
-    path = _describe(kind).removeprefix("<class '").removesuffix("'>").split(".")
-    return f"{path[0]}.{path[-1]}"
+def class_name(cls: type) -> str:
+    """Return "package.Class", such as "requests.Session" for ``requests.sessions.Session``.
+
+    A built-in class has no package, so its name appears twice: "dict.dict".
+    """
+    dotted_name = _repr_of_class(cls).removeprefix("<class '").removesuffix("'>")
+    parts = dotted_name.split(".")
+    return f"{parts[0]}.{parts[-1]}"

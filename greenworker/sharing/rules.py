@@ -19,50 +19,52 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from greenworker.base.units import DAY
 from greenworker.sharing import objects
 from greenworker.sharing.hazards import FILLED, OVERLAPPING, OVERWRITTEN, RESTORED, TEMPORARY, Hazard, locate
-from greenworker.sharing.objects import MISSING, Reached, is_same, resolve
+from greenworker.sharing.objects import MISSING, UNKNOWN, Reached, is_same, resolve
 from greenworker.sharing.sites import ASSIGN, EMPTY, FILL, SAVE, SWITCH, ParsedFunction, Site
 from greenworker.sharing.source import ProjectCode, module_of
 
-Place = tuple[int, Any]  # the id of an object, and the name or key in it. A container's is None
+# A place is identified by the id of its holder, and the attribute or key. The key None stands for a whole container.
+Place = tuple[int, Any]
 
 
 @dataclass(slots=True, eq=False)
 class WatchedRun:
-    """One run. ``number`` counts the watched runs of its task name in this process."""
+    """One run of a task, and the writes that the watch has seen in it."""
 
     task: str
-    number: int
-    waits: Callable[[], object]  # returns something else after each wait
+    number: int  # 1 for the first watched run of this task name in this process, and so on
+    wait_marker: Callable[[], object]  # If two calls return different values, the run has waited in between.
     report: Callable[[Hazard], object]
-    arguments: object = field(default_factory=object)  # equal for runs that have the same
+    arguments: object = field(default_factory=object)  # This is only compared with the arguments of other runs.
     started_at: float = field(default_factory=time.monotonic)
-    is_conclusive: bool = True  # otherwise a further run has to settle a suspicion
-    is_examined: bool = False  # then an equal value counts too, if it depends on arguments
+    is_conclusive: bool = True  # If not, a further run has to settle a suspicion.
+    # In an examination, assigning an argument counts as a change, even if the place already has that value.
+    is_examined: bool = False
     max_events: int = 200_000  # calls and lines to trace on Python 3.11; that many take a few tenths of a second
-    writes: dict[Place, Write] = field(default_factory=dict)  # the first to each place
-    sites: set[Site] = field(default_factory=set)  # at which it has met shared state
+    writes: dict[Place, Write] = field(default_factory=dict)  # the run's first write to each place
+    sites: set[Site] = field(default_factory=set)  # the sites at which the run has met shared state
 
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """A change that a run is about to make. ``rival`` is the write of another running task that it replaces."""
+    """A change of a shared place, recorded just before a run makes it."""
 
     run: WatchedRun
     site: Site
     code: CodeType
     module: str
-    read: Callable[[], Any]
-    get_old: Callable[[], Any]
-    waits: object
-    is_global: bool  # otherwise two runs have met the object, which may come from a pool
+    read_current: Callable[[], Any]  # returns what the place holds now
+    get_old: Callable[[], Any]  # returns what it held before the write
+    wait_marker: object  # the run's marker at the time of the write
+    is_global: bool  # If not, we only know that two runs have met the holder. A pool may have lent it to each in turn.
     time: float = field(default_factory=time.monotonic)
-    rival: Write | None = None
-    has_changed: bool = False
+    rival: Write | None = None  # the write of another running task whose value this one replaces
+    has_changed: bool = False  # The place has since been seen with another value than the old one.
     undone_by: Write | None = None  # the run's last write to the place, if that resets or restores it
 
     @property
@@ -70,8 +72,27 @@ class Write:
         return self.get_old()
 
     def report(self, kind: str, *, is_firm: bool, needs_restart: bool = False) -> None:
-        place = locate(self.code, self.module, self.site.line)
-        self.run.report(Hazard(self.run.task, kind, self.site.expression, is_firm, needs_restart, *place))
+        line = locate(self.code, self.module, self.site.line)
+        hazard = Hazard.at(
+            line, self.run.task, kind, self.site.expression, is_firm=is_firm, needs_restart=needs_restart
+        )
+        self.run.report(hazard)
+
+
+class LeftValue(NamedTuple):
+    """What a run has assigned at a site, and left there when it ended."""
+
+    run_number: int
+    assigned_at: float
+    place: Place
+    value_hash: int  # 0 unless the value is plain
+
+
+class MetObjects(NamedTuple):
+    """The objects through which a run has reached the place of a site."""
+
+    run_started_at: float  # This identifies the run without keeping it alive.
+    references: list[weakref.ref[Any]]
 
 
 class Rules:
@@ -80,155 +101,274 @@ class Rules:
     def __init__(self, project: ProjectCode, parse: Callable[[CodeType], ParsedFunction | None]) -> None:
         self.project = project
         self._parse = parse
-        self._latest: dict[Place, Write] = {}  # of the tasks that are running
-        self._met: dict[Site, tuple[float, list[weakref.ref[Any]]]] = {}  # the start of a run, and the objects it met
-        # By task name: the last run's number, when and where it assigned, and the hash of a plain value
-        self._assigned: dict[tuple[str, Site], tuple[int, float, Place, int]] = {}
+        self._latest_writes: dict[Place, Write] = {}  # only of the tasks that are still running
+        self._met_objects: dict[Site, MetObjects] = {}
+        self._left_values: dict[tuple[str, Site], LeftValue] = {}  # the latest for each task name and site
 
     def visit(self, run: WatchedRun, site: Site, frame: FrameType, function: ParsedFunction) -> bool:
         """Look at a change that ``frame`` is about to make. Return whether it concerns shared state."""
-        holder, key, read = _find_place(site, frame, function)
+        holder, key, read_current = _find_place(site, frame, function)
         if holder.value is MISSING:
             return False
-        globals_of_caller = list((frame.f_back or frame).f_globals.values())
-        is_global = holder.is_shared or not set(map(id, holder.way)).isdisjoint(map(id, globals_of_caller))
-        if not (is_global or self._is_long_lived(holder, site, run, frame)):
+        is_global = holder.is_shared or _is_global_of_caller(holder, frame)
+        if not is_global and not self._was_met_by_other_run(holder, site, run, frame):
             return False
-        if objects.is_task(holder.value) or any(map(objects.is_private, holder.way)) or self.is_locked(frame):
+        # Each run has its own attributes on a Celery task object, and its own objects behind a thread-local.
+        is_per_run = objects.is_task(holder.value) or any(map(objects.is_private, holder.chain))
+        if is_per_run or self.is_locked(frame):
             return False
-        get_old = objects.reference_to(read())
-        write = Write(run, site, frame.f_code, module_of(frame), read, get_old, run.waits(), is_global)
+
+        write = Write(
+            run=run,
+            site=site,
+            code=frame.f_code,
+            module=module_of(frame),
+            read_current=read_current,
+            get_old=objects.reference_to(read_current()),
+            wait_marker=run.wait_marker(),
+            is_global=is_global,
+        )
         if site.action == SAVE:
-            if write.old is not MISSING or isinstance(site.target, ast.Subscript):  # otherwise it may be a proxy's
-                write.report(RESTORED, is_firm=is_global)
-            return True
-        if site.action == SWITCH:
-            if run.is_examined and run.number > 1:
-                write.report(OVERWRITTEN, is_firm=False)
-            return True
-        place = id(holder.value), key
-        first = run.writes.setdefault(place, write)
-        if site.action != ASSIGN:
-            _compare_fills(first, write)
-        elif first is write:
-            self._on_first_write(place, write)
-        elif self._has_changed(first):
-            _on_later_write(first, write, resolve(site.value, frame, function).value)
+            _on_save(write)
+        elif site.action == SWITCH:
+            _on_switch(write)
+        else:
+            place = (id(holder.value), key)
+            first_write = run.writes.setdefault(place, write)
+            if site.action in (FILL, EMPTY):
+                _on_fill_or_empty(first_write, write)
+            elif write is first_write:
+                self._on_first_assignment(place, write)
+            elif _confirm_change(first_write):
+                new_value = resolve(site.value, frame, function).value
+                _on_later_assignment(first_write, write, new_value)
         return True
 
     def end(self, run: WatchedRun) -> None:
-        writes = {place: write for place, write in run.writes.copy().items() if write.site.action == ASSIGN}
+        """Judge the assignments of a run that has ended, and forget its writes."""
+        writes = run.writes.copy()  # A thread of the run may still be adding some.
         run.writes.clear()
-        leaves_a_value = any(each.undone_by is None for each in writes.values())
-        for place, write in writes.items():
-            if self._latest.get(place) is write:
-                self._latest.pop(place, None)
+        assignments = {place: write for place, write in writes.items() if write.site.action == ASSIGN}
+        run_leaves_a_value = any(write.undone_by is None for write in assignments.values())
+        for place, write in assignments.items():
+            if self._latest_writes.get(place) is write:
+                self._latest_writes.pop(place, None)
             if write.undone_by is None:
-                self._judge_overwrite(place, write)
-            elif write.undone_by.site.resets and write.undone_by.waits != write.waits:
-                may_be_status = write.site.is_guarded or (leaves_a_value and not write.site.varies)
-                write.report(TEMPORARY, is_firm=write.is_global and not may_be_status)
-            write.rival = None
+                self._judge_left_value(place, write)
+            else:
+                _judge_temporary_value(write, write.undone_by, run_leaves_a_value)
+            write.rival = None  # Otherwise each write would keep all earlier ones alive.
 
-    def _on_first_write(self, place: Place, write: Write) -> None:
-        latest = self._latest.get(place)
-        if latest is not None and latest.undone_by is None and self._has_changed(latest):
-            write.rival = latest
-        self._latest[place] = write
+    def _on_first_assignment(self, place: Place, write: Write) -> None:
+        """Note whether the write replaces a value that another running task has put there."""
+        other = self._latest_writes.get(place)
+        if other is not None and other.undone_by is None and _confirm_change(other):
+            write.rival = other
+        self._latest_writes[place] = write
 
-    def _has_changed(self, write: Write) -> bool:
-        if not write.has_changed and not is_same(write.read(), write.old):
-            write.has_changed = True
-            if write.rival is not None and _is_conflict(write.rival, write):
-                write.report(OVERLAPPING, is_firm=True)
-                write.rival.report(OVERLAPPING, is_firm=True)
-        return write.has_changed
-
-    def _judge_overwrite(self, place: Place, write: Write) -> None:
-        run, site = write.run, write.site
-        if site.is_guarded or (isinstance(site.value, ast.Constant) and not (run.is_examined and site.is_input)):
+    def _judge_left_value(self, place: Place, write: Write) -> None:
+        """Report an assignment such as ``client.key = key`` once two runs in a row have left their value there."""
+        run = write.run
+        site = write.site
+        if site.is_guarded:  # It is lazy set-up or a refresh.
             return
-        value = write.read()
-        digest = hash(value) if objects.is_plain(value) else 0
-        number, assigned_at, last_place, last_digest = self._assigned.get((run.task, site), (-1, 0.0, place, digest))
-        self._assigned[run.task, site] = run.number, write.time, place, digest
-        has_changed_unseen = place == last_place and digest != last_digest  # in a run that was not watched
-        is_time = type(value) is float and (isinstance(site.value, ast.BinOp) or abs(value - time.time()) < DAY)
-        # All runs of a burst may be for one customer.
-        may_change = run.is_examined and site.is_input and value is not None and value is not MISSING
-        if is_time or not (self._has_changed(write) or has_changed_unseen or may_change):
+        # The few examined runs may all be for one customer. So there it is enough that the arguments decide the value.
+        could_differ = run.is_examined and site.is_input
+        if isinstance(site.value, ast.Constant) and not could_differ:
             return
-        follows_a_write = run.number == number + 1 and run.started_at > assigned_at
-        if follows_a_write and write.old is not None and write.old is not MISSING:
+
+        value = write.read_current()
+        value_hash = hash(value) if objects.is_plain(value) else 0
+        previous = self._left_values.get((run.task, site))
+        self._left_values[run.task, site] = LeftValue(run.number, write.time, place, value_hash)
+        if _is_time(value, site):
+            return
+
+        changed_since_previous = False
+        follows_previous = False
+        if previous is not None:
+            # This also shows a change by a run in between that was not watched.
+            changed_since_previous = place == previous.place and value_hash != previous.value_hash
+            # A run that had started before the previous write may only have raced with it to set something up.
+            follows_previous = run.number == previous.run_number + 1 and run.started_at > previous.assigned_at
+        has_changed = _confirm_change(write) or changed_since_previous
+        may_change = could_differ and not objects.is_unset(value)
+        if not has_changed and not may_change:
+            return
+        if follows_previous and not objects.is_unset(write.old):
             write.report(OVERWRITTEN, is_firm=False)
         else:
-            run.is_conclusive = False
+            run.is_conclusive = False  # It may be lazy set-up. The next run will show that.
 
-    def _is_long_lived(self, holder: Reached, site: Site, run: WatchedRun, frame: FrameType) -> bool:
-        """Return whether a local variable leads to what another run has met here."""
-        way = set(map(id, holder.way))
-        started_at, met = self._met.get(site, (0.0, []))
-        if any(id(each()) in way for each in met):
-            return started_at != run.started_at and way.isdisjoint(self._kept_for_thread(frame))
-        self._met[site] = run.started_at, (met := [])
-        for each in holder.way:
-            with suppress(TypeError):  # a list or a dictionary
-                met.append(weakref.ref(each))
+    def _was_met_by_other_run(self, holder: Reached, site: Site, run: WatchedRun, frame: FrameType) -> bool:
+        """Return whether another run has reached this site through one of the same objects.
+
+        After ``client = get_client()``, only that shows whether the function returns a new client or a cached one.
+        """
+        chain_ids = set(map(id, holder.chain))
+        met = self._met_objects.get(site)
+        if met is not None:
+            met_ids = {id(reference()) for reference in met.references}
+            if chain_ids & met_ids:
+                is_same_run = met.run_started_at == run.started_at
+                if is_same_run:
+                    return False
+                # Successive runs in one thread meet the same thread-local objects, but concurrent runs would not.
+                return chain_ids.isdisjoint(self._ids_kept_for_thread(frame))
+
+        references = []
+        for value in holder.chain:
+            with suppress(TypeError):  # Lists and dictionaries have no weak references.
+                references.append(weakref.ref(value))
+        self._met_objects[site] = MetObjects(run.started_at, references)
         return False
 
-    def _kept_for_thread(self, frame: FrameType) -> set[int]:
+    def _ids_kept_for_thread(self, frame: FrameType) -> set[int]:
         """Return the ids of what is in context variables, and in the thread-locals that the callers' modules have."""
         values = list(copy_context().values())
         for caller in self.project.frames(frame):
-            for each in list(caller.f_globals.values()):
-                values += objects.thread_local_values(each)
+            for global_value in list(caller.f_globals.values()):
+                values += objects.thread_local_values(global_value)
         return set(map(id, values))
 
     def is_locked(self, frame: FrameType) -> bool:
+        """Return whether any of the project's functions on the stack is at a line where it holds a lock."""
         for caller in self.project.frames(frame):
-            if function := self._parse(caller.f_code):
-                held = (lock for lines, lock in function.locks if caller.f_lineno in lines)
-                if any(objects.is_lock(resolve(lock, caller, function).value) for lock in held):
-                    return True
+            function = self._parse(caller.f_code)
+            if function is None:
+                continue
+            for candidate in function.locks:
+                if caller.f_lineno in candidate.held_in_lines:
+                    held = resolve(candidate.expression, caller, function)
+                    if objects.is_lock(held.value):
+                        return True
         return False
 
 
 def _find_place(site: Site, frame: FrameType, function: ParsedFunction) -> tuple[Reached, Any, Callable[[], Any]]:
-    """Return the object that changes, the name or key in it, and a function that reads the value there."""
+    """Return the object that changes, the attribute or key in it, and a function that reads the value there.
+
+    The object is UNKNOWN if the place cannot be read safely.
+    """
     target = site.target
-    if site.action in (FILL, EMPTY):
-        holder = resolve(target, frame, function)
-        return holder if objects.is_container(holder.value) else Reached(), None, lambda: holder.value
-    if isinstance(target, ast.Attribute):
+    if site.action in (FILL, EMPTY):  # The place is the whole container, so it has no key.
+        container = resolve(target, frame, function)
+        if not objects.is_container(container.value):
+            container = UNKNOWN
+        return container, None, lambda: container.value
+
+    if isinstance(target, ast.Attribute):  # client.key
         holder = resolve(target.value, frame, function)
         return holder, target.attr, partial(objects.read_attribute, holder.value, target.attr)
-    if isinstance(target, ast.Subscript):
-        holder, key = resolve(target.value, frame, function), resolve(target.slice, frame, function).value
-    else:
-        holder, key = Reached(frame.f_globals, is_shared=True), site.expression
-    is_known = objects.is_plain(key) or key is ...
-    return holder if is_known else Reached(), key, partial(objects.read_item, holder.value, key)
+
+    if isinstance(target, ast.Subscript):  # headers["user"]
+        holder = resolve(target.value, frame, function)
+        key = resolve(target.slice, frame, function).value
+    else:  # A global variable is an item of its module's dictionary.
+        holder = Reached(frame.f_globals, is_shared=True)
+        key = site.expression
+    means_all_keys = key is ...  # See ``sites.ALL_KEYS``.
+    if not objects.is_plain(key) and not means_all_keys:
+        holder = UNKNOWN
+    return holder, key, partial(objects.read_item, holder.value, key)
 
 
-def _on_later_write(first: Write, write: Write, value: Any) -> None:
-    is_old_value = value is first.old and value is not MISSING and not write.site.resets
-    restores = write.site.restores or (is_old_value and write.code is not first.code)  # the latter in ``__exit__``
-    if restores:
+def _is_global_of_caller(holder: Reached, frame: FrameType) -> bool:
+    """Return whether a local variable leads through a global of the caller, as ``self`` does in ``client.log_in()``."""
+    caller = frame.f_back or frame
+    global_values = list(caller.f_globals.values())
+    chain_ids = set(map(id, holder.chain))
+    return not chain_ids.isdisjoint(map(id, global_values))
+
+
+def _on_save(write: Write) -> None:
+    """Report ``old = client.key`` at once. The source has already shown that the place is changed and restored."""
+    # An item may just be absent. But an attribute that we cannot read may belong to a proxy for a thread-local.
+    is_item = isinstance(write.site.target, ast.Subscript)
+    if is_item or write.old is not MISSING:
+        write.report(RESTORED, is_firm=write.is_global)
+
+
+def _on_switch(write: Write) -> None:
+    """Report ``if client.key != key: client.key = key``, except in a first run, which may be setting things up."""
+    if write.run.is_examined and write.run.number > 1:
+        write.report(OVERWRITTEN, is_firm=False)
+
+
+def _on_later_assignment(first: Write, later: Write, new_value: Any) -> None:
+    """Note whether a run undoes its first write to a place, and report it if the run puts the old value back."""
+    assigns_old_value = new_value is first.old and new_value is not MISSING and not later.site.resets
+    # The source only shows a restore within one function. Between ``__enter__`` and ``__exit__``, the value shows it.
+    restores_in_other_function = assigns_old_value and later.code is not first.code
+    is_same_statement = later.site is first.site  # as in a loop
+    if later.site.restores or restores_in_other_function:
+        # If the saved value was another running task's, then the original value is now lost.
         first.report(RESTORED, is_firm=first.is_global, needs_restart=first.rival is not None)
-    first.undone_by = write if restores or (write.site.resets and write.site is not first.site) else None
+        first.undone_by = later
+    elif later.site.resets and not is_same_statement:
+        first.undone_by = later
+    else:
+        first.undone_by = None
 
 
-def _compare_fills(first: Write, write: Write) -> None:
-    is_list = type(first.old) is list
-    is_cache = not is_list and (first.site.is_guarded or write.site.is_guarded)
-    is_pool = ast.unparse(first.site.value).endswith(".pop()")  # the run borrows an element
-    if first.site.action == write.site.action or is_cache or is_pool:
+def _on_fill_or_empty(first: Write, later: Write) -> None:
+    """Report a shared container that a run uses as its own buffer: ``rows.append(row)``, a wait, ``rows.clear()``."""
+    fills_and_empties = first.site.action != later.site.action
+    if not fills_and_empties:
         return
-    if write.waits != first.waits or (is_list and first.site.action == EMPTY):
+    is_list = type(first.old) is list
+    is_guarded = first.site.is_guarded or later.site.is_guarded
+    is_cache = is_guarded and not is_list  # as in ``if key not in cache: cache[key] = value``
+    is_pool = ast.unparse(first.site.value).endswith(".pop()")  # The run takes an element, and puts it back later.
+    if is_cache or is_pool:
+        return
+    has_waited = later.wait_marker != first.wait_marker
+    # A run that first empties a list and then fills it will read it later, perhaps after a wait.
+    starts_list_afresh = is_list and first.site.action == EMPTY
+    if has_waited or starts_list_afresh:
         first.report(FILLED, is_firm=False)
 
 
+def _judge_temporary_value(write: Write, undoing: Write, run_leaves_a_value: bool) -> None:
+    """Report ``current_user = user``, followed by a wait, and then by ``current_user = None``."""
+    has_waited = undoing.wait_marker != write.wait_marker
+    if not undoing.site.resets or not has_waited:
+        return
+    # A flag such as ``is_refreshing = True`` may be meant for other tasks to read. The signs are that the function
+    # checks it first, or that it is a fixed value in a run that leaves a result in another place.
+    accompanies_result = run_leaves_a_value and not write.site.varies
+    may_be_status_flag = write.site.is_guarded or accompanies_result
+    write.report(TEMPORARY, is_firm=write.is_global and not may_be_status_flag)
+
+
+def _is_time(value: Any, site: Site) -> bool:
+    """Return whether an assigned value looks like a duration (``end - start``) or a recent timestamp."""
+    if type(value) is not float:
+        return False
+    return isinstance(site.value, ast.BinOp) or abs(value - time.time()) < DAY
+
+
+def _confirm_change(write: Write) -> bool:
+    """Return whether a write has really changed its place. When that first shows, report a conflict with its rival."""
+    if write.has_changed:
+        return True
+    if is_same(write.read_current(), write.old):
+        return False
+    write.has_changed = True
+    if write.rival is not None and _is_conflict(write.rival, write):
+        write.report(OVERLAPPING, is_firm=True)
+        write.rival.report(OVERLAPPING, is_firm=True)
+    return True
+
+
 def _is_conflict(earlier: Write, later: Write) -> bool:
-    """Runs that refresh a value, or that race to create a client, overwrite each other without harm."""
-    is_data_of_run = all(each.site.varies and not each.site.is_guarded for each in (earlier, later))
-    return is_data_of_run and later.run.started_at > earlier.time and later.run.arguments != earlier.run.arguments
+    """Return whether two overlapping runs have each written their own data to one place.
+
+    Runs that refresh a value, or that race to create a client, overwrite each other without harm.
+    """
+    for write in (earlier, later):
+        is_data_of_run = write.site.varies and not write.site.is_guarded
+        if not is_data_of_run:
+            return False
+    may_have_raced = later.run.started_at <= earlier.time  # Both runs may have found the place empty.
+    return not may_have_raced and later.run.arguments != earlier.run.arguments

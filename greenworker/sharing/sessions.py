@@ -2,33 +2,38 @@
 
 from __future__ import annotations
 
-import linecache
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from greenworker.sharing import objects
-from greenworker.sharing.hazards import SESSION, Hazard, locate
-from greenworker.sharing.source import ACCEPTED, ProjectCode, module_of
+from greenworker.sharing.hazards import SESSION, Hazard, locate_frame
+from greenworker.sharing.source import ProjectCode, is_at_accepted_line
 
 
 def check_session(project: ProjectCode, session: Any, task: str, report: Callable[[Hazard], object]) -> None:
     """Report a Session that has outlived a run, if the calling code has it in a global or in an attribute of one."""
     for frame in project.frames(sys._getframe(1)):
-        if ACCEPTED.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
+        if is_at_accepted_line(frame):
             return
-        if expression := _expression_for(session, frame.f_globals.copy()):
-            place = locate(frame.f_code, module_of(frame), frame.f_lineno)
-            report(Hazard(task, SESSION, expression, True, False, *place))
+        expression = _expression_for(session, frame.f_globals.copy())
+        if expression:
+            report(Hazard.at(locate_frame(frame), task, SESSION, expression, is_firm=True))
             return
 
 
-def _expression_for(session: Any, variables: dict[str, Any]) -> str | None:
-    for name, value in variables.items():
+def _expression_for(session: Any, module_globals: dict[str, Any]) -> str | None:
+    """Return how a module reaches the session, such as "session" or "db.session", or None if it does not."""
+    for name, value in module_globals.items():
         if value is session:
             return name
-        attributes = vars(value) if type(value) is type else objects.attributes_of(value)
-        for attribute, inner in list(attributes.items()):
-            if inner is session and not (objects.is_private(value) or objects.is_task(value)):
+        is_class = type(value) is type
+        attributes = vars(value) if is_class else objects.attributes_of(value)
+        for attribute, attribute_value in list(attributes.items()):
+            if attribute_value is not session:
+                continue
+            # Each run has its own attributes on a thread-local, and on a Celery task object.
+            is_per_run = objects.is_private(value) or objects.is_task(value)
+            if not is_per_run:
                 return f"{name}.{attribute}"
     return None

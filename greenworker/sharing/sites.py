@@ -1,43 +1,60 @@
-"""Finds the statements of one function that may change shared state, and what its source says about each."""
+"""Finds the sites of one function: the statements that may change shared state, and what its source says about each.
+
+The source does not show whether an object is shared. ``rules`` finds that out when the statement runs.
+"""
 
 from __future__ import annotations
 
 import ast
-import re
-import warnings
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from opcode import opmap
 from types import CodeType
+from typing import NamedTuple
 
-from greenworker.sharing.source import ACCEPTED, FunctionSource
+from greenworker.sharing.data_flow import DataFlow
+from greenworker.sharing.source import FunctionSource
+from greenworker.sharing.syntax import (
+    LOOKUP_NODES,
+    NONE,
+    as_lookup,
+    assignments,
+    decides_on,
+    lines_of,
+    parse,
+    reads_clock,
+    statements_in,
+    variable_name,
+    variables_in,
+)
 
-ASSIGN, SAVE, FILL, EMPTY = "assign", "save", "fill", "empty"
-SWITCH = "switch"  # the test in ``if current != wanted: current = wanted``
+# These are the actions of a site, each with an example.
+ASSIGN = "assign"  # client.key = key
+SAVE = "save"  # old_key = client.key
+FILL = "fill"  # rows.append(row)
+EMPTY = "empty"  # rows.clear()
+SWITCH = "switch"  # the test in ``if client.key != key: client.key = key``
+
 FILLERS = frozenset({"append", "appendleft", "extend", "insert", "add", "update"})
 CHANGERS = FILLERS | {"clear", "pop", "setattr"}
-STORES = {opmap[f"{verb}_{what}"] for verb in ("STORE", "DELETE") for what in ("GLOBAL", "ATTR", "SUBSCR")}
-TIMESTAMP = re.compile(r"\b(time|monotonic|perf_counter|now|utcnow|today)(_ns)?\(")
-ALL_KEYS = ast.Constant(...)
-NONE = ast.Constant(None)
-FILE_NAME = "<watched function>"
-
-warnings.filterwarnings("ignore", module=FILE_NAME)  # the import has warned of its escape sequences already
+STORE_NAMES = ("STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR", "DELETE_GLOBAL", "DELETE_ATTR", "DELETE_SUBSCR")
+# A new Python may lack one of these instructions. ``self_check`` finds out whether that matters.
+STORE_OPCODES = {opmap[name] for name in STORE_NAMES if name in opmap}
+ALL_KEYS = ast.Constant(...)  # stands for the unknown keys that ``headers.update(extra)`` assigns
 
 
 @dataclass(slots=True, eq=False)
 class Site:
-    """One change. ``target`` is a container for FILL and EMPTY, and otherwise a global, an attribute or an item."""
+    """One change that a statement makes."""
 
     action: str
-    target: ast.expr
-    value: ast.expr
+    target: ast.expr  # the place that is assigned or saved, or the container that is filled or emptied
+    value: ast.expr  # the new value, or for a SAVE the variable that keeps the old one
     line: int
-    is_guarded: bool = False  # the function first checks the state, as for a lazy client or a cache
-    varies: bool = False  # the value is computed from local variables
-    is_input: bool = False  # the function's arguments decide on the value
-    restores: bool = False  # the value is what a SAVE has kept
+    is_guarded: bool = False  # The function first checks the state, as in ``if client is None``.
+    varies: bool = False  # The value is computed from local variables.
+    is_input: bool = False  # The function's arguments decide on the value.
+    restores: bool = False  # The value is what a SAVE has kept.
 
     @property
     def expression(self) -> str:
@@ -45,220 +62,271 @@ class Site:
 
     @property
     def resets(self) -> bool:
+        """Whether the new value is a constant or an empty container, as in ``current_user = None``."""
         return isinstance(self.value, ast.Constant) or ast.unparse(self.value) in ("[]", "{}", "set()")
 
 
+class PossibleLock(NamedTuple):
+    """An object that a function enters or acquires. Only a run can show whether it is a lock."""
+
+    expression: ast.expr
+    held_in_lines: range
+
+
 def may_change_state(code: CodeType) -> bool:
-    """Return whether a function is worth parsing."""
-    if code.co_name.startswith("<"):
+    """Return whether a function is worth parsing. Its bytecode shows that much faster than its source."""
+    if code.co_name.startswith("<"):  # "<lambda>", "<module>" and the like have no ``def`` to parse.
         return False
-    return not (STORES.isdisjoint(code.co_code[::2]) and CHANGERS.isdisjoint(code.co_names))
+    opcodes = code.co_code[::2]  # Each instruction has two bytes: the opcode and its argument.
+    if STORE_OPCODES.intersection(opcodes):
+        return True
+    return bool(CHANGERS.intersection(code.co_names))
 
 
-class ParsedFunction:
-    """The ``sites`` of a function by line, and what it may lock. ``aliases`` has the values of its local variables."""
+class ParsedFunction(DataFlow):
+    """A function's ``sites`` by line, and the ``locks`` that it may hold."""
 
     def __init__(self, code: CodeType, source: FunctionSource) -> None:
-        self.locals = frozenset(code.co_varnames + code.co_cellvars + code.co_freevars)
-        self.sites: dict[int, list[Site]] = {}
-        self.locks: list[tuple[range, ast.expr]] = []
         statements = list(statements_in(parse(source)))
-        self.aliases = self._find_aliases(statements)
-        self.own = self.locals - set(code.co_freevars)
-        self._inputs = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - {"self", "cls"}
-        self._inputs |= self.own & {"args", "kwargs"}
-        for node in statements:
-            for target, value in [(node.target, node.iter)] if isinstance(node, ast.For) else assignments(node):
-                if isinstance(target, ast.Name) and self.is_input(value):
-                    self._inputs.add(target.id)
-        lines = dict(enumerate(source.text.split("\n"), source.line))
-        sites, accepted = [], set()
-        for node in statements:
-            span = range(node.lineno, (node.end_lineno or node.lineno) + 1)
-            self._note_locks(node, span, max(lines))
-            found = [Site(*each, node.lineno) for each in self._changes(node)]
-            sites += [site for site in found if self._is_relevant(site, code)]
-            accepted |= {site.expression for site in found if any(ACCEPTED.search(lines[line]) for line in span)}
-        self._describe(sites, statements)
-        sites += self._saves_ahead(sites, statements)
+        super().__init__(code, statements)
+        self.locks = list(_possible_locks(statements, source))
+        self.sites: dict[int, list[Site]] = {}
+        used_variables: set[str] = set()
+        for site in self._sites_to_watch(code, source, statements):
+            self.sites.setdefault(site.line, []).append(site)
+            used_variables |= variables_in(site.target)
+        # This object lives as long as the process, so it drops the syntax trees that no site needs.
+        self.aliases = {name: value for name, value in self.aliases.items() if name in used_variables}
+
+    def _sites_to_watch(self, code: CodeType, source: FunctionSource, statements: list[ast.stmt]) -> Iterator[Site]:
+        accepted_lines = source.accepted_lines()
+        accepted_places = set()  # The user's comment on one line accepts that place in the whole function.
+        sites = []
+        for statement in statements:
+            for site in self._sites_in(statement):
+                if accepted_lines.intersection(lines_of(statement)):
+                    accepted_places.add(site.expression)
+                if not self._changes_new_object(site, code) and not self._is_bookkeeping(site):
+                    sites.append(site)
+
+        branches = [statement for statement in statements if isinstance(statement, ast.If)]
+        branches_on_input = [branch for branch in branches if self.is_input(branch.test)]
+        self._mark_guarded(sites, branches)
+        self._mark_origin_of_values(sites, branches_on_input)
+        sites += _switches(sites, branches_on_input)
+        sites += _early_saves(sites, branches_on_input)
+
         for site in sites:
-            if site.expression not in accepted and (site.action != SAVE or _is_restored(site, sites, statements)):
-                self.sites.setdefault(site.line, []).append(site)
-        used = {name for sites in self.sites.values() for site in sites for name in _names(site.target)}
-        self.aliases = {name: value for name, value in self.aliases.items() if name in used}  # to save memory
+            if site.expression in accepted_places:
+                continue
+            if site.action == SAVE:
+                is_restored = _mark_restoring_sites(site, sites, statements)
+                if not is_restored:  # Then the statement only reads the place.
+                    continue
+            yield site
 
-    def is_input(self, value: ast.expr) -> bool:
-        """Return whether an expression depends on the function's arguments."""
-        return not self._inputs.isdisjoint(_names(value))
-
-    def _find_aliases(self, statements: list[ast.stmt]) -> dict[str, ast.expr]:
-        """Return the local variables that get only one value, apart from constants."""
-        values = defaultdict(list)
-        for node in statements:
-            for target, value in assignments(node):
-                if isinstance(target, ast.Name) and target.id in self.locals and not isinstance(value, ast.Constant):
-                    values[target.id].append(value)
-        return {name: _as_lookup(each[0]) for name, each in values.items() if len(each) == 1}
-
-    def _note_locks(self, node: ast.stmt, span: range, last_line: int) -> None:
-        if isinstance(node, ast.With | ast.AsyncWith):
-            self.locks += [(span, item.context_expr) for item in node.items]
-        tested = getattr(node, "test", None) or getattr(node, "value", None)
-        match getattr(tested, "operand", tested):
-            case ast.Call(func=ast.Attribute(value=lock, attr="acquire")):
-                self.locks.append((range(span.start, last_line + 1), lock))
-
-    def _changes(self, node: ast.stmt) -> Iterator[tuple[str, ast.expr, ast.expr]]:
-        for target, value in assignments(node):
+    def _sites_in(self, statement: ast.stmt) -> Iterator[Site]:
+        line = statement.lineno
+        for target, value in assignments(statement):
             match target:
                 case ast.Name(id=name) if name in self.locals:
-                    if isinstance(self.aliases.get(name), ast.Name | ast.Attribute | ast.Subscript):
-                        yield SAVE, _as_lookup(value), target
-                case ast.Subscript(value=container, slice=ast.Slice()):
-                    yield EMPTY, container, NONE
-                case ast.Subscript(value=container, slice=key) if self.locals & _names(key):
-                    yield FILL, container, NONE  # an entry for each key, as in a cache or a registry
-                case ast.Name() | ast.Attribute() | ast.Subscript():
-                    yield ASSIGN, target, value
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
-            yield from _changes_by_call(node.value)
+                    if isinstance(self.aliases.get(name), LOOKUP_NODES):  # old_key = client.key
+                        yield Site(SAVE, target=as_lookup(value), value=target, line=line)
+                case ast.Subscript(value=container, slice=ast.Slice()):  # del rows[:]
+                    yield Site(EMPTY, container, NONE, line)
+                case ast.Subscript(value=container, slice=key) if self.uses_locals(key):
+                    # ``cache[user_id] = user`` adds an entry for each key, instead of overwriting one place.
+                    yield Site(FILL, container, NONE, line)
+                case ast.Name() | ast.Attribute() | ast.Subscript():  # client.key = key
+                    yield Site(ASSIGN, target, value, line)
+        if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call):
+            yield from _sites_in_call(statement.value, line)
 
-    def _is_relevant(self, site: Site, code: CodeType) -> bool:
-        holder = site.target if site.action in (FILL, EMPTY) else getattr(site.target, "value", None)
-        if isinstance(holder, ast.Name):
-            is_new_instance = code.co_name in ("__init__", "__post_init__") and holder.id == "self"
-            if is_new_instance or isinstance(self.aliases.get(holder.id), ast.List | ast.Dict | ast.Set):
-                return False
-        if site.action != ASSIGN or isinstance(site.value, ast.Dict):
+    def _changes_new_object(self, site: Site, code: CodeType) -> bool:
+        """Return whether the changed object has only just been created, so that no other run can have it."""
+        if site.action in (FILL, EMPTY):
+            holder = variable_name(site.target)  # "rows" in ``rows.append(row)``
+        elif isinstance(site.target, ast.Attribute | ast.Subscript):
+            holder = variable_name(site.target.value)  # "self" in ``self.key = key``
+        else:
+            return False
+        is_new_instance = holder == "self" and code.co_name in ("__init__", "__post_init__")
+        is_new_container = isinstance(self.aliases.get(holder), ast.List | ast.Dict | ast.Set)
+        return is_new_instance or is_new_container
+
+    def _is_bookkeeping(self, site: Site) -> bool:
+        """Return whether a site builds on the old value, as ``total = total + 1`` does, or only notes the time."""
+        if site.action != ASSIGN:
+            return False
+        if isinstance(site.value, ast.Dict):  # ``{**headers, "user": user}`` adds the run's data to the old value.
+            return False
+
+        # Only the first operand of ``or`` counts. ``client = client or Client()`` keeps the old value, whereas
+        # ``client = given or client`` replaces it.
+        operand = site.value
+        if isinstance(operand, ast.BoolOp):
+            operand = operand.values[0]
+        reads_old_value = site.expression in self.places_read_by(operand)
+        may_restore = variable_name(operand) in self.locals  # as in ``client.key = old_key``
+        if reads_old_value and not may_restore:
             return True
-        # Of ``a or b``, only the first counts: ``client or Client()`` is lazy, but ``given or current`` is not.
-        start = site.value.values[0] if isinstance(site.value, ast.BoolOp) else site.value
-        is_counter = site.expression in self.mentions(start) and getattr(start, "id", "") not in self.locals
-        value = self.aliases.get(getattr(site.value, "id", ""), site.value)
-        return not (is_counter or TIMESTAMP.search(ast.unparse(value)))
 
-    def _describe(self, sites: list[Site], statements: list[ast.stmt]) -> None:
-        changed = {site.expression for site in sites if site.action != SAVE}
-        conditions = [node for node in statements if isinstance(node, ast.If)] if changed else []
-        guards = [node for node in conditions if self._checks_state(node.test, changed)]
+        # The time may come through an alias: ``now = time.time()``, and then ``stats.last_run = now``.
+        value = self.aliases.get(variable_name(site.value), site.value)
+        return reads_clock(value)
+
+    def _mark_guarded(self, sites: list[Site], branches: list[ast.If]) -> None:
+        """Set ``is_guarded`` on the sites that run only after a check of the state."""
+        changed_places = {site.expression for site in sites if site.action != SAVE}
+        if not changed_places:
+            return
+        guards = [branch for branch in branches if self._checks_state(branch.test, changed_places)]
         for site in sites:
-            site.is_guarded = any(_governs(guard, site.line) for guard in guards)
-            site.varies = bool(self.locals & _names(site.value))
-        assigning = [site for site in sites if site.action == ASSIGN]
-        for site in assigning:
-            choices = [node for node in conditions if self.is_input(node.test) and _governs(node, site.line)]
-            site.is_input = self.is_input(site.value) or any(node.orelse for node in choices)
-            for node in choices:
-                if {f"{site.expression} {sign} {ast.unparse(site.value)}" for sign in ("==", "!=")} & set(
-                    map(ast.unparse, [node.test, *getattr(node.test, "values", ())])
-                ):
-                    sites.append(Site(SWITCH, site.target, site.value, node.lineno))
+            site.is_guarded = any(decides_on(guard, site.line) for guard in guards)
 
-    def _saves_ahead(self, sites: list[Site], statements: list[ast.stmt]) -> list[Site]:
-        """Repeat the SAVE that opens a branch at its ``if``, because only a rare call may take the branch."""
-        branches = {}
-        for node in statements:
-            if isinstance(node, ast.If) and self.is_input(node.test):
-                # After any other assignment, the variables may lead to other objects than at the ``if``.
-                first = next((each for each in node.body if not isinstance(each, ast.Expr)), node)
-                branches[first.lineno] = node.lineno
-        saves = [site for site in sites if site.action == SAVE and site.line in branches]
-        return [replace(site, line=branches[site.line]) for site in saves]
-
-    def _checks_state(self, test: ast.expr, changed: set[str]) -> bool:
+    def _checks_state(self, test: ast.expr, changed_places: set[str]) -> bool:
+        """Return whether a test is that of lazy set-up (``client is None``) or of a refresh (``time() > expiry``)."""
         match test:
             case ast.Compare(ops=[ast.Eq() | ast.NotEq()], comparators=[ast.Name() | ast.Attribute()]):
-                return False  # ``if current != wanted`` only avoids a needless assignment
-        return bool(changed & self.mentions(test) or TIMESTAMP.search(ast.unparse(test)))
+                return False  # ``if current != wanted`` only avoids a needless assignment.
+        reads_changed_place = bool(changed_places & self.places_read_by(test))
+        return reads_changed_place or reads_clock(test)
 
-    def mentions(self, node: ast.expr) -> set[str]:
-        """Return the variables, attributes and items that an expression reads, also through a local variable."""
-        roots = [node, *(self.aliases[name] for name in _names(node) & self.aliases.keys())]
-        parts = (_as_lookup(part) for root in roots for part in ast.walk(root) if isinstance(part, ast.expr))
-        return {ast.unparse(part) for part in parts if isinstance(part, ast.Name | ast.Attribute | ast.Subscript)}
-
-
-def parse(source: FunctionSource) -> ast.AST:
-    is_indented = source.text[0].isspace()
-    text = "\n" * (source.line - 1 - is_indented) + "if True:\n" * is_indented + source.text
-    node = ast.parse(text, FILE_NAME).body[0]
-    return node.body[0] if isinstance(node, ast.If) else node
+    def _mark_origin_of_values(self, sites: list[Site], branches_on_input: list[ast.If]) -> None:
+        """Set ``varies`` and ``is_input``."""
+        # The arguments may choose between constants: ``if is_test: client.url = SANDBOX``, ``else: client.url = LIVE``.
+        choices = [branch for branch in branches_on_input if branch.orelse]
+        for site in sites:
+            site.varies = self.uses_locals(site.value)
+            if site.action == ASSIGN:
+                is_chosen_by_input = any(decides_on(choice, site.line) for choice in choices)
+                site.is_input = self.is_input(site.value) or is_chosen_by_input
 
 
-def statements_in(parent: ast.AST) -> Iterator[ast.stmt]:
-    for node in ast.iter_child_nodes(parent):
-        if isinstance(node, ast.stmt):
-            yield node
-        if not isinstance(node, ast.expr | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield from statements_in(node)
-
-
-def assignments(node: ast.stmt) -> Iterator[tuple[ast.expr, ast.expr]]:
-    """Yield a statement's targets with their values. ``+=`` has none, because it counts."""
-    match node:
-        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
-            yield from zip(targets, values, strict=False)
-        case ast.Assign(targets=targets, value=value):
-            yield from ((each, value) for target in targets for each in getattr(target, "elts", [target]))
-        case ast.AnnAssign(target=target, value=ast.expr() as value):
-            yield target, value
-        case ast.Delete(targets=targets):
-            yield from ((target, NONE) for target in targets)
-
-
-def _changes_by_call(call: ast.Call) -> Iterator[tuple[str, ast.expr, ast.expr]]:
+def _sites_in_call(call: ast.Call, line: int) -> Iterator[Site]:
+    """Yield the changes that a call makes, as if they were written as assignments where that is possible."""
     match call.func, call.args:
+        # setattr(client, "key", key)
         case ast.Name(id="setattr"), [holder, ast.Constant(value=str(name)), value]:
-            yield ASSIGN, ast.Attribute(holder, name), value
-        case ast.Attribute(value=holder, attr="update"), [ast.Dict(keys=[ast.Constant(), *_] as keys, values=values)]:
-            items = zip(keys, values, strict=True)
-            yield from ((ASSIGN, ast.Subscript(holder, key), value) for key, value in items if key is not None)
+            yield Site(ASSIGN, ast.Attribute(holder, name), value, line)
+        # headers.update({"user": user})
+        case ast.Attribute(value=holder, attr="update"), [ast.Dict(keys=[ast.Constant(), *_]) as literal]:
+            for key, value in zip(literal.keys, literal.values, strict=True):
+                if key is not None:  # ``**others`` has no key.
+                    yield Site(ASSIGN, ast.Subscript(holder, key), value, line)
+        # ``headers.update(extra, user=user)`` may both add entries and overwrite some.
         case ast.Attribute(value=holder, attr="update"), arguments:
-            yield FILL, holder, NONE
-            yield from ((ASSIGN, ast.Subscript(holder, ALL_KEYS), each) for each in arguments)
-            yield from ((ASSIGN, ast.Subscript(holder, ast.Constant(each.arg)), each.value) for each in call.keywords)
+            yield Site(FILL, holder, NONE, line)
+            for argument in arguments:
+                yield Site(ASSIGN, ast.Subscript(holder, ALL_KEYS), argument, line)
+            for keyword in call.keywords:
+                item = ast.Subscript(holder, ast.Constant(keyword.arg))
+                yield Site(ASSIGN, item, keyword.value, line)
+        # ``headers.pop("user")`` is treated as ``headers["user"] = None``.
         case ast.Attribute(value=holder, attr="pop"), [ast.Constant(value=str()) as key, *_]:
-            yield ASSIGN, ast.Subscript(holder, key), NONE
+            yield Site(ASSIGN, ast.Subscript(holder, key), NONE, line)
+        # rows.clear() or rows.pop()
         case ast.Attribute(value=holder, attr="clear" | "pop"), []:
-            yield EMPTY, holder, call
+            yield Site(EMPTY, holder, call, line)
+        # rows.append(row)
         case ast.Attribute(value=holder, attr=method), _ if method in FILLERS:
-            yield FILL, holder, NONE
+            yield Site(FILL, holder, NONE, line)
 
 
-def _as_lookup(node: ast.expr) -> ast.expr:
-    """Turn other ways to ask for an attribute or an item into ``a.b`` or ``a[b]``."""
-    match node:
-        case ast.Call(func=ast.Name(id="getattr" | "hasattr"), args=[holder, ast.Constant(value=str(name)), *_]):
-            return ast.Attribute(holder, name)
-        case ast.Call(func=ast.Attribute(value=holder, attr="get"), args=[key, *_]):
-            return ast.Subscript(holder, key)
-        case ast.Compare(left=key, ops=[ast.In() | ast.NotIn()], comparators=[holder]):
-            return ast.Subscript(holder, key)
-    return node
+def _possible_locks(statements: list[ast.stmt], source: FunctionSource) -> Iterator[PossibleLock]:
+    last_line = max(source.numbered_lines())
+    for statement in statements:
+        if isinstance(statement, ast.With | ast.AsyncWith):
+            for item in statement.items:
+                yield PossibleLock(item.context_expr, lines_of(statement))
+        # ``lock.acquire()`` may be the test of an ``if``, the value of an assignment, or a statement by itself.
+        expression = getattr(statement, "test", None) or getattr(statement, "value", None)
+        if isinstance(expression, ast.UnaryOp):  # if not lock.acquire():
+            expression = expression.operand
+        match expression:
+            case ast.Call(func=ast.Attribute(value=lock, attr="acquire")):
+                # We do not look for the release, and assume that the lock is held until the function ends.
+                yield PossibleLock(lock, range(statement.lineno, last_line + 1))
 
 
-def _names(node: ast.expr) -> set[str]:
-    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+def _switches(sites: list[Site], branches_on_input: list[ast.If]) -> list[Site]:
+    """Return a SWITCH site at the ``if`` of each ``if client.key != key: client.key = key``.
+
+    While all runs are for one customer, the assignment is skipped, and the watch would never stop there.
+    """
+    switches = []
+    for site in sites:
+        if site.action != ASSIGN:
+            continue
+        for branch in branches_on_input:
+            if decides_on(branch, site.line) and _compares_old_with_new(branch.test, site):
+                switches.append(Site(SWITCH, site.target, site.value, branch.lineno))
+    return switches
 
 
-def _governs(guard: ast.If, line: int) -> bool:
-    returns_early = any(isinstance(each, ast.Return) for each in statements_in(guard))
-    return guard.lineno <= line and (returns_early or line <= (guard.end_lineno or line))
+def _compares_old_with_new(test: ast.expr, site: Site) -> bool:
+    """Return whether a test, or a part of its ``and`` or ``or``, compares the site's place with the site's value."""
+    new_value = ast.unparse(site.value)
+    comparisons = (f"{site.expression} == {new_value}", f"{site.expression} != {new_value}")
+    parts = test.values if isinstance(test, ast.BoolOp) else [test]
+    return any(ast.unparse(part) in comparisons for part in parts)
 
 
-def _is_restored(save: Site, sites: list[Site], statements: list[ast.stmt]) -> bool:
-    """Return whether the function changes what it has saved, and puts it back. Mark the sites that do the latter."""
-    writes = [each for each in sites if each.action == ASSIGN and each.expression == save.expression]
-    for site in writes[1:]:
-        conditions = _conditions(site, statements, save) - _conditions(writes[0], statements, save)
-        is_rollback = bool(conditions)  # otherwise the new value stays, as after a refresh
-        site.restores |= ast.unparse(site.value) == ast.unparse(save.value) and not is_rollback
-    return any(site.restores for site in writes) and save.line <= writes[0].line
+def _early_saves(sites: list[Site], branches_on_input: list[ast.If]) -> list[Site]:
+    """Return a copy of each SAVE that opens a branch, moved up to the line of the ``if``.
+
+    So the watch sees this save in every run, even if only a rare run has a language::
+
+        if language:
+            old_language = settings.language
+    """
+    if_lines = {}  # by the line of the statement that opens the branch
+    for branch in branches_on_input:
+        # Only calls, such as logging, may come first. After an assignment, the variables in the save could lead to
+        # other objects than they do at the ``if``.
+        other_than_calls = [statement for statement in branch.body if not isinstance(statement, ast.Expr)]
+        if other_than_calls:
+            opening = other_than_calls[0]
+            if_lines[opening.lineno] = branch.lineno
+    copies = []
+    for site in sites:
+        if site.action == SAVE and site.line in if_lines:
+            copies.append(replace(site, line=if_lines[site.line]))
+    return copies
 
 
-def _conditions(site: Site, statements: list[ast.stmt], save: Site) -> set[str]:
-    """Return the ``if`` and ``except`` clauses around a site, apart from those that look at the saved value."""
-    clauses = [(handler, "except") for node in statements for handler in getattr(node, "handlers", ())]
-    tests = [node for node in statements if isinstance(node, ast.If) and not _names(node.test) & _names(save.value)]
-    clauses += [(node, ast.unparse(node.test)) for node in tests]
-    return {text for node, text in clauses if node.lineno <= site.line <= node.end_lineno}
+def _mark_restoring_sites(save: Site, sites: list[Site], statements: list[ast.stmt]) -> bool:
+    """Set ``restores`` on the sites that put a saved value back. Return whether the function has all three steps.
+
+    The steps are ``old = client.key``, then ``client.key = key``, and finally ``client.key = old``.
+    """
+    writes = [site for site in sites if site.action == ASSIGN and site.expression == save.expression]
+    if not writes:
+        return False
+    first_write, *later_writes = writes
+    for write in later_writes:
+        assigns_saved_value = ast.unparse(write.value) == ast.unparse(save.value)
+        # A write with a further condition, such as ``except: rates = old``, only rolls back a failed refresh.
+        # Normally the new value stays, and is meant for all tasks.
+        conditions = _conditions_around(write, statements, save)
+        further_conditions = conditions - _conditions_around(first_write, statements, save)
+        if assigns_saved_value and not further_conditions:
+            write.restores = True
+    saves_before_writing = save.line <= first_write.line
+    return saves_before_writing and any(write.restores for write in writes)
+
+
+def _conditions_around(site: Site, statements: list[ast.stmt], save: Site) -> set[str]:
+    """Return the text of each ``if`` test that encloses a site, and "except" if an exception handler does."""
+    conditions = set()
+    for statement in statements:
+        if isinstance(statement, ast.Try | ast.TryStar):
+            for handler in statement.handlers:
+                if site.line in lines_of(handler):
+                    conditions.add("except")
+        elif isinstance(statement, ast.If) and site.line in lines_of(statement):
+            # ``if old is not None: client.key = old`` is an ordinary restore, so such a test does not count.
+            tests_saved_value = variables_in(statement.test) & variables_in(save.value)
+            if not tests_saved_value:
+                conditions.add(ast.unparse(statement.test))
+    return conditions

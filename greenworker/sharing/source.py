@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import linecache
 import re
 import sys
 import tokenize
@@ -10,11 +11,12 @@ import zlib
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from pathlib import Path
-from types import FrameType
+from types import CodeType, FrameType
 from typing import NamedTuple
 
 NEVER_THE_PROJECT = frozenset({"greenworker", "celery", "kombu"})
 STANDARD_LIBRARY = str(Path(tokenize.__file__).parent)
+# With this comment, the user says that a line shares its value on purpose.
 ACCEPTED = re.compile(r"#\s*greenworker:\s*shared\b")
 TEST_MODULE = re.compile(r"(^|\.)(conftest|tests?|test_\w+|\w+_tests?)($|\.)")
 
@@ -24,19 +26,24 @@ class ProjectCode:
 
     def __init__(self, task_modules: Iterable[str]) -> None:
         self.task_modules = frozenset(task_modules)
-        self._packages = {module.partition(".")[0] for module in self.task_modules}
+        self._packages = {package_of(module) for module in self.task_modules}
 
     def owns(self, frame: FrameType) -> bool:
         return self.owns_module(module_of(frame), frame.f_code.co_filename)
 
     def owns_module(self, module: str, path: str) -> bool:
-        package = module.partition(".")[0]
-        if package in NEVER_THE_PROJECT or path.startswith("<"):
+        """Return whether the module with this name and file belongs to the project."""
+        package, _, _ = module.partition(".")
+        has_no_file = path.startswith("<")  # such as "<string>" or "<frozen os>"
+        if package in NEVER_THE_PROJECT or has_no_file:
             return False
+        # "-packages" matches both site-packages and Debian's dist-packages.
         is_installed = "-packages" in path or path.startswith(STANDARD_LIBRARY)
         if is_installed and package not in self._packages:
             return False
-        return module in self.task_modules or not TEST_MODULE.search(module)
+        if module in self.task_modules:
+            return True
+        return not TEST_MODULE.search(module)
 
     def frames(self, frame: FrameType | None) -> Iterator[FrameType]:
         """Yield the project's part of a stack, from ``frame`` outwards."""
@@ -56,23 +63,54 @@ class FunctionSource(NamedTuple):
     def checksum(self) -> int:
         return zlib.crc32(self.text.encode())
 
+    def numbered_lines(self) -> dict[int, str]:
+        """Return the text of each line, by its number in the file."""
+        return dict(enumerate(self.text.split("\n"), start=self.line))
+
+    def accepted_lines(self) -> set[int]:
+        """Return the numbers of the lines with the comment ``# greenworker: shared``."""
+        lines = self.numbered_lines()
+        return {number for number, text in lines.items() if ACCEPTED.search(text)}
+
+
+def is_at_accepted_line(frame: FrameType) -> bool:
+    """Return whether the line that a frame is running has the comment ``# greenworker: shared``."""
+    text = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+    return bool(ACCEPTED.search(text))
+
+
+def package_of(dotted_name: str) -> str:
+    """Return "shop" for "shop.billing.tasks"."""
+    package, _, _ = dotted_name.partition(".")
+    return package
+
 
 def module_of(frame: FrameType) -> str:
     name = frame.f_globals.get("__name__")
     return name if type(name) is str else ""
 
 
+def source_of(code: CodeType) -> FunctionSource | None:
+    """Return the source of a function without its decorators, or None if it cannot be read."""
+    candidates = find_functions(code.co_filename, code.co_name, start=code.co_firstlineno)
+    return next(candidates, None)
+
+
 def find_functions(path: str, name: str, start: int = 1) -> Iterator[FunctionSource]:
     """Yield the functions of this name in a file, from line ``start`` on. An unreadable file has none."""
+    openings = (f"def {name}(", f"def {name}[")  # The second is for a generic function: ``def first[T](...)``.
     try:
         lines = _read_lines(path)
         for index in range(start - 1, len(lines)):
-            if lines[index].lstrip().removeprefix("async ").startswith((f"def {name}(", f"def {name}[")):
-                yield FunctionSource(index + 1, "".join(inspect.getblock(lines[index:])))
-    except TimeoutError:  # from a signal handler of the task
+            text = lines[index].lstrip().removeprefix("async ")
+            if text.startswith(openings):
+                block = inspect.getblock(lines[index:])
+                yield FunctionSource(line=index + 1, text="".join(block))
+    except TimeoutError:
+        # This is an OSError too, but it comes from the task's own signal handler, so the task has to get it.
         raise
     except (OSError, SyntaxError, ValueError, tokenize.TokenError):
-        return
+        return  # The file is gone, or has been replaced since its import.
 
 
 @lru_cache(maxsize=8)  # linecache would keep the whole project in memory
@@ -83,9 +121,17 @@ def _read_lines(path: str) -> list[str]:
 
 def find_module(module: str) -> str | None:
     """Return the file of a module, which need not have been imported. Each deploy may put it into another folder."""
-    if path := getattr(sys.modules.get(module), "__file__", None):
-        return str(path)
-    package, *rest = module.split(".")
-    folders = getattr(sys.modules.get(package), "__path__", None) or [Path(each, package) for each in sys.path]
-    paths = (f"{Path(folder, *rest)}{ending}" for folder in folders for ending in (".py", "/__init__.py"))
-    return next((path for path in paths if Path(path).is_file()), None)
+    imported_file = getattr(sys.modules.get(module), "__file__", None)
+    if imported_file:
+        return str(imported_file)
+    # importlib's find_spec would import the parent packages, and so run the project's code.
+    package, *submodules = module.split(".")
+    package_folders = getattr(sys.modules.get(package), "__path__", None)
+    if not package_folders:
+        package_folders = [Path(entry, package) for entry in sys.path]
+    for folder in package_folders:
+        stem = Path(folder, *submodules)
+        for path in (f"{stem}.py", f"{stem}/__init__.py"):
+            if Path(path).is_file():
+                return path
+    return None

@@ -19,19 +19,21 @@ from greenworker.green.backends import is_patched
 from greenworker.sharing.source import module_of
 
 MAX_CALLS = 200_000  # in all threads of a run together
-# In a child, a new thread inherits this from its starter. So the threads of a metrics server, for one, lack it.
+# This tells the run's threads from others, such as those of a metrics server. It works because in a child process,
+# a new thread inherits the context variables of the thread that starts it.
 FOLLOWER: ContextVar[ThreadFollower | None] = ContextVar("greenworker_thread_follower", default=None)
 
 
 class ThreadFollower:
-    """Serves one run. Its tracer removes itself from a thread once that run is over."""
+    """Collects the functions that the threads of one run enter."""
 
     def __init__(self) -> None:
-        # By the id of their code. Real frames would keep the run's objects alive.
+        # These are stand-ins for frames, by the id of their code. Real frames would keep the run's objects alive.
         self.functions: dict[int, SimpleNamespace] = {}
         self.calls_left = MAX_CALLS
 
     def on_new_thread(self, frame: FrameType, event: str, argument: Any) -> None:
+        """Handle the first trace event of any new thread, and go on tracing it only if our run has started it."""
         if FOLLOWER.get() is self:
             sys.settrace(self.on_call)
             self.on_call(frame, event, argument)
@@ -39,6 +41,7 @@ class ThreadFollower:
             sys.settrace(None)
 
     def on_call(self, frame: FrameType, event: str, argument: Any) -> None:
+        """Note the function that a thread enters. This is the thread's trace function until no calls are left."""
         self.calls_left -= 1
         if self.calls_left < 0:
             sys.settrace(None)
@@ -47,6 +50,7 @@ class ThreadFollower:
             self.functions[id(frame.f_code)] = SimpleNamespace(f_code=frame.f_code, f_globals=scope)
 
     def run_job(self, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a job in an executor's thread, and trace that thread unless something already does."""
         if sys.gettrace() is None:
             sys.settrace(self.on_call)
         return job(*args, **kwargs)
@@ -54,16 +58,22 @@ class ThreadFollower:
 
 @contextmanager
 def following_threads(on_function: Callable[[Any], object]) -> Iterator[None]:
-    """At the end, call ``on_function`` for each function, with a stand-in for its frame."""
-    if is_patched() or threading.gettrace() is not None:  # they are followed anyway, or a debugger needs the hook
+    """Follow the threads of the enclosed run. At its end, report each function with a stand-in for its frame."""
+    threads_are_green = is_patched()  # Then they run in this native thread, which is followed anyway.
+    hook_is_taken = threading.gettrace() is not None  # by a debugger or by coverage
+    if threads_are_green or hook_is_taken:
         yield
         return
     follower = ThreadFollower()
-    original = vars(ThreadPoolExecutor)["submit"]  # getattr would bind the wrapper of a tracing agent to the class
+    # A monitoring agent may have replaced ``submit`` with a descriptor, which ordinary attribute access would bind to
+    # the class. So we take the raw attribute, and bind it to each executor as Python would.
+    original_submit = vars(ThreadPoolExecutor)["submit"]
 
-    @functools.wraps(original)
+    @functools.wraps(original_submit)
     def submit(executor: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return original.__get__(executor, type(executor))(functools.partial(follower.run_job, job), *args, **kwargs)
+        bound_submit = original_submit.__get__(executor, type(executor))
+        followed_job = functools.partial(follower.run_job, job)
+        return bound_submit(followed_job, *args, **kwargs)
 
     FOLLOWER.set(follower)
     threading.settrace(follower.on_new_thread)
@@ -71,10 +81,11 @@ def following_threads(on_function: Callable[[Any], object]) -> Iterator[None]:
     try:
         yield
     finally:
-        follower.calls_left = 0
+        follower.calls_left = 0  # Each thread now removes its trace function at its next call.
         FOLLOWER.set(None)
-        if ThreadPoolExecutor.submit is submit:  # otherwise the run has set up an agent, which has wrapped ours
-            ThreadPoolExecutor.submit = original  # type: ignore[method-assign]
+        # The run may have started an agent that has put its own hooks over ours. Those have to stay.
+        if ThreadPoolExecutor.submit is submit:
+            ThreadPoolExecutor.submit = original_submit  # type: ignore[method-assign]
         if threading.gettrace() == follower.on_new_thread:
             threading.settrace(None)
         for function in list(follower.functions.values()):

@@ -12,86 +12,145 @@ from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
 
-from greenworker.sharing import sites
-from greenworker.sharing.source import ACCEPTED, find_functions
+from greenworker.sharing.sites import CHANGERS, ParsedFunction
+from greenworker.sharing.source import ACCEPTED, source_of
+from greenworker.sharing.syntax import assignments, lines_of, parse, reads_clock, statements_in, variable_name
 
-MUTATORS = sites.CHANGERS | {"", "borrow", "remove", "discard", "popleft", "truncate", "write"}  # "" assigns
-SWITCH_NAMES = frozenset({"seed", "manual_seed", "patch", "override_settings", "freeze_time"})
-SWITCH = re.compile(
-    r"[^#]*?\b(random\.seed|torch\.manual_seed|mock\.patch|patch\.object|override_settings|freeze_time)\("
+# An operation is the name of the method that a statement calls, or one of these two.
+ASSIGNMENT = ""
+BORROW = "borrow"  # item = pool.pop()
+CHANGING_OPERATIONS = CHANGERS | {ASSIGNMENT, BORROW, "remove", "discard", "popleft", "truncate", "write"}
+
+# These calls always affect the whole process. The names are a quick test before the source is searched with the
+# pattern, whose start keeps it from matching in a comment.
+PROCESS_WIDE_NAMES = frozenset({"seed", "manual_seed", "patch", "override_settings", "freeze_time"})
+PROCESS_WIDE_CALL = re.compile(
+    r"[^#]*?\b(?P<name>random\.seed|torch\.manual_seed|mock\.patch|patch\.object|override_settings|freeze_time)\("
 )
 
 
 class Writer(NamedTuple):
     """A statement that changes what is called ``name``, or an item of it."""
 
-    name: str
+    name: str  # in lower case, such as "key" for ``client.KEY = value``
     code: CodeType
     line: int
-    is_on_self: bool
-    is_accepted: bool
-    is_bookkeeping: bool  # it counts, or notes the time
-    is_input: bool  # the value depends on the function's arguments
-    method: str  # "clear" only if that has no condition, and "borrow" for ``item = pool.pop()``
+    is_on_self: bool  # The place is an attribute of ``self``.
+    is_accepted: bool  # The statement has the comment ``# greenworker: shared``.
+    is_bookkeeping: bool  # The statement counts, or notes the time.
+    is_input: bool  # The value depends on the function's arguments.
+    operation: str
+
+
+class PlaceName(NamedTuple):
+    name: str  # or "" if the place has no name outside the function
+    is_on_self: bool = False
 
 
 @lru_cache(maxsize=500)
-def writers_in(code: CodeType, identity: int) -> list[Writer]:
-    """``identity`` is the code's id: copies of a function in different files compare equal."""
-    source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
+def writers_in(code: CodeType, code_id: int) -> list[Writer]:
+    """Return the writers in a function.
+
+    ``code_id`` is ``id(code)``. The cache needs it because copies of a function in different files compare equal.
+    """
+    source = source_of(code)
     if source is None:
         return []
-    statements = list(sites.statements_in(sites.parse(source)))
-    function = sites.ParsedFunction(code, source)
-    conditional = {inner for node in statements if isinstance(node, ast.If) for inner in sites.statements_in(node)}
-    accepted = [number for number, text in enumerate(source.text.split("\n"), source.line) if ACCEPTED.search(text)]
-    found = []
-    for node in statements:
-        is_accepted = any(node.lineno <= line <= (node.end_lineno or 0) for line in accepted)
-        for target, value, method in _writes(node, function):
-            is_eviction = method == "clear" and node in conditional
-            if not is_accepted and (method not in MUTATORS or is_eviction):
+    function = ParsedFunction(code, source)
+    statements = list(statements_in(parse(source)))
+    conditional_statements = _inside_an_if(statements)
+    accepted_lines = source.accepted_lines()
+    writers = []
+    for statement in statements:
+        is_accepted = bool(accepted_lines.intersection(lines_of(statement)))
+        for target, value, operation in _operations_in(statement, function):
+            # ``if len(cache) > 100: cache.clear()`` only keeps a cache small.
+            is_eviction = operation == "clear" and statement in conditional_statements
+            is_change = operation in CHANGING_OPERATIONS and not is_eviction
+            # The user may accept any call, such as ``client.log_in()``, and so all that it changes in ``client``.
+            if not is_change and not is_accepted:
                 continue
-            name, is_on_self = _name_of(target, function)
-            is_input = function.is_input(value)
-            is_derived = isinstance(value, ast.BinOp | ast.Call) and ast.unparse(target) in function.mentions(value)
-            counts = is_derived or isinstance(node, ast.AugAssign)
-            is_bookkeeping = not method and (counts or bool(sites.TIMESTAMP.search(ast.unparse(value))))
-            found.append(Writer(name, code, node.lineno, is_on_self, is_accepted, is_bookkeeping, is_input, method))
-    return found
+            place = _name_of(target, function)
+            counts_or_times = _is_counter(statement, target, value, function) or reads_clock(value)
+            writer = Writer(
+                name=place.name,
+                code=code,
+                line=statement.lineno,
+                is_on_self=place.is_on_self,
+                is_accepted=is_accepted,
+                is_bookkeeping=operation == ASSIGNMENT and counts_or_times,
+                is_input=function.is_input(value),
+                operation=operation,
+            )
+            writers.append(writer)
+    return writers
 
 
-def global_switches(code: CodeType) -> Iterator[tuple[str, int]]:
-    """Yield the calls that always concern the whole process, with their lines, even if their branch has not run."""
-    if SWITCH_NAMES.isdisjoint(code.co_names):
+def process_wide_calls(code: CodeType) -> Iterator[tuple[str, int]]:
+    """Yield the name and line of each call such as ``random.seed()`` in a function, even if its branch has not run."""
+    if PROCESS_WIDE_NAMES.isdisjoint(code.co_names):
         return
-    source = next(find_functions(code.co_filename, code.co_name, code.co_firstlineno), None)
-    for number, text in enumerate(source.text.split("\n"), source.line) if source else ():
-        if (call := SWITCH.match(text)) and not ACCEPTED.search(text):
-            yield call[1], number
+    source = source_of(code)
+    if source is None:
+        return
+    for number, text in source.numbered_lines().items():
+        call = PROCESS_WIDE_CALL.match(text)
+        if call and not ACCEPTED.search(text):
+            yield call["name"], number
 
 
-def _writes(node: ast.stmt, function: sites.ParsedFunction) -> Iterator[tuple[ast.expr, ast.expr, str]]:
-    pairs = [(node.target, node.value)] if isinstance(node, ast.AugAssign) else list(sites.assignments(node))
-    yield from ((target, value, "") for target, value in pairs if getattr(target, "id", "") not in function.own)
-    match getattr(node, "value", None):
-        case ast.Call(func=ast.Attribute(value=holder, attr=method)) as call:
-            yield holder, call, "borrow" if pairs and method in ("pop", "popleft") and not call.args else method
+def _inside_an_if(statements: list[ast.stmt]) -> set[ast.stmt]:
+    inside: set[ast.stmt] = set()
+    for statement in statements:
+        if isinstance(statement, ast.If):
+            inside.update(statements_in(statement))
+    return inside
+
+
+def _is_counter(statement: ast.stmt, target: ast.expr, value: ast.expr, function: ParsedFunction) -> bool:
+    """Return whether the new value is computed from the old one, as in ``n += 1`` or ``peak = max(peak, size)``."""
+    if isinstance(statement, ast.AugAssign):
+        return True
+    is_computed = isinstance(value, ast.BinOp | ast.Call)
+    return is_computed and ast.unparse(target) in function.places_read_by(value)
+
+
+def _operations_in(statement: ast.stmt, function: ParsedFunction) -> Iterator[tuple[ast.expr, ast.expr, str]]:
+    """Yield the target, the value and the operation of a statement's assignments, and of its method call."""
+    assigned = list(assignments(statement))
+    if isinstance(statement, ast.AugAssign):
+        assigned.append((statement.target, statement.value))
+    for target, value in assigned:
+        if variable_name(target) not in function.own_locals:
+            yield target, value, ASSIGNMENT
+
+    match getattr(statement, "value", None):
+        case ast.Call(func=ast.Attribute(value=holder, attr=method)) as call:  # holder.method(...)
+            takes_any_item = method in ("pop", "popleft") and not call.args
+            if assigned and takes_any_item:
+                yield holder, call, BORROW
+            else:
+                yield holder, call, method
         case ast.Call(func=ast.Name(id="setattr"), args=[holder, key, value]):
-            yield ast.Subscript(holder, key), value, ""
+            # Only the place's name matters, so this is treated as ``holder[key] = value``.
+            yield ast.Subscript(holder, key), value, ASSIGNMENT
 
 
-def _name_of(node: ast.AST, function: sites.ParsedFunction) -> tuple[str, bool]:
-    """Return the last fixed name in an expression, and whether that is an attribute of ``self``."""
+def _name_of(node: ast.AST, function: ParsedFunction) -> PlaceName:
+    """Return the last name in an expression that is not computed at run time, in lower case."""
     match node:
-        case ast.Attribute(value=holder, attr=name):
-            return name.lower(), getattr(holder, "id", "") == "self"
+        case ast.Attribute(value=holder, attr=name):  # "key" for ``client.key``
+            return PlaceName(name.lower(), is_on_self=variable_name(holder) == "self")
         case ast.Subscript(slice=ast.Constant(value=str(name))) | ast.Constant(value=str(name)):
-            return name.lower(), False
-        case ast.Subscript(value=holder) | ast.Call(func=holder):
+            return PlaceName(name.lower())  # "host" for ``headers["Host"]``
+        case ast.Subscript(value=holder) | ast.Call(func=holder):  # "cache" for ``cache[key]`` or ``cache()``
             return _name_of(holder, function)
         case ast.Name(id=name):
             alias = function.aliases.get(name)
-            name = getattr(alias, "id", "") or getattr(alias, "attr", name)
-            return "" if name in function.own else name.lower(), False
-    return "", False
+            if isinstance(alias, ast.Name):  # "cache" for ``known``, after ``known = cache``
+                name = alias.id
+            elif isinstance(alias, ast.Attribute):  # the same after ``known = client.cache``
+                name = alias.attr
+            if name not in function.own_locals:
+                return PlaceName(name.lower())
+    return PlaceName("")
