@@ -15,7 +15,7 @@ from greenworker.diagnosis.errors import NO_EVICTION
 from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Finding, listing, section_for
 from greenworker.diagnosis.queues import NO_CONSUMER
 from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
-from greenworker.integrations.django.connections import advice_for
+from greenworker.integrations.django.touches import advice_for
 from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED
 from greenworker.isolation.placement.verdicts import UNDECIDED, Cause
 from greenworker.settings.named import AUTO, GREEN, PROCESS

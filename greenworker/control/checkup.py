@@ -149,7 +149,7 @@ def _blocking_drivers(pool: str) -> list[str]:
 def _unshared_databases() -> dict[str, str]:
     if not uses_django():
         return {}
-    from greenworker.integrations.django.connections import session_touchers  # lazy: only Django projects need it
+    from greenworker.integrations.django.touches import session_touchers  # lazy: only Django projects need it
 
     return session_touchers()
 

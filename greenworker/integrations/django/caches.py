@@ -24,19 +24,25 @@ def reuse_cache_connections() -> None:
     create = caches.create_connection
     if hasattr(create, "greenworker_reuses"):
         return
-    idle: dict[tuple[str, str], deque[Any]] = defaultdict(lambda: deque(maxlen=MAX_IDLE_CLIENTS))
+    # A client is the object in ``RedisCache._cache``, which has the connection pool. The key is the cache's alias and
+    # its location, because a project's tests may override the settings.
+    idle_clients: dict[tuple[str, str], deque[Any]] = defaultdict(lambda: deque(maxlen=MAX_IDLE_CLIENTS))
 
     @functools.wraps(create)
     def create_connection(alias: str) -> Any:
         cache = create(alias)
-        redis = sys.modules.get("django.core.cache.backends.redis")
-        if redis is not None and isinstance(cache, redis.RedisCache) and _has_stock_client(cache, redis):
-            clients = idle[alias, str(caches.settings[alias].get("LOCATION"))]  # tests override the settings
-            try:
-                cache._cache = clients.pop()
-            except IndexError:
-                pass  # the next line creates a client
-            weakref.finalize(cache, clients.append, cache._cache)
+        redis_backend = sys.modules.get("django.core.cache.backends.redis")
+        is_redis = redis_backend is not None and isinstance(cache, redis_backend.RedisCache)
+        if not is_redis or not _has_stock_client(cache, redis_backend):
+            return cache
+        location = str(caches.settings[alias].get("LOCATION"))
+        idle = idle_clients[alias, location]
+        try:
+            cache._cache = idle.pop()
+        except IndexError:
+            pass  # ``_cache`` is a cached property, so reading it below creates a new client.
+        # The cache object is freed after its task has ended. Its client then becomes idle.
+        weakref.finalize(cache, idle.append, cache._cache)
         return cache
 
     create_connection.greenworker_reuses = True  # type: ignore[attr-defined]
@@ -56,7 +62,11 @@ def on_cache_created(call: Callable[[], object]) -> None:
     caches.create_connection = create_connection
 
 
-def _has_stock_client(cache: Any, redis: Any) -> bool:
-    """Return whether the client is Django's private ``_cache``. A subclass may choose one per tenant, for example."""
-    stock = vars(redis.RedisCache).get("_cache")
-    return stock is not None and type(cache)._cache is stock and type(cache).__init__ is redis.RedisCache.__init__
+def _has_stock_client(cache: Any, redis_backend: Any) -> bool:
+    """Return whether the cache gets its client in Django's own way. A subclass may choose one for each tenant."""
+    stock_class = redis_backend.RedisCache
+    stock_property = vars(stock_class).get("_cache")
+    if stock_property is None:  # This version of Django does not have the private name.
+        return False
+    cache_class = type(cache)
+    return cache_class._cache is stock_property and cache_class.__init__ is stock_class.__init__

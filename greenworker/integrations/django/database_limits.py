@@ -1,8 +1,8 @@
 """How many tasks may use Django's databases at once, given the settings and the project's own pools.
 
-Rule: as many as in Celery. A project's own pool is one process's. So its size holds if Celery would run all tasks in
-one process, and grows if the worker replaces prefork. Beyond ``database_connections``, growth needs the server's word
-that it has room (``database_servers``).
+Rule: allow as many as Celery would. The size of a project's own pool is meant for one process. So that size holds if
+Celery would run all tasks in one process, and grows if the worker replaces the many processes of prefork. The limit
+only exceeds ``database_connections`` if the server reports free connections (see ``database_servers``).
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
 
 @record
 class DatabaseLimits:
-    """Numbers of tasks."""
+    """The bounds on how many tasks may use the databases at once."""
 
-    least: int  # however many connections the children take
-    most: int  # without asking the server
-    ceiling: int  # if the server has room
-    overflow: int = 0  # more during a stall; a project's own pool cannot overflow
+    least: int  # This many are allowed even if child processes take all of ``database_connections``.
+    most: int  # Up to this many are allowed without asking the server.
+    ceiling: int  # The limit may rise to this if the server has room. With 0, it never rises.
+    overflow: int = 0  # This many more are allowed during a stall. A project's own pool cannot overflow.
 
     def usual(self, available: int) -> int:
-        """Return the limit while the children leave ``available`` of ``database_connections``."""
+        """Return the limit, given how many of ``database_connections`` the child processes leave ``available``."""
         return max(self.least, min(available, self.most))
 
 
@@ -48,19 +48,29 @@ def database_limits(size: int, baseline: Baseline | None, *, is_explicit: bool) 
 def _limits_of(
     database: Mapping[str, Any], size: int, baseline: Baseline | None, *, is_explicit: bool
 ) -> DatabaseLimits:
-    ceiling = 0 if baseline is None or is_explicit else baseline.tasks_at_once
+    """Return the limits for one entry of DATABASES. ``is_explicit`` says that the operator has chosen ``size``."""
+    if baseline is None or is_explicit:
+        ceiling = 0
+    else:
+        ceiling = baseline.tasks_at_once
+    overflow = max(1, size // OVERFLOW_DIVISOR)
+    default_limits = DatabaseLimits(least=1, most=size, ceiling=ceiling, overflow=overflow)
     own_size = own_pool_size(database)
-    shared = DatabaseLimits(least=1, most=size, ceiling=ceiling, overflow=max(1, size // OVERFLOW_DIVISOR))
     if own_size is None:
-        return shared
-    is_threaded = baseline is not None and baseline.is_threaded
-    if has_gevent_pool(database):  # its waiters never time out, so it need not lower the limit
-        if is_explicit or not is_threaded:
-            return shared
-        if own_size <= size:
-            return replace(shared, ceiling=0)
+        return default_limits
+
+    if has_gevent_pool(database):
+        # Tasks can wait in django-db-geventpool without a timeout, so a small MAX_CONNS need not lower our limit.
+        celery_has_one_process = baseline is not None and baseline.is_threaded
+        if is_explicit or not celery_has_one_process:
+            return default_limits
+        if own_size <= size:  # Celery would open no more than we allow already, so the limit need not rise.
+            return replace(default_limits, ceiling=0)
+
     if baseline is not None and baseline.is_prefork:
+        # Each process of prefork would have such a pool, so every running task could get a connection.
         return DatabaseLimits(least=own_size, most=max(own_size, baseline.tasks_at_once), ceiling=ceiling)
+    # All tasks would share this one pool under Celery too, so its size is the limit.
     return DatabaseLimits(least=own_size, most=own_size, ceiling=min(own_size, ceiling))
 
 
@@ -74,11 +84,12 @@ def own_pool_size(database: Mapping[str, Any]) -> int | None:
     options = database["OPTIONS"]
     if has_gevent_pool(database):
         return int(options.get("MAX_CONNS", DEFAULT_POOL_SIZE))
-    pool = options.get("pool")
-    if not pool:
+    pool_options = options.get("pool")  # Django accepts True, or the arguments for psycopg's pool.
+    if not pool_options:
         return None
-    sizes = {} if pool is True else pool
-    return sizes.get("max_size") or sizes.get("min_size") or DEFAULT_POOL_SIZE
+    if pool_options is True:
+        return DEFAULT_POOL_SIZE
+    return pool_options.get("max_size") or pool_options.get("min_size") or DEFAULT_POOL_SIZE
 
 
 def grow_own_pool(connection: Any, size: int) -> None:
@@ -86,7 +97,7 @@ def grow_own_pool(connection: Any, size: int) -> None:
     pool = connection.pool
     if hasattr(pool, "maxsize"):  # django-db-geventpool's
         pool.maxsize = max(pool.maxsize, size)
-    elif hasattr(pool, "resize") and pool.max_size < size:
+    elif hasattr(pool, "resize") and pool.max_size < size:  # psycopg's, which Django uses
         pool.resize(pool.min_size, size)
 
 

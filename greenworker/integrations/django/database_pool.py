@@ -1,17 +1,17 @@
-"""The pool of database connections that a worker's tasks share: permits to hold one, and the idle connections.
+"""The pool that decides which of a worker's tasks may hold database sessions, and makes the others wait.
 
 ``connections`` makes Django use it. psycopg's pool would serve only one driver and one database, and knows
 nothing of the deadlocks below.
 
 Invariants:
 
-* A permit covers one connection to each database. A task that uses two databases waits once, before it holds any
-  connection, so two tasks can never deadlock on each other.
-* The limit admits tasks, not threads, because a task that holds a connection may be waiting for its own threads. Those
-  share as many extra permits again. When these are taken, one task at a time gets RESERVE more: spread over many tasks,
-  they could leave each of them one short.
-* The pool's limit is that of the database that allows most. A task that needs a smaller one waits for that by itself,
-  without a permit unless it holds another connection.
+* A permit covers one session of each database. A task that uses two databases waits once, before it holds any
+  session, so two tasks can never deadlock on each other.
+* The limit counts tasks, not threads, because a task that holds a session may be waiting for its own threads. With a
+  limit of 20, the threads of all admitted tasks share 20 extra permits. When those are taken, one task at a time gets
+  the RESERVE too. If the reserve were spread over many tasks, each of them could end up one permit short.
+* The pool's limit is that of the *largest* database, whose server allows the most connections. A task that needs a
+  smaller database waits for it separately, and gives up its permit meanwhile unless it holds another session.
 * Older tasks are served first. In plain FIFO order, each query of a task would queue behind a thousand other tasks, and
   all of them would finish late.
 * Tasks that hold permits may be waiting for a task that has none. So if no permit has changed hands for STALL_TIMEOUT,
@@ -19,8 +19,6 @@ Invariants:
   all tasks need, so it goes first and may exceed the limit at once.
 * A task's time limits do not run while it waits to be admitted. In prefork it would not have started yet.
 * A refused task waits only for connections that this worker holds. Otherwise it fails, as in prefork.
-* Behind a pooler such as PgBouncer, an open session may keep others from the server, and nothing tells us. So sessions
-  are short-lived there, and none stays idle while one of our own waits for the server.
 """
 
 from __future__ import annotations
@@ -33,121 +31,65 @@ import sys
 import threading
 import time
 import traceback
-from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Protocol
-from weakref import ref
+from typing import Any, NamedTuple, Protocol
 
 from greenworker.base.current import current_run
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
-from greenworker.green.shared import watch_for_exit
+from greenworker.integrations.django.permits import ENDED_TASKS, Borrower, LocalPermit, Permit, Waiter
+from greenworker.integrations.django.sessions import POOLER_WAIT, IdleSessions
 from greenworker.integrations.pools import PoolState
 
-logger = logging.getLogger("greenworker.middleware.database_pool")  # the released name
+logger = logging.getLogger("greenworker.middleware.database_pool")  # Users' logging settings rely on this name.
 
-WAIT_TIMEOUT = 300.0  # seconds to wait for a permit; a late task is better than a failed one
-LONG_WAIT, WARNING_INTERVAL = 10.0, 60.0  # seconds: the wait that triggers a warning, and the gap between warnings
-STALL_TIMEOUT = 3.0  # seconds without a permit changing hands after which a deadlock is assumed
-RESERVE = 40  # permits; enough for a ThreadPoolExecutor, and in all still below PostgreSQL's default of 100 connections
-THREAD_TIMEOUT = 10.0  # seconds that a thread waits at the ceiling or at a full server, if nothing is released
-MAX_HEAD_START = 10.0  # seconds by which a task's age counts, so that long tasks cannot starve new ones
-CHECK_INTERVAL = 1.0  # seconds between checks for stalls, for exited threads and for connections to close
-RETRY_DELAY, BACKOFF = 0.1, 10.0  # seconds after a server's refusal: until the next attempt, and with a lower limit
-DEADLOCK_BACKOFF = 600.0  # seconds with a lower limit after a deadlock at a full server, since each one costs a task
-MAX_IDLE = 3.0  # seconds; PostgreSQL waits 5 for a database's sessions to end before it drops, renames or copies it
-MAX_AGE = 600.0  # seconds; after that a connection is reopened, and follows a changed DNS name
-POOLER_MAX_IDLE = 0.5  # seconds, behind a pooler
-POOLER_MAX_AGE = 2.0  # seconds, behind a pooler; the longest that its other clients wait for a busy worker
-POOLER_WAIT = 0.1  # seconds without an answer after which a new session is taken to be in the pooler's queue
+# These extra permits are enough for the threads of one task's ThreadPoolExecutor. With the default limit, the total
+# still stays below PostgreSQL's default of 100 connections.
+RESERVE = 40
 
-ENDED_TASKS = "ended tasks"  # the key of all threads that have outlived their tasks, as in a module's thread pool
-
-
-@dataclass(eq=False, slots=True)
-class Session:
-    """An open connection of the database driver."""
-
-    connection: Any
-    alias: str
-    address: dict[str, Any]  # host, database, user and so on; a project may change them at run time
-    isolation_level: object  # Django's PostgreSQL backend notes it only when it opens a connection
-    opened_at: float = field(default_factory=time.monotonic)
-    idle_since: float = 0.0
-    last_user: object = None
-    raw_uses: int = 0  # the tasks that have passed it on after raw SQL
-    execute_wrappers: tuple[Any, ...] = ()  # those that the receivers of connection_created have installed
-
-    def close(self) -> None:
-        try:
-            self.connection.close()
-        except Exception as exc:  # some drivers raise if the connection was already lost
-            logger.debug("Cannot close a database connection: %r", exc)
+# All of the following are seconds.
+WAIT_TIMEOUT = 300.0  # A task waits this long for a permit, because a late task is better than a failed one.
+LONG_WAIT = 10.0  # A longer wait is logged.
+WARNING_INTERVAL = 60.0  # The same warning is not repeated sooner.
+STALL_TIMEOUT = 3.0  # If no permit changes hands for this long, we assume a deadlock.
+THREAD_TIMEOUT = 10.0  # A task's thread fails after this long if the reserve or the server stays full.
+MAX_HEAD_START = 10.0  # A task's age counts only up to this in the queue, so that long tasks cannot starve new ones.
+CHECK_INTERVAL = 1.0  # We look this often for stalls, for exited threads and for sessions to close.
+RETRY_DELAY = 0.1  # After a server has refused a connection, the task tries again this much later.
+BACKOFF = 10.0  # After such a refusal, the limit stays lower for this long.
+DEADLOCK_BACKOFF = 600.0  # It stays lower for longer after a deadlock at a full server, since each one fails a task.
+# An idle session is closed after this long. To drop, rename or copy a database, PostgreSQL waits only 5 seconds for
+# its sessions to end.
+MAX_IDLE = 3.0
+POOLER_MAX_IDLE = 0.5  # Behind a pooler it is closed sooner, because it may keep other clients waiting.
 
 
-class Permit:
-    """One thread's right to hold connections, whether or not it is acquired."""
+class LoweredLimit(NamedTuple):
+    """A temporary limit on the tasks that use a database, after its server has refused a connection."""
 
-    def __init__(self, owner: ref[object], *, is_green: bool) -> None:
-        """``owner`` is a weak reference to an object that only the thread holds."""
-        self._owner = owner
-        self._has_exited = watch_for_exit() if is_green else None
-        self.holders: dict[Any, Hashable] = {}  # the thread's Django connections that hold a session, and their servers
-        self.borrower = Borrower(None)  # set by ``acquire``
-        self.first_used_at = 0.0  # monotonic time of the current task's first query, or 0
-        self.for_logging = False
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether its thread has exited. A green thread's locals may outlive it until the garbage collector runs."""
-        return self._owner() is None or (self._has_exited is not None and self._has_exited())
-
-
-class LocalPermit(threading.local):
-    """The current thread's permit, created on first use."""
-
-    def __init__(self, is_green: bool) -> None:
-        self._alive: set[None] = set()  # any object with weak references; it is freed when the thread exits
-        self.permit = Permit(ref(self._alive), is_green=is_green)
-
-
-@dataclass(order=True, slots=True)
-class Waiter:
-    rank: float
-    since: float
-    permit: Permit = field(compare=False)
-    granted: threading.Event = field(compare=False, default_factory=lambda: threading.Event())  # noqa: PLW0108 - patched
-    is_waiting: bool = field(compare=False, default=True)
-
-
-@dataclass(eq=False, slots=True)
-class Borrower:
-    """A task with its threads, or a thread that works for no task. It is admitted while it has a permit."""
-
-    key: Any  # the task's run, ENDED_TASKS, or the thread's permit
-    permits: set[Permit] = field(default_factory=set)
-    waiters: list[Waiter] = field(default_factory=list)
-    released_at: float = 0.0
+    limit: int
+    until: float
 
 
 @dataclass(eq=False, slots=True)
 class Database:
-    """What limits the connections of one entry of DATABASES. Times are monotonic."""
+    """What limits the sessions of one entry of DATABASES. Times are monotonic."""
 
     alias: str
-    usable: int = sys.maxsize  # three quarters of what its server allows
-    was_asked: bool = False  # for that number
-    backoffs: dict[float, tuple[float, int]] = field(default_factory=dict)  # by duration: until when, and the limit
-    served_at: float = 0.0  # when a task last got a connection
-    refused_since: float = math.inf  # without such a success in between
-    queue: PoolState = field(default_factory=PoolState)  # of the tasks that wait for its own limit
+    usable: int = sys.maxsize  # three quarters of the connections that its server allows, once that is known
+    was_asked: bool = False  # The server has been asked for that number.
+    # The key is the cause, "refusal" or "deadlock", so that a short backoff does not replace a long one.
+    backoffs: dict[str, LoweredLimit] = field(default_factory=dict)
+    served_at: float = 0.0  # when a task last got a session
+    refused_since: float = math.inf  # the first refusal after that, or infinity if there has been none
+    queue: PoolState = field(default_factory=PoolState)  # the tasks that wait for this database's own limit
 
 
 class TaskListener(Protocol):
-    """See DatabaseGate in scheduling/gates/database."""
+    """Is told when a run begins to hold or wait for permits, and when it stops. See scheduling/gates/database."""
 
     def on_database_entered(self, run: object) -> None: ...
 
@@ -160,62 +102,65 @@ class DatabasePool:
     def __init__(
         self,
         backend: Backend,
-        limit: Callable[[int], int],
+        usual_limit: Callable[[int], int],
         overflow: int,
         timeout: float,
         *,
         children: Callable[[], int],
         has_sessions: SharedFlag,
     ) -> None:
-        """``limit`` returns the number of tasks to admit, given ``Database.usable``. A stall allows ``overflow`` more.
+        """Create an empty pool.
 
-        ``children`` returns how many connections the worker's children may be holding. They read ``has_sessions``.
+        * ``usual_limit`` returns the number of tasks to admit, given ``Database.usable``.
+        * ``overflow`` is how many more are admitted during a stall.
+        * ``children`` returns how many connections the worker's child processes may be holding.
+        * ``has_sessions`` tells those processes whether this pool has any sessions open.
         """
-        self._limit = limit
+        self._usual_limit = usual_limit
         self._has_sessions = has_sessions
         self._children = children
         self._overflow = overflow
         self.timeout = timeout
-        self.raised_limit = 0  # written by ``database_servers.Headroom``
-        self.is_pooler: dict[Hashable, bool] = {}  # by server, once it is known; written by the first session there
-        self._make_poll = backend.original("select", "poll")
+        self.raised_limit = 0  # ``database_servers.Headroom`` sets this while the server has room for more.
         self._local = LocalPermit(backend.green)
-        self._warn_at: dict[str, float] = {}  # message -> monotonic time before which it is not repeated
-        self._inherited: list[object] = []
-        # Guards the rest. No greenlet switches while holding it. Reentrant, as the garbage collector closes cursors.
+        self._warn_at: dict[str, float] = {}  # for each warning, the monotonic time before which it is not repeated
+        self._inherited: list[object] = []  # See ``_forget_parent``.
+        # This native lock guards all that follows, and no green thread may block while holding it. It is reentrant
+        # because the garbage collector may close a cursor, and so release a permit, in the middle of our code.
         self._lock = backend.original("_thread", "RLock")()
-        self._changed_at = 0.0  # monotonic time when a task last acquired or released a permit
-        self._largest = Database("default")
-        self._databases = {"default": self._largest}  # and the others that tasks have used, by alias
-        self._closed_at: dict[Hashable, float] = {}  # by server: when a session was last closed
+        self.sessions = IdleSessions(backend, self._lock)
+        self._changed_at = 0.0  # the monotonic time at which a task last acquired or released a permit
+        self._largest = Database("default")  # the database whose server allows the most connections
+        self._databases = {"default": self._largest}  # by alias; the others are added on first use
         self._reset()
         os.register_at_fork(after_in_child=self._forget_parent)
 
     def _reset(self) -> None:
-        self._is_maintaining = False
-        self._tasks: TaskListener | None = None
+        """Set up the state that a forked process must not inherit."""
+        self._is_maintaining = False  # whether the thread of ``_maintain`` is running
+        self._listener: TaskListener | None = None
         self._acquired: set[Permit] = set()
-        self._borrowers: dict[Any, Borrower] = {}  # those with permits or waiters, by key
-        self._admitted: set[Borrower] = set()
-        self._has_reserve: Borrower | None = None
-        self._queue: list[Waiter] = []  # a heap, for admission; entries that no longer wait for that are skipped
-        self._idle: dict[Hashable, deque[Session]] = defaultdict(deque)  # by server, the longest idle first
-        self._connecting: dict[Hashable, list[float]] = defaultdict(list)  # by server: since when new sessions wait
+        self._borrowers: dict[Any, Borrower] = {}  # all that hold or wait for a permit, by their key
+        self._admitted: set[Borrower] = set()  # those that hold one
+        self._reserve_holder: Borrower | None = None  # the one whose threads may use the RESERVE
+        # This is a heap of the waiters whose borrowers are not admitted. Removing from a heap is slow, so an entry that
+        # is out of date stays until it reaches the top.
+        self._queue: list[Waiter] = []
 
     def report_to(self, listener: TaskListener) -> None:
         """Tell the scheduler which tasks use the database, so that it holds back those that would wait."""
-        self._tasks = listener
+        self._listener = listener
 
     def has_waiters(self) -> bool:
-        return self._waiting() > 0
+        return self._count_waiting() > 0
 
     def has_overflow(self) -> bool:
         """Return whether one more task would be admitted if the others stall."""
-        return len(self._admitted) < self._task_limit() + self._overflow
+        return len(self._admitted) < self._current_limit() + self._overflow
 
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
-        return self._task_limit() - len(self._borrowers)
+        return self._current_limit() - len(self._borrowers)
 
     def acquired_permits(self) -> int:
         """Return the number of permits that tasks and their threads hold."""
@@ -224,7 +169,7 @@ class DatabasePool:
     @property
     def limit(self) -> int:
         """The number of tasks to admit, unless the server has refused a connection."""
-        return max(self._limit(self._largest.usable), self.raised_limit)
+        return max(self._usual_limit(self._largest.usable), self.raised_limit)
 
     def raise_limit(self, limit: int) -> None:
         """Admit ``limit`` tasks from now on, if that is more than usual."""
@@ -234,64 +179,90 @@ class DatabasePool:
 
     def holders(self) -> dict[Any, Hashable]:
         """Return the Django connections that hold a session, and their servers."""
+        holders: dict[Any, Hashable] = {}
         with self._lock:
-            return {holder: server for permit in self._acquired for holder, server in tuple(permit.holders.items())}
+            for permit in self._acquired:
+                holders.update(permit.holders)
+        return holders
 
     def open_sessions(self, server: Hashable) -> int:
         with self._lock:
-            return self._lent(server) + len(self._idle[server])
+            return self._lent_sessions(server) + self.sessions.count(server)
 
-    # --- databases
+    def _lent_sessions(self, server: Hashable) -> int:
+        servers_in_use = list(self.holders().values())
+        return servers_in_use.count(server)
+
+    # --- databases with a lower limit than the pool's
 
     def database(self, alias: str) -> Database:
+        """Return the record for an alias. A new one counts as unlimited until its server has been asked."""
         if alias not in self._databases:
-            self.set_usable(self._databases.setdefault(alias, Database(alias)), sys.maxsize)
+            database = self._databases.setdefault(alias, Database(alias))  # Another thread may have been faster.
+            self.set_usable(database, sys.maxsize)
         return self._databases[alias]
 
     def set_usable(self, database: Database, usable: int) -> None:
+        """Record how many connections we may use on a database's server. That may change the pool's limit."""
         with self._lock:
             database.usable = usable
-            self._largest = max(list(self._databases.values()), key=lambda each: each.usable)
+            databases = list(self._databases.values())
+            self._largest = max(databases, key=lambda candidate: candidate.usable)
             self._grant()
 
-    def is_outgrown(self, database: Database) -> bool:
+    def is_capped_by_server(self, database: Database) -> bool:
         """Return whether a higher limit for the pool would open no more connections to ``database``."""
         return database is not self._largest and database.usable <= self.limit
 
     def must_wait(self, permit: Permit, database: Database, since: float) -> bool:
-        """Return whether a task that has got ``permit`` has to wait for the lower limit of ``database``."""
+        """Return whether a task that has got its permit must still wait, because ``database`` has a lower limit.
+
+        ``since`` is when the task began to connect.
+        """
         if database is self._largest or permit.for_logging:
             return False
         limit = self._limit_of(database)
-        if limit >= self._task_limit():
+        if limit >= self._current_limit():  # The permits already enforce this limit.
             return False
-        if time.monotonic() - max(since, database.served_at) >= STALL_TIMEOUT:
+        last_progress = max(since, database.served_at)
+        is_stalled = time.monotonic() - last_progress >= STALL_TIMEOUT
+        if is_stalled:
             limit += self._overflow
         users = self._users_of(database)
-        return permit.borrower not in users and len(users) >= limit
+        if permit.borrower in users:  # Another thread of this task has a session there, and may be waiting for us.
+            return False
+        return len(users) >= limit
 
     def wait_for(self, permit: Permit, database: Database) -> None:
-        """Leave ``permit`` to the tasks of other databases, until a connection to this one may be free."""
+        """Wait until a session of ``database`` may be free. Release the permit, so tasks of other databases go on."""
         self.release(permit)
         with time_limits_paused(permit.borrower.key):
             database.queue.wait(CHECK_INTERVAL)
 
     def note_served(self, database: Database) -> None:
+        """Note that a task has got a session, which ends a series of refusals."""
         database.served_at = time.monotonic()
         database.refused_since = math.inf
         self._has_sessions.set()
 
     def _users_of(self, database: Database) -> set[Borrower]:
+        """Return the borrowers that hold a session of ``database``."""
+        users = set()
         with self._lock:
-            holders = [(permit.borrower, holder) for permit in self._acquired for holder in tuple(permit.holders)]
-        return {borrower for borrower, holder in holders if holder.alias == database.alias}
+            for permit in self._acquired:
+                for connection in tuple(permit.holders):  # Its thread changes ``holders`` without the lock.
+                    if connection.alias == database.alias:
+                        users.add(permit.borrower)
+        return users
 
     def _limit_of(self, database: Database) -> int:
         """Return the number of tasks that may use ``database`` now."""
-        limit = max(self._limit(database.usable), min(self.raised_limit, database.usable))
-        for until, lowered in tuple(database.backoffs.values()):
-            if time.monotonic() < until:
-                limit = min(limit, lowered)
+        usual = self._usual_limit(database.usable)
+        raised = min(self.raised_limit, database.usable)
+        limit = max(usual, raised)
+        for backoff in tuple(database.backoffs.values()):
+            if time.monotonic() < backoff.until:
+                limit = min(limit, backoff.limit)
         return limit
 
     # --- permits
@@ -308,132 +279,199 @@ class DatabasePool:
         if not self._is_maintaining:
             self._is_maintaining = True
             threading.Thread(target=self._maintain, name="database pool", daemon=True).start()
-        now, run = time.monotonic(), current_run()
-        key = permit if run is None else ENDED_TASKS if run.ended else run
-        permit.first_used_at = permit.first_used_at or now
+        now = time.monotonic()
+        if not permit.first_used_at:
+            permit.first_used_at = now
+
+        run = current_run()
+        borrower_key: object
+        if run is None:  # A thread that works for no task is a borrower by itself.
+            borrower_key = permit
+        elif run.ended:
+            borrower_key = ENDED_TASKS
+        else:
+            borrower_key = run
+
         with self._lock:
-            if key not in self._borrowers and not self._queue and len(self._admitted) < self._task_limit():
-                permit.borrower = self._borrower(key)
+            # In the usual case, this is the task's only thread, nobody is waiting, and there is room.
+            is_new_borrower = borrower_key not in self._borrowers
+            if is_new_borrower and not self._queue and len(self._admitted) < self._current_limit():
+                permit.borrower = self._borrower_for(borrower_key)
                 self._give(permit)
                 return
-            permit.for_logging = in_logging_handler()
-            permit.borrower = borrower = self._borrower(permit if permit.for_logging else key)
-            rank = -math.inf if permit.for_logging else max(permit.first_used_at, now - MAX_HEAD_START)
-            borrower.waiters.append(waiter := Waiter(rank, now, permit))
-            self._update(borrower)
+            waiter = self._add_waiter(permit, borrower_key, now)
         try:
-            with time_limits_paused(None if borrower.permits else borrower.key):  # not while it waits for its threads
+            with time_limits_paused(_run_awaiting_admission(permit)):
                 self._wait(waiter)
-        except BaseException:
-            with self._lock:
-                if waiter.is_waiting:
-                    waiter.is_waiting = permit.for_logging = False
-                    permit.borrower.waiters = [each for each in permit.borrower.waiters if each is not waiter]
-                    self._update(permit.borrower)
-            self.release(permit)
+        except BaseException:  # The wait has timed out, or the task was killed.
+            self._remove_waiter(waiter)
+            self.release(permit)  # It may have been granted at the last moment.
             raise
+
+    def _add_waiter(self, permit: Permit, borrower_key: object, now: float) -> Waiter:
+        """Queue the calling thread for its permit. Call with the lock."""
+        permit.for_logging = in_logging_handler()
+        if permit.for_logging:
+            # A logging handler holds a lock that all tasks need. So it goes first, as a borrower by itself.
+            permit.borrower = self._borrower_for(permit)
+            rank = -math.inf
+        else:
+            # The task whose first query is the oldest goes first, but its age counts only up to MAX_HEAD_START.
+            permit.borrower = self._borrower_for(borrower_key)
+            rank = max(permit.first_used_at, now - MAX_HEAD_START)
+        waiter = Waiter(rank, since=now, permit=permit, granted=threading.Event())
+        permit.borrower.waiters.append(waiter)
+        self._on_borrower_changed(permit.borrower)
+        return waiter
+
+    def _remove_waiter(self, waiter: Waiter) -> None:
+        with self._lock:
+            if not waiter.is_waiting:
+                return
+            waiter.is_waiting = False
+            waiter.permit.for_logging = False
+            borrower = waiter.permit.borrower
+            # ``list.remove`` could take another waiter, because those with the same rank and time compare equal.
+            borrower.waiters = [other for other in borrower.waiters if other is not waiter]
+            self._on_borrower_changed(borrower)
 
     def release(self, permit: Permit) -> None:
         """Release ``permit``, unless one of its connections holds a session."""
         with self._lock:
-            if not permit.holders and permit in self._acquired:
-                self._acquired.remove(permit)
-                permit.borrower.permits.remove(permit)
-                permit.borrower.released_at = time.monotonic()
-                if not permit.for_logging:
-                    self._changed_at = permit.borrower.released_at
-                permit.for_logging = False
-                self._update(permit.borrower)
-                self._grant()
+            if permit.holders or permit not in self._acquired:
+                return
+            borrower = permit.borrower
+            self._acquired.remove(permit)
+            borrower.permits.remove(permit)
+            borrower.released_at = time.monotonic()
+            if not permit.for_logging:  # Logging goes on during a deadlock, so it is no sign of progress.
+                self._changed_at = borrower.released_at
+            permit.for_logging = False
+            self._on_borrower_changed(borrower)
+            self._grant()
 
-    def _borrower(self, key: Any) -> Borrower:
+    def _borrower_for(self, key: Any) -> Borrower:
+        """Return the borrower with this key, and create it if there is none. Call with the lock."""
         if key not in self._borrowers:
             self._borrowers[key] = Borrower(key)
-            if self._tasks is not None:
-                self._tasks.on_database_entered(key)
+            if self._listener is not None:
+                self._listener.on_database_entered(key)
         return self._borrowers[key]
 
-    def _task_limit(self) -> int:
-        return self._limit_of(self._largest) if self._largest.backoffs else self.limit
+    def _current_limit(self) -> int:
+        """Return the number of tasks to admit now. That is ``limit``, or less after the server has refused one."""
+        if self._largest.backoffs:
+            return self._limit_of(self._largest)
+        return self.limit
 
-    def _update(self, borrower: Borrower) -> None:
+    def _on_borrower_changed(self, borrower: Borrower) -> None:
         """Queue a borrower that holds nothing for admission, or forget it if it wants nothing. Call with the lock."""
-        if borrower is self._has_reserve and len(borrower.permits) <= 1:
-            self._has_reserve = None
-        if not borrower.permits:
-            self._admitted.discard(borrower)
-            if borrower.waiters:
-                heapq.heappush(self._queue, borrower.waiters[0])
-            else:
-                del self._borrowers[borrower.key]
-                if self._tasks is not None:
-                    self._tasks.on_database_left(borrower.key)
+        has_extra_permits = len(borrower.permits) > 1
+        if borrower is self._reserve_holder and not has_extra_permits:
+            self._reserve_holder = None
+        if borrower.permits:
+            return
+        self._admitted.discard(borrower)
+        if borrower.waiters:
+            heapq.heappush(self._queue, borrower.waiters[0])  # Its first thread queues for the whole task.
+            return
+        del self._borrowers[borrower.key]
+        if self._listener is not None:
+            self._listener.on_database_left(borrower.key)
 
     def _give(self, permit: Permit) -> None:
+        """Mark a permit as acquired, and its borrower as admitted. Call with the lock."""
         self._acquired.add(permit)
         self._admitted.add(permit.borrower)
         permit.borrower.permits.add(permit)
-        if not permit.for_logging:
+        if not permit.for_logging:  # Logging goes on during a deadlock, so it is no sign of progress.
             self._changed_at = time.monotonic()
 
     def _grant(self) -> None:
         """Hand permits to as many waiters as the limits allow. Call with the lock."""
+        # First admit new borrowers, in the order of the queue.
         while self._queue:
             first = self._queue[0]
-            if first.is_waiting and not first.permit.borrower.permits:
-                if first.permit.for_logging:
-                    extra = self._overflow and self._overflow + 1
-                else:
-                    extra = self._overflow if self._is_stalled(first) else 0
-                if len(self._admitted) >= self._task_limit() + extra:
+            borrower = first.permit.borrower
+            needs_admission = first.is_waiting and not borrower.permits  # If not, the entry is out of date.
+            if needs_admission:
+                if len(self._admitted) >= self._current_limit() + self._overflow_for(first):
                     break
-                self._wake(first.permit.borrower)
+                self._wake_next_thread(borrower)
             heapq.heappop(self._queue)
-        for borrower in [each for each in self._admitted if each.waiters]:
-            while borrower.waiters:
-                extras = len(self._acquired) - len(self._admitted)
-                allowance = self._limit(self._largest.usable)
-                if extras >= allowance:
-                    self._has_reserve = self._has_reserve or borrower
-                    if self._has_reserve is not borrower or extras >= allowance + RESERVE:
-                        break
-                self._wake(borrower)
+        # Then serve the further threads of the admitted borrowers.
+        with_waiting_threads = [borrower for borrower in self._admitted if borrower.waiters]
+        for borrower in with_waiting_threads:
+            self._grant_extra_permits(borrower)
 
-    def _wake(self, borrower: Borrower) -> None:
+    def _overflow_for(self, waiter: Waiter) -> int:
+        """Return by how many borrowers the limit may be exceeded to admit this waiter."""
+        if self._overflow == 0:  # The project's own pool has no further sessions to give.
+            return 0
+        if waiter.permit.for_logging:  # A logging handler must get in even when tasks have taken all the overflow.
+            return self._overflow + 1
+        if self._is_stalled(waiter):
+            return self._overflow
+        return 0
+
+    def _grant_extra_permits(self, borrower: Borrower) -> None:
+        """Give permits to the waiting threads of a task that is already admitted. Call with the lock."""
+        while borrower.waiters:
+            extras_in_use = len(self._acquired) - len(self._admitted)  # Each borrower's first permit is not extra.
+            shared_extras = self._usual_limit(self._largest.usable)  # All tasks share as many extras as the limit.
+            if extras_in_use >= shared_extras:
+                # Only one task at a time gets the reserve, so that at least this task can finish.
+                if self._reserve_holder is None:
+                    self._reserve_holder = borrower
+                is_reserve_used_up = extras_in_use >= shared_extras + RESERVE
+                if self._reserve_holder is not borrower or is_reserve_used_up:
+                    return
+            self._wake_next_thread(borrower)
+
+    def _wake_next_thread(self, borrower: Borrower) -> None:
         waiter = borrower.waiters.pop(0)
         waiter.is_waiting = False
         self._give(waiter.permit)
         waiter.granted.set()
 
     def _wait(self, waiter: Waiter) -> None:
+        """Block until the waiter has its permit. No event announces a stall or a thread's exit, so poll for those."""
         while True:
             self._reclaim()
             with self._lock:
-                is_stalled = self._is_stalled(waiter) and not waiter.permit.borrower.permits
+                needs_admission = not waiter.permit.borrower.permits
+                is_stalled = self._is_stalled(waiter) and needs_admission
                 self._grant()
-            if is_stalled and self._task_limit() == self.limit:  # after a refusal, this advice would be wrong
+            # While a full server keeps the limit lower, the advice to raise it would be wrong.
+            if is_stalled and self._current_limit() == self.limit:
                 self._warn(
                     "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
                     "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
                     "[worker] database_connections or the size of Django's pool",
                     self.limit,
                     STALL_TIMEOUT,
-                    self._waiting(),
+                    self._count_waiting(),
                     self._overflow,
                 )
-            if waiter.granted.wait(min(CHECK_INTERVAL, self.timeout)):
+            is_granted = waiter.granted.wait(min(CHECK_INTERVAL, self.timeout))
+            if is_granted:
                 break
-            if problem := self._timed_out(waiter):
+            problem = self._timeout_message(waiter)
+            if problem is not None:
                 raise sys.modules["django.db"].OperationalError(problem)
-        if (waited := time.monotonic() - waiter.since) > LONG_WAIT:
+        waited = time.monotonic() - waiter.since
+        if waited > LONG_WAIT:
             text = "A task waited %.0f s for a database connection: all %d are in use and %d more task(s) are waiting"
-            self._warn(text, waited, self._task_limit(), self._waiting())
+            self._warn(text, waited, self._current_limit(), self._count_waiting())
 
-    def _timed_out(self, waiter: Waiter) -> str | None:
-        """Return the error message for a waiter that must give up."""
-        now, borrower = time.monotonic(), waiter.permit.borrower
-        if borrower is self._has_reserve and now - max(waiter.since, borrower.released_at) >= THREAD_TIMEOUT:
-            extras = self._limit(self._largest.usable) + RESERVE
+    def _timeout_message(self, waiter: Waiter) -> str | None:
+        """Return the error message for a waiter that must give up, or None if it may go on waiting."""
+        now = time.monotonic()
+        borrower = waiter.permit.borrower
+        # A task that has used up the reserve, and releases nothing, is waiting for itself. So it fails early.
+        last_progress = max(waiter.since, borrower.released_at)
+        if borrower is self._reserve_holder and now - last_progress >= THREAD_TIMEOUT:
+            extras = self._usual_limit(self._largest.usable) + RESERVE
             return (
                 f"expected a database connection for a thread, but the other threads of its task hold "
                 f"{len(borrower.permits)}, and all tasks' threads may hold {extras} extra. A thread "
@@ -443,77 +481,112 @@ class DatabasePool:
         if now - waiter.since >= self.timeout:
             return (
                 f"expected a database connection within {self.timeout:g} s, but {len(self._admitted)} other "
-                f"task(s) held theirs and {max(0, self._waiting() - 1)} more are waiting. Tasks hold connections "
+                f"task(s) held theirs and {max(0, self._count_waiting() - 1)} more are waiting. Tasks hold connections "
                 "during transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections "
                 "if the server has room."
             )
         return None
 
-    def _waiting(self) -> int:
+    def _count_waiting(self) -> int:
+        """Return the number of borrowers that wait to be admitted."""
         return len(self._borrowers) - len(self._admitted)
 
     def _is_stalled(self, waiter: Waiter) -> bool:
-        return time.monotonic() - max(waiter.since, self._changed_at) >= STALL_TIMEOUT
+        """Return whether this waiter has seen no permit change hands for STALL_TIMEOUT."""
+        last_progress = max(waiter.since, self._changed_at)
+        return time.monotonic() - last_progress >= STALL_TIMEOUT
 
     def _reclaim(self) -> None:
-        """Close the sessions of threads that have exited, and count all threads of ended tasks as one task."""
+        """Make room that is still taken by threads that have exited, or by tasks that have ended."""
         with self._lock:
             abandoned = [permit for permit in self._acquired if permit.is_abandoned]
-            for borrower in [each for each in self._admitted if getattr(each.key, "ended", False)]:
-                heir = self._borrower(ENDED_TASKS)
-                for permit in (*borrower.permits, *(waiter.permit for waiter in borrower.waiters)):
-                    permit.borrower = heir
-                heir.permits |= borrower.permits
-                heir.waiters += borrower.waiters
-                self._admitted.add(heir)
-                borrower.permits, borrower.waiters = set(), []
-                self._update(borrower)
+            for borrower in list(self._admitted):
+                has_ended = getattr(borrower.key, "ended", False)  # Only a key that is a task's run has this attribute.
+                if has_ended:
+                    self._merge_into_ended_tasks(borrower)
         for permit in abandoned:
             for connection in list(permit.holders):
                 connection.discard_session()
 
-    def back_off(self, permit: Permit, server: Hashable, database: Database, since: float) -> bool:
-        """Make room after ``server`` has refused a connection, which was first asked for at ``since``.
+    def _merge_into_ended_tasks(self, borrower: Borrower) -> None:
+        """Move the threads that have outlived a task to the borrower ENDED_TASKS. Call with the lock.
 
-        Return False if waiting for our own would not help. Raise Django's OperationalError to end a deadlock.
+        Otherwise the threads of a global executor, each started by another task, could fill the limit for good.
+        """
+        ended_tasks = self._borrower_for(ENDED_TASKS)
+        for permit in borrower.permits:
+            permit.borrower = ended_tasks
+        for waiter in borrower.waiters:
+            waiter.permit.borrower = ended_tasks
+        ended_tasks.permits.update(borrower.permits)
+        ended_tasks.waiters.extend(borrower.waiters)
+        self._admitted.add(ended_tasks)
+        borrower.permits = set()
+        borrower.waiters = []
+        self._on_borrower_changed(borrower)
+
+    # --- a full server
+
+    def back_off(self, permit: Permit, server: Hashable, database: Database, since: float) -> bool:
+        """Make room after ``server`` has refused a connection, wait a moment, and return whether to try again.
+
+        ``since`` is when the task began to connect. Raise Django's OperationalError to end a deadlock.
         """
         now = time.monotonic()
         has_children = self._children() > 0
         with self._lock:
             database.refused_since = min(database.refused_since, now)
-            idle = self._idle[server].popleft() if self._idle[server] else None
-            if idle is None:
-                # A server takes a moment to notice that a session was closed.
-                has_just_closed = now - self._closed_at.get(server, -math.inf) <= CHECK_INTERVAL
-                # Nothing tells whether the children hold any, so they get only a short time to close theirs.
-                awaits_children = has_children and now - database.refused_since < STALL_TIMEOUT
-                if not (self._lent(server) or has_just_closed or awaits_children):
-                    return False
-                users = self._admitted if database is self._largest else self._users_of(database)
+            # The cheapest way to make room is to close an idle session, such as one of another alias on that server.
+            idle_session = self.sessions.take_longest_idle(server)
+            if idle_session is None:
+                if not self._may_free_a_connection(server, database, now, has_children):
+                    return False  # Other clients have filled the server, so the task fails as it would in prefork.
+                # A waiter whose task holds a permit, or the logging lock, may be what all the others are waiting for.
                 blocks_others = bool(permit.borrower.permits) or in_logging_handler()
-                if blocks_others and now - max(since, database.refused_since) >= THREAD_TIMEOUT:
+                refused_for = now - max(since, database.refused_since)
+                if blocks_others and refused_for >= THREAD_TIMEOUT:
                     self._end_deadlock(database, server)
-                others = len(users - {permit.borrower})
-                lowered = others * 3 // 4  # the rest is for our children, and for the server's other clients
-                database.backoffs[BACKOFF] = (now + BACKOFF, max(1, min(lowered, self._limit_of(database))))
-        if idle is None:
+                self._lower_limit(database, permit.borrower, now)
+        if idle_session is None:
             self._warn(
                 "The database refused a connection, so tasks wait for a free one. Lower [worker] database_connections, "
                 "or raise the server's max_connections or the role's CONNECTION LIMIT"
             )
         else:
-            idle.close()
-            self.note_closed(server)
+            idle_session.close()
+            self.sessions.note_closed(server)
         self.release(permit)
-        with time_limits_paused(None if permit.borrower.permits else permit.borrower.key):
+        with time_limits_paused(_run_awaiting_admission(permit)):
             time.sleep(RETRY_DELAY)
         return True
 
+    def _may_free_a_connection(self, server: Hashable, database: Database, now: float, has_children: bool) -> bool:
+        """Return whether this worker takes up room on a full server, so that waiting can help. Call with the lock."""
+        if self._lent_sessions(server):
+            return True
+        # A server takes a moment to notice that a session was closed.
+        if now - self.sessions.last_closed_at(server) <= CHECK_INTERVAL:
+            return True
+        # We cannot see whether the child processes hold connections, so they get only a short time to close any.
+        return has_children and now - database.refused_since < STALL_TIMEOUT
+
+    def _lower_limit(self, database: Database, refused: Borrower, now: float) -> None:
+        """For a while, admit only three quarters of the tasks that the full server now has. Call with the lock."""
+        if database is self._largest:  # Its limit is the pool's, which counts all admitted tasks.
+            users = self._admitted
+        else:
+            users = self._users_of(database)
+        other_users = len(users - {refused})
+        # The remaining quarter is for our child processes, and for the server's other clients.
+        lowered = min(other_users * 3 // 4, self._limit_of(database))
+        database.backoffs["refusal"] = LoweredLimit(limit=max(1, lowered), until=now + BACKOFF)
+
     def _end_deadlock(self, database: Database, server: Hashable) -> None:
-        """Fail one waiter, whose task then frees a connection for the others. Call with the lock."""
-        held = self._lent(server)
-        database.refused_since = time.monotonic()
-        database.backoffs[DEADLOCK_BACKOFF] = (time.monotonic() + DEADLOCK_BACKOFF, max(1, held * 3 // 4))
+        """Fail the calling waiter, whose task then frees a connection for the others. Call with the lock."""
+        now = time.monotonic()
+        held = self._lent_sessions(server)
+        database.refused_since = now  # The other waiters' timeouts start again, so that only this one fails.
+        database.backoffs["deadlock"] = LoweredLimit(limit=max(1, held * 3 // 4), until=now + DEADLOCK_BACKOFF)
         raise sys.modules["django.db"].OperationalError(
             f"expected a further connection to database {database.alias!r} for a task's thread, logging handler or "
             f"second database, but the server has had too many connections for {THREAD_TIMEOUT:g} s. This worker's "
@@ -521,104 +594,65 @@ class DatabasePool:
             "the server's max_connections or the role's CONNECTION LIMIT."
         )
 
-    # --- sessions
-
-    def take(self, server: Hashable, alias: str) -> Session | None:
-        """Return the most recently used idle session of ``alias``. The caller must have a permit."""
-        with self._lock:
-            idle = self._idle[server]
-            if idle and idle[-1].alias == alias:
-                return idle.pop()
-            session = next((each for each in reversed(idle) if each.alias == alias), None)
-            if session is not None:
-                idle.remove(session)
-            return session
-
-    def put(self, server: Hashable, session: Session) -> None:
-        """Keep a session for the next task. A server has at most as many idle ones as the limit."""
-        now = session.idle_since = time.monotonic()
-        with self._lock:
-            idle = self._idle[server]
-            max_age = POOLER_MAX_AGE if self.is_pooler.get(server) else MAX_AGE
-            if now - session.opened_at < max_age and not self._is_queueing(server, now):
-                idle.append(session)
-                if len(idle) <= self.limit:
-                    return
-                session = idle.popleft()
-        session.close()
-        self.note_closed(server)
-
-    @contextmanager
-    def connecting(self, server: Hashable) -> Iterator[None]:
-        """Enclose a new session's first query, for which a pooler makes it wait until another session is closed."""
-        waiting = self._connecting[server]
-        since = time.monotonic()
-        waiting.append(since)
-        try:
-            yield
-        finally:
-            waiting.remove(since)
-
-    def _is_queueing(self, server: Hashable, now: float) -> bool:
-        if not self.is_pooler.get(server):
-            return False
-        return now - min(self._connecting[server], default=now) >= POOLER_WAIT
-
-    def note_closed(self, server: Hashable) -> None:
-        self._closed_at[server] = time.monotonic()
-
-    def has_input(self, descriptor: int) -> bool:
-        """Return whether a socket is readable. On an idle connection, that is the server's goodbye."""
-        poll = self._make_poll()
-        poll.register(descriptor, 1)  # POLLIN, which eventlet removes from select
-        return bool(poll.poll(0))
-
-    def _lent(self, server: Hashable) -> int:
-        return sum(each == server for permit in self._acquired for each in tuple(permit.holders.values()))
+    # --- maintenance
 
     def _maintain(self) -> None:
-        """Close sessions that are abandoned, long idle, or unused and over the limit, until the pool is empty."""
-        more = True
-        while more:
-            has_pooler = any(self.is_pooler.values())
+        """Close abandoned and long idle sessions. This thread ends when the pool is empty; ``acquire`` restarts it."""
+        is_in_use = True
+        while is_in_use:
+            has_pooler = any(self.sessions.is_pooler.values())  # Idle sessions must be closed sooner there.
             time.sleep(POOLER_WAIT if has_pooler else CHECK_INTERVAL)
             self._reclaim()
-            surplus, now = [], time.monotonic()
             with self._lock:
-                for server, idle in self._idle.items():
-                    while idle and now - idle[0].idle_since >= self._max_idle(server, now):
-                        surplus.append(idle.popleft())
-                if not (any(self._idle.values()) or self.holders()):
+                expired = self.sessions.take_expired(self._idle_timeout)
+                has_idle_sessions = not self.sessions.is_empty()
+                if not has_idle_sessions and not self.holders():
                     self._has_sessions.clear()
-                more = self._is_maintaining = bool(self._borrowers) or any(self._idle.values())
-            for session in surplus:
+                is_in_use = has_idle_sessions or bool(self._borrowers)
+                self._is_maintaining = is_in_use
+            for session in expired:  # Closing may block, so it happens outside the lock.
                 session.close()
 
-    def _max_idle(self, server: Hashable, now: float) -> float:
+    def _idle_timeout(self, server: Hashable) -> float:
         """Return the seconds after which the next idle session of ``server`` is closed. Call with the lock."""
-        if self._is_queueing(server, now):
-            return 0.0
-        if self.is_pooler.get(server):
+        if self.sessions.is_waiting_at_pooler(server, time.monotonic()):
+            return 0.0  # Closing an idle session lets the waiting one in.
+        if self.sessions.is_pooler.get(server):
             return POOLER_MAX_IDLE
-        is_surplus = self.open_sessions(server) > self.limit
-        return CHECK_INTERVAL if is_surplus else MAX_IDLE
+        is_over_limit = self.open_sessions(server) > self.limit
+        return CHECK_INTERVAL if is_over_limit else MAX_IDLE
 
     def _warn(self, text: str, *args: object) -> None:
+        """Log a warning, unless the same one was logged within WARNING_INTERVAL."""
         now = time.monotonic()
         if now >= self._warn_at.get(text, 0.0):
             self._warn_at[text] = now + WARNING_INTERVAL
             warn_from_thread(text, *args)
 
     def _forget_parent(self) -> None:
-        """In a process that a task has forked, neither use the parent's connections nor let their finalizers run."""
-        self._inherited += [self._idle, self._acquired]
+        """Start empty in a process that a task has forked, which shares its sockets with the parent.
+
+        The old sessions stay referenced, because their finalizers would end them for the parent too.
+        """
+        self._inherited.append(self._acquired)
+        self.sessions.forget_parent()
         self._reset()
+
+
+def _run_awaiting_admission(permit: Permit) -> object:
+    """Return the run whose time limits stop while ``permit`` is awaited, or None if the limits keep running.
+
+    They keep running if another thread of the task holds a permit, because the task is then at work.
+    """
+    if permit.borrower.permits:
+        return None
+    return permit.borrower.key
 
 
 @contextmanager
 def time_limits_paused(run: object) -> Iterator[None]:
-    """Pause the time limits of a task that waits to be admitted."""
-    request = getattr(run, "subject", None)
+    """Pause the time limits of a task that waits to be admitted. Do nothing if ``run`` is not a run with limits."""
+    request = getattr(run, "subject", None)  # The subject of a task's run is its Request.
     limits = getattr(request, "limits", None)
     if not isinstance(limits, TimeLimits):
         yield
@@ -637,5 +671,7 @@ def warn_from_thread(text: str, *args: object) -> None:
 
 def in_logging_handler() -> bool:
     """Return whether ``Logger.handle`` or ``Handler.handle`` is anywhere on the call stack."""
-    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    return any(frame.f_code.co_name == "handle" and frame.f_globals is vars(logging) for frame in frames)
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "handle" and frame.f_globals is vars(logging):
+            return True
+    return False

@@ -1,6 +1,6 @@
 """What the worker asks PostgreSQL about itself: whether a pooler is in front of it, and how many connections are free.
 
-Rule: the pool's limit is raised only on the server's word that a quarter of its connections stay free. If that is not
+Rule: the pool's limit is raised only if the server reports that a quarter of its connections stay free. If that is not
 known, as behind a pooler or with another database, the limit stays.
 """
 
@@ -19,11 +19,12 @@ from greenworker.green.block_timer import SATURATED, busy_time
 from greenworker.integrations.django.database_limits import idle_in_own_pool
 from greenworker.integrations.django.database_pool import DatabasePool
 
-logger = logging.getLogger("greenworker.middleware.database_servers")  # the released name
+logger = logging.getLogger("greenworker.middleware.database_servers")  # Users' logging settings rely on this name.
 
-STEP = 4  # connections to take per answer; several workers may be told of the same free ones
-GROWTH_INTERVAL = 0.05  # seconds between questions while the limit rises
-CHECK_INTERVAL = 1.0  # seconds between questions otherwise
+# The limit rises by only this many connections at a time, because other workers may see the same free ones.
+STEP = 4
+GROWTH_INTERVAL = 0.05  # seconds between queries to the server while the limit rises
+CHECK_INTERVAL = 1.0  # seconds between those queries otherwise
 KEEP_RAISED = 10.0  # seconds after the tasks have stopped needing the higher limit
 CONNECT_TIMEOUT = 5  # seconds
 
@@ -38,20 +39,22 @@ LIMITS = """
             FROM pg_database WHERE datname = current_database()
     ) AS limits (allowed, used) WHERE allowed >= 0
 """
-# How many connections leave a quarter free: in all, and besides those that are open
+# We use at most three quarters of each limit. The first query returns that number, and the second what is left of it.
 USABLE_CONNECTIONS = f"SELECT min(allowed * 3 / 4) FROM {LIMITS}"
 SPARE_CONNECTIONS = f"SELECT min(allowed * 3 / 4 - used) FROM {LIMITS}"
 LOCK_WAITS = "SELECT count(*) FROM pg_stat_activity WHERE usename = session_user AND wait_event_type = 'Lock'"
 
 
 def is_behind_pooler(connection: Any) -> bool:
-    """Return whether a new connection of the driver leads to a pooler, which makes up the process id that it announces.
+    """Return whether a new connection of the driver leads to a pooler.
 
-    A pooler answers only when it has a server connection for this client.
+    A server announces its process id when a client connects. A pooler makes that id up, so it differs from the one that
+    a query returns. The query blocks until the pooler has a server connection for this client.
     """
     try:
         process_id = _value_of(connection, "SELECT pg_backend_pid()")
-    except (connection.ProgrammingError, connection.NotSupportedError):  # it only speaks PostgreSQL's protocol
+    except (connection.ProgrammingError, connection.NotSupportedError):
+        # This is another kind of database, which only speaks PostgreSQL's protocol.
         connection.rollback()
         return False
     connection.commit()  # in case AUTOCOMMIT is off
@@ -62,7 +65,7 @@ def usable_connections(connection: Any) -> int | None:
     """Return three quarters of what the server allows, if it tells. Call with a new connection of the driver."""
     try:
         usable: int | None = _value_of(connection, USABLE_CONNECTIONS)
-    except connection.DatabaseError as exc:  # it only speaks PostgreSQL's protocol, or hides its catalog
+    except connection.DatabaseError as exc:  # The server is not really PostgreSQL, or it hides its catalog.
         logger.debug("Cannot ask the database for its limit of connections: %r", exc)
         usable = None
     connection.rollback()  # in case AUTOCOMMIT is off
@@ -85,9 +88,11 @@ def _value_of(connection: Any, query: str) -> Any:
 
 
 def kept_connections(pool: DatabasePool) -> list[Any]:
-    """Return the Django connections that stay with their tasks, if they take at least half of the pool."""
-    kept = [holder for holder in pool.holders() if holder.kept_by]
-    return kept if 2 * len(kept) >= pool.limit else []
+    """Return the connections that keep their sessions until their tasks end, if they take at least half the pool."""
+    kept = [connection for connection in pool.holders() if connection.kept_by]
+    if len(kept) < pool.limit / 2:  # So few do not hold the other tasks up.
+        return []
+    return kept
 
 
 def _sleep_and_measure_loop(seconds: float) -> float:
@@ -99,19 +104,22 @@ def _sleep_and_measure_loop(seconds: float) -> float:
 
 
 class Headroom(ABC):
-    """Raises the limit of ``pool`` up to ``ceiling`` while tasks fill it. That is a DatabasePool or an EngineLimit."""
+    """Raises the limit of a pool up to ``ceiling``, while tasks fill the pool and the server has free connections.
+
+    ``pool`` is a DatabasePool for Django, or an EngineLimit for SQLAlchemy.
+    """
 
     def __init__(self, pool: Any, ceiling: int) -> None:
         self._pool = pool
         self._ceiling = ceiling
         self._is_watching = False
-        self._ask_at = 0.0  # monotonic
-        self._has_room = False  # the last answer allowed more than was taken
+        self._ask_at = 0.0  # the monotonic time at which the server is next asked
+        self._has_room = False  # The server's last answer allowed more connections than we took.
         self._has_warned = False
 
     @abstractmethod
     def _is_needed(self, loop_share: float) -> bool:
-        """Return whether the tasks have use for a raised limit."""
+        """Return whether a raised limit helps the tasks. ``loop_share`` is how busy the event loop is, from 0 to 1."""
 
     @abstractmethod
     def _ask(self) -> list[tuple[int, int]]:
@@ -123,7 +131,8 @@ class Headroom(ABC):
             return
         self._is_watching = True
         thread = threading.Thread(target=self._watch, name="database headroom", daemon=True)
-        contextvars.Context().run(thread.start)  # or it would count as a thread of the calling task
+        # Without an empty context, the thread would count as one of the calling task's.
+        contextvars.Context().run(thread.start)
 
     def _is_nearly_full(self) -> bool:
         return bool(self._pool.free_permits() < STEP)
@@ -137,31 +146,35 @@ class Headroom(ABC):
                     deadline = time.monotonic() + KEEP_RAISED
                     self._adjust()
         finally:
-            self._pool.raise_limit(0)
+            self._pool.raise_limit(0)  # The usual limit applies again.
             self._is_watching = False
 
     def _adjust(self) -> None:
         """Raise the limit by a step if that is needed, or lower it if others have taken the server's connections."""
         pool = self._pool
         wants_more = self._is_nearly_full() and pool.limit < self._ceiling
-        if not (wants_more or pool.raised_limit):
+        if not wants_more and not pool.raised_limit:
             return
-        if time.monotonic() < self._ask_at and not (wants_more and self._has_room):
+        is_growing = wants_more and self._has_room  # Then the next step does not wait for CHECK_INTERVAL.
+        if not is_growing and time.monotonic() < self._ask_at:
             return
         answers = self._ask()
         if not answers:
             return
-        allowed = wanted = self._ceiling
-        for opened, allowed_there in answers:
-            allowed = min(allowed, allowed_there)
-            wanted = min(wanted, max(pool.limit, opened + STEP))
+        # One limit covers all servers, so the lowest numbers count.
+        allowed = self._ceiling
+        wanted = self._ceiling
+        for open_on_server, allowed_on_server in answers:
+            wanted_on_server = max(pool.limit, open_on_server + STEP)
+            allowed = min(allowed, allowed_on_server)
+            wanted = min(wanted, wanted_on_server)
         self._has_room = allowed > wanted
         self._ask_at = time.monotonic() + CHECK_INTERVAL
         pool.raise_limit(min(allowed, wanted))
 
 
 class DjangoHeadroom(Headroom):
-    """If tasks only borrow connections and the event loop is saturated, they wait for the loop: more would not help."""
+    """Raises the limit of the pool for Django's connections."""
 
     _pool: DatabasePool
 
@@ -171,18 +184,22 @@ class DjangoHeadroom(Headroom):
             self.watch()
 
     def _is_needed(self, loop_share: float) -> bool:
-        is_in_use = 2 * self._pool.acquired_permits() >= self._pool.limit
-        return bool(kept_connections(self._pool)) or (is_in_use and loop_share < SATURATED)
+        if kept_connections(self._pool):  # Each of these tasks needs a session of its own.
+            return True
+        # The tasks only borrow sessions. On a saturated event loop they wait for the CPU, so more would not help.
+        is_half_full = self._pool.acquired_permits() >= self._pool.limit / 2
+        return is_half_full and loop_share < SATURATED
 
     def _ask(self) -> list[tuple[int, int]]:
         pool = self._pool
-        servers = {
-            server: holder
-            for holder, server in pool.holders().items()
-            if not pool.is_outgrown(pool.database(holder.alias))
-        }
-        if not (pool.raised_limit or any(server in pool.is_pooler for server in servers)):
-            return []  # the first connections are still being opened, or this is not PostgreSQL
+        servers = {}  # For each server, this has one Django connection, whose settings say how to reach it.
+        for connection, server in pool.holders().items():
+            if not pool.is_capped_by_server(pool.database(connection.alias)):
+                servers[server] = connection
+        # ``is_pooler`` gets an entry when a PostgreSQL server answers its first query.
+        has_any_answered = any(server in pool.sessions.is_pooler for server in servers)
+        if not has_any_answered and not pool.raised_limit:
+            return []  # The first sessions are still being opened, or this is not PostgreSQL.
         answers = []
         for server, connection in servers.items():
             opened = pool.open_sessions(server)
@@ -191,12 +208,13 @@ class DjangoHeadroom(Headroom):
 
     def _allowed(self, server: Hashable, connection: Any, opened: int) -> int:
         """Return how many sessions this process may have on ``server``, where it has ``opened``, or 0 if unknown."""
-        if self._pool.is_pooler.get(server, True):
+        may_be_pooler = self._pool.sessions.is_pooler.get(server, True)
+        if may_be_pooler:  # The server's numbers say nothing about the limits of a pooler.
             return 0
         try:
-            # On a connection of its own: a task's may be in a transaction, where even a query changes things.
-            with closing(connection.open_unshared(connect_timeout=CONNECT_TIMEOUT)) as own:
-                return opened + idle_in_own_pool(connection) + spare_connections(own)
+            # This needs a separate session. A task's may be in a transaction, where even a query changes things.
+            with closing(connection.open_unshared(connect_timeout=CONNECT_TIMEOUT)) as separate:
+                return opened + idle_in_own_pool(connection) + spare_connections(separate)
         except Exception as exc:  # a third-party backend may raise anything
             if not self._has_warned:
                 self._has_warned = True

@@ -1,6 +1,6 @@
 """Makes Django's database connections wait for a permit of the worker's pool before they connect.
 
-That is all that ``share_database_connections = no`` leaves. ``connections`` adds the sharing of sessions.
+With ``share_database_connections = no``, nothing else changes. Otherwise ``pooled_connection`` also shares sessions.
 A child process has no pool, and only waits if the server is full while the worker's pool has connections.
 """
 
@@ -24,23 +24,25 @@ from greenworker.integrations.django.database_pool import (
     WAIT_TIMEOUT,
     Database,
     DatabasePool,
-    Permit,
     in_logging_handler,
     warn_from_thread,
 )
 from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler, usable_connections
+from greenworker.integrations.django.permits import Permit
 
+# The mixins get their real base class at run time. Any lets the type checker accept the attributes that Django adds.
 if TYPE_CHECKING:
     DatabaseWrapper = Any
 else:
     DatabaseWrapper = object
 
-logger = logging.getLogger("greenworker.middleware.django_connections")  # the released name
+logger = logging.getLogger("greenworker.middleware.django_connections")  # Users' logging settings rely on this name.
 
 CHILD_RETRY_DELAY = 0.5  # seconds; the server starts a process for each attempt
-BY_SETTING = "share_database_connections = no"
-POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")
-TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
+BY_SETTING = "share_database_connections = no"  # why an UnsharedConnection keeps its session
+POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")  # the OPTIONS that configure a project's own pool
+# We match the message because a failure to connect has no error code: https://github.com/psycopg/psycopg/issues/1188
+TOO_MANY_CONNECTIONS = re.compile(
     "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
     re.IGNORECASE,
 )
@@ -54,59 +56,68 @@ def retry_refused_connections(
     ``pause`` stops the time limits of the task in the main thread.
     """
     base = importlib.import_module("django.db.backends.base.base").BaseDatabaseWrapper
-    original = base.connect
+    original_connect = base.connect
 
-    def attempt(self: Any) -> bool:
+    def try_to_connect(connection: Any) -> bool:
+        """Return False if the server is full, and the worker's pool may yet make room. Raise any other error."""
         try:
-            original(self)
+            original_connect(connection)
         except Exception as exc:
-            if not (_is_refused(self, exc) and pool_has_sessions.is_set()):
-                raise
-            return False
+            if _is_refused(connection, exc) and pool_has_sessions.is_set():
+                return False
+            raise
         return True
 
-    @functools.wraps(original)
+    @functools.wraps(original_connect)
     def connect(self: Any) -> None:
-        if attempt(self):
+        if try_to_connect(self):
             return
-        if not in_logging_handler():  # which would be called again
+        if not in_logging_handler():  # A handler that writes to the database would get this warning too, without end.
             warn_from_thread("Database %r has no free connection, so a task waits up to %g s", self.alias, WAIT_TIMEOUT)
         deadline = time.monotonic() + WAIT_TIMEOUT
-        with pause() if threading.current_thread() is threading.main_thread() else nullcontext():
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        time_limits_paused = pause() if is_main_thread else nullcontext()
+        with time_limits_paused:
             while time.monotonic() < deadline:
                 time.sleep(CHILD_RETRY_DELAY)
-                if attempt(self):
+                if try_to_connect(self):
                     return
-        original(self)
+        original_connect(self)  # If this last attempt fails, the task gets the server's error.
 
     base.connect = connect
 
 
 def _is_refused(connection: Any, error: BaseException) -> bool:
+    """Return whether a Django connection has got no session because the server is full."""
     return connection.connection is None and bool(TOO_MANY_CONNECTIONS.search(str(error)))
 
 
 class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
-    """The base of the mixins for a Django backend's DatabaseWrapper."""
+    """The base of our mixins for a backend's DatabaseWrapper. ``super()`` leads to Django's own methods."""
 
+    # ``share_connections`` sets these three on the class.
     shared_pool: DatabasePool
     headroom: DjangoHeadroom
-    celery_processes: int
+    celery_processes: int  # how many processes Celery would run tasks in
+
     _database: Database | None = None  # set by ``connect``
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._permit: Permit = self.shared_pool.permit
+        self._permit: Permit = self.shared_pool.permit  # that of the thread to which this connection belongs
         super().__init__(*args, **kwargs)
 
     def connect(self) -> None:
-        pool, settings = self.shared_pool, self.settings_dict
-        server = self.vendor, settings["HOST"], str(settings["PORT"])
-        database = self._database = pool.database(self.alias)
+        """Wait for a permit, and get a session. Try again while the server is full, until the pool's timeout."""
+        pool = self.shared_pool
+        server = (self.vendor, self.settings_dict["HOST"], str(self.settings_dict["PORT"]))
+        database = pool.database(self.alias)
+        self._database = database
         began = time.monotonic()
         deadline = began + pool.timeout
         while True:
             with TimedConnectionWait():
                 pool.acquire(self._permit)
+            # This database may have a lower limit than the pool as a whole.
             if pool.must_wait(self._permit, database, began) and time.monotonic() < deadline:
                 pool.wait_for(self._permit, database)
                 continue
@@ -116,11 +127,13 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
                 self._get_session(server)
                 pool.note_served(database)
                 return
-            except BaseException as exc:
+            except BaseException as exc:  # Even a task that is killed here has to release its permit.
                 is_refused = _is_refused(self, exc)
                 self.discard_session()
-                may_wait = is_refused and time.monotonic() < deadline
-                if not (may_wait and pool.back_off(self._permit, server, database, began)):
+                if not is_refused or time.monotonic() >= deadline:
+                    raise
+                is_worth_retrying = pool.back_off(self._permit, server, database, began)
+                if not is_worth_retrying:
                     raise
 
     def _get_session(self, server: Hashable) -> None:
@@ -132,9 +145,10 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         raise NotImplementedError
 
     def _release_permit(self, *, has_closed: bool) -> None:
+        """Tell the pool that this connection has no session now. ``has_closed`` says it was closed, and not kept."""
         server = self._permit.holders.pop(self, None)
         if has_closed:
-            self.shared_pool.note_closed(server)
+            self.shared_pool.sessions.note_closed(server)
         self.shared_pool.release(self._permit)
         if self._database is not None and self._database.queue.waiters:
             self._database.queue.notify()
@@ -142,33 +156,47 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     def open_unshared(self, **options: Any) -> Any:
         """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
         settings = self.settings_dict
-        unpooled = {name: value for name, value in settings["OPTIONS"].items() if name not in POOL_OPTIONS}
-        plain = self.__class__({**settings, "OPTIONS": unpooled}, self.alias)
-        parameters = {**plain.get_connection_params(), **options}
-        if has_gevent_pool(settings):  # its backend cannot do without the pool
-            return plain.Database.connect(**parameters)
-        return plain.get_new_connection(parameters)
+        without_pool = {name: value for name, value in settings["OPTIONS"].items() if name not in POOL_OPTIONS}
+        backend_class = self.__class__  # ``share_connections`` makes this Django's class, without our mixin.
+        plain_connection = backend_class({**settings, "OPTIONS": without_pool}, self.alias)
+        parameters = {**plain_connection.get_connection_params(), **options}
+        if has_gevent_pool(settings):  # That backend always uses its pool, so we call the driver directly.
+            return plain_connection.Database.connect(**parameters)
+        return plain_connection.get_new_connection(parameters)
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        if getattr(self, "pool", None):
-            # Each permit needs one connection. A task's threads have permits too, and in prefork had its whole pool.
-            in_celery = (own_pool_size(self.settings_dict) or 0) * self.celery_processes
-            grow_own_pool(self, min(self.shared_pool.acquired_permits(), in_celery))
+        own_pool = getattr(self, "pool", None)
+        if own_pool:
+            # The project has sized its pool for one process. Let it grow to one session for each permit, but not
+            # beyond what the pools of all of Celery's processes would hold together.
+            size_per_process = own_pool_size(self.settings_dict) or 0
+            size_in_celery = size_per_process * self.celery_processes
+            grow_own_pool(self, min(self.shared_pool.acquired_permits(), size_in_celery))
         return super().get_new_connection(conn_params)
 
-    def _wait_for_server(self) -> None:
-        """Send a new session's first query, unless it is known that no pooler can make it wait."""
+    def _probe_server(self) -> None:
+        """Use a new PostgreSQL session to learn whether the server is a pooler, and how many connections it allows."""
         pool = self.shared_pool
+        sessions = pool.sessions
         server = self._permit.holders[self]
-        if not hasattr(self.connection, "info"):  # both psycopgs have it
+        is_psycopg = hasattr(self.connection, "info")  # Versions 2 and 3 both have this attribute.
+        if not is_psycopg:
             return
-        is_old = getattr(self, "pool", None) and server in pool.is_pooler  # the backend's own pool has opened it
-        if pool.is_pooler.get(server, True) and not is_old:
-            with pool.connecting(server):
-                pool.is_pooler[server] = is_behind_pooler(self.connection)
+
+        # A full pooler accepts a new session, but makes its first query wait. So behind a pooler, each new session
+        # sends this query, and the pool closes idle sessions if the answer is late.
+        may_be_pooler = sessions.is_pooler.get(server, True)
+        # A session from the project's own pool is usually not new, so there the server is only asked once.
+        own_pool = getattr(self, "pool", None)
+        is_probably_reused = own_pool and server in sessions.is_pooler
+        if may_be_pooler and not is_probably_reused:
+            with sessions.connecting(server):
+                sessions.is_pooler[server] = is_behind_pooler(self.connection)
+
         database = pool.database(self.alias)
-        if not (pool.is_pooler[server] or database.was_asked):
-            pool.set_usable(database, usable_connections(self.connection) or sys.maxsize)
+        if not sessions.is_pooler[server] and not database.was_asked:
+            usable = usable_connections(self.connection)
+            pool.set_usable(database, usable or sys.maxsize)  # A server that does not tell is taken to have no limit.
             database.was_asked = True
 
 
@@ -188,29 +216,34 @@ class UnsharedConnection(LimitedConnection):
 
     def init_connection_state(self) -> None:
         if self.vendor == "postgresql" and self._is_connecting:
-            self._wait_for_server()
+            self._probe_server()
         super().init_connection_state()
 
     def close(self) -> None:
-        self._permit.first_used_at = 0.0
+        self._permit.first_used_at = 0.0  # The thread's next task must not inherit this one's place in the queue.
         try:
             super().close()
         finally:
-            if self.connection is None or self.closed_in_transaction:
-                self._release_permit(has_closed=self in self._permit.holders)
+            # Inside an atomic block, Django closes the driver's object, but keeps it in ``connection``.
+            is_closed = self.connection is None or self.closed_in_transaction
+            if is_closed:
+                had_session = self in self._permit.holders
+                self._release_permit(has_closed=had_session)
 
     def discard_session(self) -> None:
         has_session = self.connection is not None
         try:
             if has_session:
-                self._close()
+                self._close()  # Django's public ``close`` refuses calls from other threads.
         except sys.modules["django.db"].Error as exc:  # some drivers raise if it was already lost
             logger.debug("Cannot close the connection to database %r: %r", self.alias, exc)
         finally:
             self.connection = None
             self._release_permit(has_closed=has_session)
 
-    # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
+    # A logging handler that writes to the database gets its permit ahead of the queue, and above the limit. If its task
+    # kept that permit, the next log call would block all tasks. So the methods below close the connection as soon as
+    # the handler's query or transaction has ended.
 
     def cursor(self) -> Any:
         cursor = super().cursor()
@@ -227,6 +260,6 @@ class UnsharedConnection(LimitedConnection):
         self._close_if_logging()
 
     def _close_if_logging(self) -> None:
-        is_idle = self.autocommit and not (self.in_atomic_block or self._is_connecting)
+        is_idle = self.autocommit and not self.in_atomic_block and not self._is_connecting
         if self._permit.for_logging and is_idle and in_logging_handler():
             self.close()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakValueDictionary
 
-logger = logging.getLogger("greenworker.middleware.release")  # the released name
+logger = logging.getLogger("greenworker.middleware.release")  # Users' logging settings rely on this name.
 
 
 def uses_django() -> bool:
@@ -18,23 +18,32 @@ def uses_django() -> bool:
 
 
 class DjangoUse:
-    """The threads that have opened a connection or a cache.
+    """Remembers which threads have opened a connection or a cache, so that only those are cleaned up after a task.
 
-    Asking Django would cost every task a tenth of an empty one. So would a thread-local flag: a slot that has touched a
-    thread-local is not reused.
+    Asking Django after each task would add a tenth to the cost of an empty task. So would reading a thread-local flag,
+    because the worker does not reuse a green thread that has accessed a thread-local.
     """
 
     def __init__(self) -> None:
-        self._local = threading.local()  # keeps a thread's entry alive until the thread exits
-        self.threads: WeakValueDictionary[int, set[None]] = WeakValueDictionary()
+        self._local = threading.local()
+        self.threads: WeakValueDictionary[int, set[None]] = WeakValueDictionary()  # a marker for each thread's id
 
     def note(self) -> None:
-        if (thread := threading.get_ident()) not in self.threads:
-            self.threads[thread] = self._local.marker = set()
+        """Add the calling thread to ``threads``, until it exits."""
+        thread_id = threading.get_ident()
+        if thread_id not in self.threads:
+            # Only the thread-local keeps the marker alive, so the entry disappears with the thread. The marker is a
+            # set only because a bare ``object()`` cannot have weak references.
+            marker: set[None] = set()
+            self._local.marker = marker
+            self.threads[thread_id] = marker
 
 
 def call_before_send(signal: Any, call: Callable[[], None]) -> None:
-    """Have one of Django's signals make ``call`` first. Sentry would wrap a receiver in a span, for each task."""
+    """Run ``call`` whenever one of Django's signals is about to be sent.
+
+    Connecting a receiver would be the usual way, but Sentry would then record a span for it in each task.
+    """
     send = signal.send
 
     def call_and_send(sender: Any, **named: Any) -> Any:
@@ -48,11 +57,12 @@ def close_django_connections() -> None:
     """Close the current thread's connections to databases and caches."""
     db = sys.modules["django.db"]
     for connection in db.connections.all(initialized_only=True):
-        if hasattr(connection, "on_task_end"):  # it is pooled
+        if hasattr(connection, "on_task_end"):  # Only a PooledConnection has this method.
             connection.on_task_end()
         _close_connection(db, connection)
-    if caches := sys.modules.get("django.core.cache"):
-        caches.close_caches()
+    cache_module = sys.modules.get("django.core.cache")
+    if cache_module is not None:
+        cache_module.close_caches()
 
 
 def close_broken_connections() -> None:
@@ -72,5 +82,7 @@ def _close_connection(db: Any, connection: Any) -> None:
         connection.close()
     except db.Error as exc:  # some drivers raise if it was already lost
         logger.debug("Cannot close the connection to database %r: %r", connection.alias, exc)
-    if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
+    if connection.in_atomic_block:
+        # The task has left a transaction open, and Django does not reconnect inside one. Dropping the connection
+        # makes Django create a new one for the next task.
         del db.connections[connection.alias]

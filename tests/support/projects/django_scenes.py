@@ -43,8 +43,9 @@ from shop.models import Order
 from greenworker.base.current import CURRENT
 from greenworker.green.backends import get_backend
 from greenworker.integrations.django import database_pool
-from greenworker.integrations.django.connections import MIN_STREAK, session_touchers, share_connections
+from greenworker.integrations.django.connections import share_connections
 from greenworker.integrations.django.release import close_django_connections
+from greenworker.integrations.django.touches import MIN_STREAK, session_touchers
 from greenworker.pool.slots import ENDED, JobRun
 from tests.support.polling import wait_until
 
