@@ -18,6 +18,7 @@ from greenworker.sharing.examination import ComparedRun
 from greenworker.sharing.hazards import Hazard, Hazards
 from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.rules import WatchedRun
+from greenworker.sharing.self_check import SHARING_CHECKS, first_failure
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import FIRST_RUNS, MONITORING, Watch, thread_waits
 
@@ -41,6 +42,13 @@ class CeleryWatch:
         self._open: dict[WatchedRun | None, ExitStack] = {}
         self._histories: dict[str, TaskHistory] = {}
         self._latest: WatchedRun | None = None
+        self.warning = ""  # why nothing is watched
+        failure = first_failure(SHARING_CHECKS)
+        if failure is not None:  # A run without findings would prove nothing.
+            self.warning = f"{failure}. No task is watched. Upgrade greenworker, or use an older Python"
+            if not in_tests:  # There, the summary shows it.
+                logger.warning("%s", self.warning)
+            return
         signals.task_prerun.connect(self._on_prerun, weak=False)
         signals.task_postrun.connect(self._on_postrun, weak=False)
         if in_tests:

@@ -15,6 +15,7 @@ def export(watch: CeleryWatch) -> dict[str, Any]:
     """Return what one process has seen as plain data, for ``WatchSummary.add``."""
     own = {str(name): isolation for name, isolation in watch.isolation.items() if not str(name).startswith("celery.")}
     return {
+        "warning": watch.warning,
         "hazards": [tuple(each) for each in watch.hazards.all()],
         "judged_runs": {name: runs for name, runs in watch.judged_runs.items() if name in own},
         "is_isolated": {name: isolation == "process" for name, isolation in own.items()},
@@ -25,11 +26,13 @@ class WatchSummary:
     """The sum over all test processes."""
 
     def __init__(self) -> None:
+        self._warning = ""
         self._hazards = Hazards()
         self._judged_runs: Counter[str] = Counter()
         self._is_isolated: dict[str, bool] = {}
 
     def add(self, seen: dict[str, Any]) -> None:
+        self._warning = self._warning or seen["warning"]
         for fields in seen["hazards"]:
             self._hazards.add(Hazard(*fields))
         self._judged_runs.update(seen["judged_runs"])
@@ -41,6 +44,9 @@ class WatchSummary:
         return sorted(each for each in self._hazards.all() if not self._is_isolated.get(each.task))
 
     def lines(self) -> Iterator[str]:
+        if self._warning:
+            yield self._warning
+            return
         if not self._judged_runs:
             yield "No Celery task has run, so nothing was watched. Call tasks directly, or set task_always_eager."
             return

@@ -31,7 +31,7 @@ from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
 from greenworker.isolation.placement.task_code import code_version, task_version
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
-from greenworker.isolation.placement.verdicts import Cause
+from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
 from greenworker.settings.baseline import MAX_PREFORK_CONCURRENCY, Baseline, has_fixed_concurrency, has_one_slot
@@ -106,6 +106,7 @@ class Isolation:
         self._restart = restart
         self._gate: ChildGate | None = None
         self._refreshes: dict[str, str] | None = None  # by the task that writes; see ``advice``
+        self._can_read_code = True  # see ``_check_readers``
         self.project = ProjectCode(getattr(task, "celery", task).__module__ for task in app.tasks.values())
         self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next two
         self._table: VerdictTable | None = None
@@ -124,6 +125,8 @@ class Isolation:
     ) -> ChildGate | None:
         """Create the gate, or return None if all tasks are green. Workers with one ``key`` share their files."""
         self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move, self._is_cleared)
+        if self.server is not None or self.settings.celery_pool is not None:
+            self._check_readers()
         if self.server is None:
             return None
         from greenworker.isolation.children.pool import ChildPool
@@ -132,7 +135,7 @@ class Isolation:
         from greenworker.scheduling.gates.child import ChildGate
 
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        if self.settings.celery_pool is not None and self.settings.worker.watch_shared_state:
+        if self.settings.celery_pool is not None and self.settings.worker.watch_shared_state and self._can_read_code:
             self.watch = WorkerWatch(self.project, self._shared_state.report)
         self._table = self._load_table(key, store, self._shared_state)
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
@@ -146,6 +149,26 @@ class Isolation:
         )
         return self._gate
 
+    def _check_readers(self) -> None:
+        """Stop relying on the readers of bytecode and frames if they do not understand this Python."""
+        from greenworker.isolation.placement.self_check import check_readers
+
+        failure = check_readers()
+        if failure is None:
+            return
+        self._can_read_code = False
+        self._refreshes = {}
+        if self._starts_in_children:
+            consequence = "Tasks with isolation = auto stay in child processes"
+        else:
+            consequence = "State that green tasks share may go unnoticed"
+        logger.warning("%s. %s. Upgrade greenworker, or use an older Python", failure, consequence)
+
+    def _first_verdict(self, name: str, mode: str) -> Verdict:
+        if mode == AUTO and self._starts_in_children and not self._can_read_code:
+            return Verdict(Cause.UNKNOWN_PYTHON)
+        return first_verdict(self._app, name, mode)
+
     @cached_property
     def code(self) -> RunningCode:
         return RunningCode(self.project, code_version(self.project))
@@ -156,11 +179,11 @@ class Isolation:
 
         worker = self.settings.worker
         refreshes = []
-        if self._starts_in_children and worker.watch_shared_state:
+        if self._starts_in_children and worker.watch_shared_state and self._can_read_code:
             found = find_refreshes({task.name: task for task in self._app.tasks.values()}, self.project)
             refreshes = [each for each in found if not is_cleared(each.expression, worker.shared_places)]
         table = VerdictTable(
-            {name: first_verdict(self._app, name, mode) for name, mode in self.modes.items() if mode != GREEN},
+            {name: self._first_verdict(name, mode) for name, mode in self.modes.items() if mode != GREEN},
             Setup(self._baseline.is_prefork, can_examine=self.watch is not None),
             Project(self.code, refreshes, self._is_cleared, lambda name: task_version(self._app.tasks[name])),
             VerdictFile(state_directory(self.settings), key),
@@ -187,6 +210,8 @@ class Isolation:
         if self.has_green_tasks:
             return True
         if self._gate is None or AUTO not in self.modes.values():
+            return False
+        if self._starts_in_children and not self._can_read_code:
             return False
         holding = self._gate.init_holds
         if holding is None:  # it might hang here too

@@ -52,6 +52,7 @@ class Cause(enum.StrEnum):
     REFRESHED_GLOBAL = enum.auto()
     UNKNOWN_INDEX = enum.auto()
     INIT_FAILED = enum.auto()
+    UNKNOWN_PYTHON = enum.auto()
     LACKS_CONTEXT = enum.auto()
     SHARES = enum.auto()
     SHARING_ERROR = enum.auto()
@@ -98,6 +99,7 @@ RULES = {
     Cause.REFRESHED_GLOBAL: Rule(Place.BARRED, "{}, so they stay together"),
     Cause.UNKNOWN_INDEX: Rule(Place.BARRED, "worker_process_init has failed for the index of the worker's own process"),
     Cause.INIT_FAILED: Rule(Place.BARRED, "worker_process_init has failed when this worker started ({})"),
+    Cause.UNKNOWN_PYTHON: Rule(Place.BARRED, "greenworker cannot examine its code on this version of Python"),
     Cause.LACKS_CONTEXT: Rule(Place.BARRED, "it uses {}, which is set at startup and which green runs would lack"),
     Cause.SHARES: Rule(Place.BARRED, "concurrent runs overwrite shared state, or take turns with it ({})"),
     Cause.SHARING_ERROR: Rule(Place.BARRED, 'it fails in a shared process (a run has failed with "{}")'),
@@ -119,6 +121,7 @@ FIXED = frozenset(
         Cause.REFRESHED_GLOBAL,
         Cause.UNKNOWN_INDEX,
         Cause.INIT_FAILED,
+        Cause.UNKNOWN_PYTHON,
         Cause.LACKS_CONTEXT,
     }
 )

@@ -1,0 +1,14 @@
+"""As ``sitecustomize``, makes Python look like a later release: CHANGED names an instruction or a function of dis."""
+
+import dis
+import os
+
+changed = os.environ.get("CHANGED", "")
+if changed in dis.opmap:
+    number = dis.opmap.pop(changed)
+    dis.opmap[f"NEW_{changed}"] = number
+    dis.opname[number] = f"NEW_{changed}"
+    if hasattr(dis, "_all_opname"):
+        dis._all_opname[number] = f"NEW_{changed}"
+elif changed:
+    delattr(dis, changed)
