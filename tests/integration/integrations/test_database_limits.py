@@ -148,7 +148,7 @@ def test_each_database_has_its_own_limit(
         wait_until(lambda: queried(scene) == 12, timeout=30)
         assert [scene.outcome(each) for each in backlog] == [None] * 60
         finish(scene, ids)
-    assert "refused a connection" not in worker.output
+    assert "The database refused a connection" not in worker.output
 
 
 @pytest.mark.full

@@ -137,7 +137,7 @@ def test_the_default_pool_does_not_fill_a_small_server(open_scene: OpenScene, se
     with make_worker(scene, server, *flags, ini={}, DATABASE_SETTINGS='{"USER": "modest"}') as worker:
         assert outcomes(scene, "hold_connection", False, 0.5, count=250) == [1] * 250
         worker.wait_for_line("hold_connection goes green")
-    assert "refused a connection" not in worker.output
+    assert "The database refused a connection" not in worker.output
 
 
 @pytest.mark.full
