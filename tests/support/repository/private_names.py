@@ -42,16 +42,23 @@ def files_of(row):
 
 def foreign_names(texts):
     """Return a set of names for each of these modules."""
-    nodes = {path: list(ast.walk(ast.parse(text))) for path, text in texts.items()}
-    defined = {path: set(_definitions(each)) for path, each in nodes.items()}
-    defined_anywhere = set().union(*defined.values())
-    called_anywhere = set().union(*(_own_references(each) for each in nodes.values()))
+    defined_anywhere = set()
+    called_anywhere = set()
+    candidates = {}
+    for path, text in texts.items():
+        nodes = list(ast.walk(ast.parse(text)))
+        defined = set(_definitions(nodes))
+        defined_anywhere |= defined
+        called_anywhere.update(_own_references(nodes))
+        of_others = set(_uses_of_others(nodes)) - defined
+        of_self = {node.attr for node in nodes if _is_attribute_of_self(node)}
+        functions = {node.name for node in nodes if isinstance(node, ast.FunctionDef) and not node.decorator_list}
+        candidates[path] = of_others, of_self, functions
     found = {}
-    for path, each in nodes.items():
-        of_others = set(_uses_of_others(each)) - defined[path]
-        inherited = {node.attr for node in each if _is_attribute_of_self(node)} - defined_anywhere
-        overridden = {node.name for node in each if isinstance(node, ast.FunctionDef) and not node.decorator_list}
-        names = of_others | inherited | (overridden - called_anywhere)
+    for path, (of_others, of_self, functions) in candidates.items():
+        inherited = of_self - defined_anywhere
+        overridden = functions - called_anywhere
+        names = of_others | inherited | overridden
         found[path] = set(filter(PRIVATE.fullmatch, names)) - DOCUMENTED - C_MODULES - NOT_ATTRIBUTES - OURS
     return found
 
