@@ -18,7 +18,16 @@ from greenworker.sharing.variables import read_variable
 
 SAMPLE_MODULE = "sample"
 # ``may_change_state`` has to notice each of these.
-CHANGING_STATEMENTS = ["global a; a = 1", "global a; del a", "a.b = 1", "del a.b", "a[b] = 1", "del a[b]", "a.add(b)"]
+CHANGING_STATEMENTS = [
+    "global a; a = 1",
+    "global a; del a",
+    "a.b = 1",
+    "del a.b",
+    "a[b] = 1",
+    "a[b:] = c",
+    "del a[b]",
+    "a.add(b)",
+]
 SAVING_FUNCTION = """\
 def sample(key):
     old_key = client.key

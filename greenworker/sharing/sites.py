@@ -37,8 +37,16 @@ SWITCH = "switch"  # the test in ``if client.key != key: client.key = key``
 
 FILLERS = frozenset({"append", "appendleft", "extend", "insert", "add", "update"})
 CHANGERS = FILLERS | {"clear", "pop", "setattr"}
-STORE_NAMES = ("STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR", "DELETE_GLOBAL", "DELETE_ATTR", "DELETE_SUBSCR")
-# A new Python may lack one of these instructions. ``self_check`` finds out whether that matters.
+STORE_NAMES = (
+    "STORE_GLOBAL",
+    "STORE_ATTR",
+    "STORE_SUBSCR",
+    "STORE_SLICE",
+    "DELETE_GLOBAL",
+    "DELETE_ATTR",
+    "DELETE_SUBSCR",
+)
+# Python 3.11 lacks STORE_SLICE, and a new one may lack others. ``self_check`` finds out whether that matters.
 STORE_OPCODES = {opmap[name] for name in STORE_NAMES if name in opmap}
 ALL_KEYS = ast.Constant(...)  # stands for the unknown keys that ``headers.update(extra)`` assigns
 

@@ -93,7 +93,7 @@ def _is_member_of_module(instruction: dis.Instruction, value: Any) -> bool:
 
 def _changes_items(instruction: dis.Instruction, value: Any) -> bool:
     """As in ``value[key] = item`` or ``value.append(item)``."""
-    if instruction.opname == "STORE_SUBSCR":
+    if instruction.opname in ("STORE_SUBSCR", "STORE_SLICE"):
         return not objects.is_private(value)
     if instruction.opname not in LOOKUPS:
         return False

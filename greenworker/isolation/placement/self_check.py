@@ -18,17 +18,18 @@ from greenworker.sharing.self_check import (
 
 REFRESHING_TASKS = """\
 class Config: pass
-day, rates, rows = None, {}, []
+day, hosts, rates, rows = None, [], {}, []
 
 def refresh(value):
     global day
     day = value
+    hosts[:] = value
     rates["EUR"] = value
     rows.append(value)
     Config.url = value
 
 def convert():
-    return day, rates, rows, Config.url
+    return day, hosts, rates, rows, Config.url
 """
 RESETTING_TASK = """\
 def close(self, value):
@@ -49,7 +50,7 @@ def render():
 
 def check_readers() -> str | None:
     """Describe the first reader that fails on this Python, for the log, or return None if all of them work."""
-    refreshed = ["sample.Config.url", "sample.day", "sample.rates", "sample.rows"]
+    refreshed = ["sample.Config.url", "sample.day", "sample.hosts", "sample.rates", "sample.rows"]
     checks = (
         *SHARING_CHECKS,
         ReaderCheck("refreshed globals", _refreshed_globals, expected=refreshed),
