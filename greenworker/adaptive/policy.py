@@ -15,12 +15,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from greenworker.adaptive.ceiling import BACKING_OFF, OPEN, Ceiling
-from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
+from greenworker.adaptive.fixed_limits import LOCK
+from greenworker.adaptive.fixed_rules import FixedRules, FixedUse
 from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.quotas import CUSTOMER_TIME
 from greenworker.adaptive.services import STALL_TIMEOUT, Call, Service
 from greenworker.adaptive.task_limit import TaskLimit
-from greenworker.adaptive.task_state import MAX_HOSTS, FailingNames, TaskState
+from greenworker.adaptive.task_state import MAX_HOSTS, RUN_WEIGHT, FailingNames, TaskState
 from greenworker.base.observations import (
     RATE_LIMITS,
     BodyEnded,
@@ -39,8 +40,6 @@ MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_LISTED = 20
 MAX_RUN_HOSTS = 100  # that are remembered of one run
 MAX_OPEN_CALLS = 1_000  # of one run, which may abandon any number
-LONG_LOCK_WAIT = 0.15  # of the timeout. Waiters are served at random, so others then wait several times as long
-RUN_WEIGHT = 0.1  # of one run, in a name's averages
 CALLING_SHARE = 0.1  # if more of a name's runs make calls, the others have skipped the work
 SKIPPED_TIME = 0.25  # unless they take this share of the time of a run with calls
 MAX_USUAL_FAILURES = 0.9  # any more is an outage
@@ -73,9 +72,7 @@ class Observed:
     has_logged_error: bool = False
     has_retried: bool = False
     caught: str = ""  # see Caught
-    fixed_service: Service | None = None
-    fixed_seconds: float = 0.0
-    lock_wait: float = 0.0  # seconds
+    fixed: FixedUse = field(default_factory=FixedUse)
 
 
 class ConcurrencyPolicy:
@@ -101,7 +98,7 @@ class ConcurrencyPolicy:
         self._baseline = max(baseline, self._floor)
         self._failing = FailingNames(self._baseline)
         self._clock_offset = clock_offset
-        self._has_max_running = has_max_running
+        self._fixed_rules = FixedRules(self._floor, self._service, has_max_running)
         self._log = log
         self._warn = warn or log
         self._tasks: dict[str, TaskState] = {}  # no more than there are registered tasks
@@ -122,7 +119,7 @@ class ConcurrencyPolicy:
             if name in self._saved_proofs:
                 task.limit.restore(self._saved_proofs.pop(name))
             if name in self._saved_fixed_services:
-                self._set_fixed_service(task, self._service(self._saved_fixed_services.pop(name)))
+                self._fixed_rules.assign(task, self._service(self._saved_fixed_services.pop(name)))
         return task
 
     def _service(self, host: str) -> Service:
@@ -160,11 +157,11 @@ class ConcurrencyPolicy:
                 service, call = run.open_calls.pop(seen.number)
                 service.count_end(now, now - call.began_at, "", call.open_calls)
         elif isinstance(seen, MailTime):
-            self._add_fixed_time(task, run, seen.host, seen.seconds, now - started_at)
+            self._fixed_rules.on_mail_time(task, run.fixed, seen, now - started_at)
         elif isinstance(seen, SshLogin):
-            self._on_ssh_login(task, run, seen.host)
+            self._fixed_rules.on_ssh_login(task, run.fixed, seen)
         elif isinstance(seen, LockTime):
-            self._on_lock_time(task, run, seen, started_at, now)
+            self._fixed_rules.on_lock_time(task, run.fixed, seen, started_at, now)
         elif isinstance(seen, Caught):
             run.caught = seen.kind
         elif isinstance(seen, Swallowed):
@@ -221,32 +218,6 @@ class ConcurrencyPolicy:
             run.has_streamed = True
             task.limit.on_stream(started_at, now, min(call.load, task.running), task.is_experimenting)
 
-    def _add_fixed_time(self, task: TaskState, run: Observed, host: str, seconds: float, age: float) -> None:
-        run.fixed_service = self._service(host)
-        run.fixed_seconds += seconds
-        if not task.ended and run.fixed_seconds > FIXED_SHARE * age:  # it may run for long
-            self._set_fixed_service(task, run.fixed_service)
-
-    def _on_ssh_login(self, task: TaskState, run: Observed, host: str) -> None:
-        """The whole run counts, since runs that start together also log in together, however long they then take."""
-        if task.ssh_host in {"", host}:  # a name that goes from server to server overloads none
-            self._add_fixed_time(task, run, host, math.inf, 0.0)
-        task.ssh_host = host
-
-    def _on_lock_time(self, task: TaskState, run: Observed, seen: LockTime, started_at: float, now: float) -> None:
-        """A name that has a lock for each customer or order does gain from more runs at once."""
-        if task.limit is not None and seen.waited > LONG_LOCK_WAIT * seen.timeout:
-            task.limit.on_long_lock_wait(started_at, now, task.running)
-        if seen.held:
-            task.long_holds.append(seen.held > seen.timeout)
-        if len(task.locks) < 2:
-            task.locks.add(seen.lock)
-        if len(task.locks) == 1:
-            run.lock_wait += seen.waited
-            self._add_fixed_time(task, run, seen.lock, seen.held, now - started_at)
-        else:
-            self._set_fixed_service(task, task.fixed_service)
-
     def _pause(self, task: TaskState, service: Service, seen: CallEnded, now: float) -> None:
         has_other_hosts = now < task.changed_hosts_at + CUSTOMER_TIME
         has_other_accounts = service.refused_account and service.accounts.has_several(now)
@@ -284,8 +255,7 @@ class ConcurrencyPolicy:
             task.refusals.on_ended(started_at)
             self.close_calls(task, run, verdict, now)
             is_proof = self._count_hosts(task, run, now - started_at, now) and not run.has_streamed
-            if run.fixed_seconds or not run.lock_wait:  # otherwise it has given up, and shows nothing of its work
-                self._count_fixed_time(task, run, now - started_at - run.lock_wait)
+            self._fixed_rules.on_ended(task, run.fixed, now - started_at)
             verdict = self._judge(task, run, verdict)
         limit = task.limit
         if limit is None:
@@ -333,24 +303,6 @@ class ConcurrencyPolicy:
             task.changed_hosts_at = now
         task.last_hosts = set(hosts)
         return True
-
-    def _count_fixed_time(self, task: TaskState, run: Observed, seconds: float) -> None:
-        cold_runs = self._floor  # they also import and connect, so their times say little
-        weight = 1.0 if task.ended <= cold_runs + 1 else RUN_WEIGHT
-        task.seconds += weight * (seconds - task.seconds)
-        task.fixed_seconds += weight * (min(run.fixed_seconds, seconds) - task.fixed_seconds)
-        if task.ended <= cold_runs:
-            self._set_fixed_service(task, run.fixed_service or task.fixed_service)
-        elif task.fixed_seconds < FIXED_SHARE / 2 * task.seconds:
-            task.set_fixed_service(None)
-        elif task.fixed_service is not None or task.fixed_seconds > FIXED_SHARE * task.seconds:
-            self._set_fixed_service(task, run.fixed_service or task.fixed_service)
-
-    def _set_fixed_service(self, task: TaskState, server: Service | None) -> None:
-        is_lock = server is not None and server.fixed_limit is LOCK
-        needs_no_turns = len(task.locks) > 1 or task.skips_at_lock
-        is_exempt = needs_no_turns if is_lock else self._has_max_running(task.name)
-        task.set_fixed_service(None if is_exempt or task.limit is None else server)
 
     def _judge(self, task: TaskState, run: Observed, verdict: Verdict) -> Verdict:
         """Return the verdict in the light of what the run has swallowed."""
@@ -460,7 +412,7 @@ class ConcurrencyPolicy:
                 if name not in self._tasks:
                     self._saved_fixed_services[name] = host
                 elif not self._has_ended(name):
-                    self._set_fixed_service(self._tasks[name], self._service(host))
+                    self._fixed_rules.assign(self._tasks[name], self._service(host))
 
     def proofs(self) -> dict[str, Proof]:
         """Return the proven concurrency of each task name, as far as its ceilings allow it.

@@ -13,6 +13,7 @@ from greenworker.adaptive.task_limit import MEASURING, TaskLimit
 RECENT_RUNS = 16  # of which most must have called a service for its limit to apply
 MAX_HOSTS = 10  # a run that calls more has no service of its own
 ONE_HOST = 1.5  # hosts in an average run
+RUN_WEIGHT = 0.1  # of one run, in a name's averages
 CALL_WEIGHT = 0.05  # of one call, in the share of refused calls
 FAILING_TIME = 30.0  # seconds after its last failure, in which a name shares the baseline
 RECENT_HOLDS = 5  # of a lock, of which most must have outlasted its timeout
@@ -93,7 +94,7 @@ class TaskState:
         self.calling = 0  # those of them that have made a call
         self.refusals = Refusals(floor)
         self.services: list[Service] = []  # those that most of its recent runs have called
-        self.fixed_service: Service | None = None  # see fixed_limits
+        self.fixed_service: Service | None = None  # see fixed_rules
         self.progress_at = -math.inf  # it stands still while a run hangs
         self.ssh_host = ""  # of its last login
         self.locks: set[str] = set()  # the first two that it has waited for or held
@@ -116,6 +117,10 @@ class TaskState:
     def calls_one_host(self) -> bool:
         """Whether the first call of a run shows which service it uses."""
         return self.hosts_per_run < ONE_HOST
+
+    @property
+    def has_several_locks(self) -> bool:
+        return len(self.locks) > 1
 
     @property
     def skips_at_lock(self) -> bool:
