@@ -43,11 +43,13 @@ from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import CoreWait, cpu_wait
 from greenworker.green.fork_watch import watch_forks
 from greenworker.green.forking import MainInterrupter
+from greenworker.green.patching import call_when_imported
 from greenworker.green.stacks import thread_stack, with_coroutine
 from greenworker.integrations.django.limited_connections import retry_refused_connections
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
+from greenworker.integrations.sqlalchemy.refusals import refusal_guard
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.children.channel import (
     INTERRUPT_SIGNAL,
@@ -142,6 +144,7 @@ class ChildWorker:
         self._interrupts = Receiver(lambda size: self._reports.recv(size, socket.MSG_DONTWAIT))
         self._pending: list[tuple[int, BaseException]] = []  # job number, and an exception to raise in that job
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
+        self._main_thread = threading.get_native_id()  # a task goes on while another of its threads waits
         self._current: ChildRun | None = None
         self._is_paused = self._has_long_jobs = False
         self._cpu_wait = 0.0  # at the end of the last job that was not short
@@ -157,6 +160,9 @@ class ChildWorker:
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
         if uses_django() and worker.isolation.in_worker and not registry.is_off("django"):
             retry_refused_connections(self._pause, worker.isolation.pool_has_sessions)
+        if worker.baseline.is_prefork and worker.isolation.in_worker and not registry.is_off("sqlalchemy"):
+            start_guard = partial(refusal_guard.start_in_child, worker.isolation.database_times, timer, self._pause)
+            call_when_imported("sqlalchemy.engine", start_guard)
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 
@@ -276,7 +282,7 @@ class ChildWorker:
     def _pause(self) -> Iterator[None]:
         """Leave a step of the examination, or a wait for the database, out of the run's time limits and figures."""
         run = self._current
-        if run is None or self._is_paused:
+        if run is None or self._is_paused or threading.get_native_id() != self._main_thread:
             yield
             return
         began, cpu, core_wait = time.monotonic(), time.process_time(), cpu_wait()

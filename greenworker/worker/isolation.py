@@ -15,6 +15,7 @@ from greenworker.app.app import App
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
 from greenworker.base.shared_flag import SharedFlag
+from greenworker.base.shared_times import SharedTimes
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.vitals import project_line
 from greenworker.errors import GreenworkerError
@@ -86,6 +87,7 @@ class Isolation:
         self.needs_server = bool(set(self.modes.values()) - {GREEN})
         self.server: ForkServer | None = None  # set by the controller
         self.pool_has_sessions = SharedFlag()  # written by the pool of Django's connections, and read by children
+        self.database_times = SharedTimes()  # written and read by each process's RefusalGuard
         self._baseline = baseline
         self._starts_in_children = baseline.is_prefork and AUTO in self.modes.values()
         # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.

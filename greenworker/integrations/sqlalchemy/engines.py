@@ -46,7 +46,7 @@ def install(threads: Any) -> None:
 
     def connect_with_permit(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
         growth.widen_default(engine.pool)
-        if growth.applies_to(engine) and threads.can_wait():
+        if threads.can_wait():
             return growth.connect(engine, partial(original, engine, *args, **kwargs))
         return original(engine, *args, **kwargs)
 

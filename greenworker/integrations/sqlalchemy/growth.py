@@ -5,8 +5,8 @@ Rules:
 * An engine serves as many tasks at once as Celery would run. More need the server's word (``database_servers``).
 * Tasks' first, second and further connections, of any engines, have separate limits. So a task waits only for those
   that hold more than it does, and they cannot all wait for each other.
-* Idle connections beyond Celery's are closed when another engine lacks room. Other processes cannot say that they do,
-  so they are also closed when the raised limit ends.
+* Idle connections beyond Celery's are closed when another engine lacks room. Other workers cannot say that they do,
+  so they are also closed when the raised limit ends. Below a free quarter, all idle ones are (``refusals``).
 * No wait here fails. The holders may be waiting for a waiter's lock, so a stall lets one more pass.
 """
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import time
 from collections import deque
@@ -27,7 +28,6 @@ from greenworker.base.current import CurrentRun
 from greenworker.green.task_runs import at_run_end, green_run, reported_wait
 from greenworker.integrations.django.database_limits import OVERFLOW_DIVISOR
 from greenworker.integrations.django.database_pool import (
-    RETRY_DELAY,
     STALL_TIMEOUT,
     WAIT_TIMEOUT,
     time_limits_paused,
@@ -40,8 +40,7 @@ from greenworker.integrations.django.database_servers import (
     is_behind_pooler,
     spare_connections,
 )
-from greenworker.integrations.django.limited_connections import TOO_MANY_CONNECTIONS
-from greenworker.integrations.sqlalchemy.checkouts import Checkouts
+from greenworker.integrations.sqlalchemy.refusals import close_idle, idle_connections, refusal_guard
 
 logger = logging.getLogger(__name__)
 
@@ -129,26 +128,14 @@ class EngineLimit(Headroom):
 
     def _close_idle(self) -> None:
         """Close the idle connections that prefork's processes would not have, and give up their permits."""
-        from sqlalchemy.util.queue import Empty
-
         pool = self._engine.pool
         limits = list(self._engine.dialect.greenworker_limits.values())
-        surplus = pool.checkedin() - self._baseline * len(limits)
+        surplus = idle_connections(pool) - self._baseline * len(limits)
         if surplus <= 0 or any(each.is_lifted for each in limits):
             return
         for each in limits:
             each.raised_limit = min(each.raised_limit, len(each.connected) + self._baseline)
-        # No public method shrinks a pool: dispose() miscounts the connections in use, and invalidated ones reopen.
-        try:
-            for _ in range(surplus):
-                entry = pool._pool.get(block=False)
-                pool._dec_overflow()
-                entry.close()
-        except Empty:  # another thread has taken the rest
-            return
-        except Exception as exc:  # the project's listeners may raise anything
-            database = self._engine.url.database
-            logger.warning("Cannot close idle connections to database %r. Lower its pool_size: %r", database, exc)
+        close_idle(pool, surplus)
 
     def _competes_with(self, other: EngineLimit) -> bool:
         ours = self._engine.url
@@ -160,12 +147,14 @@ class EngineLimit(Headroom):
 
     def _ask(self) -> list[tuple[int, int]]:
         spare = self._spare_connections()
+        if spare < 0:
+            refusal_guard.note_shortage(self._engine)
         if not self._is_nested:
             spare -= growth.nested_waiters  # or first connections would take all the room, only to wait for second ones
         if spare < STEP and self._waiters:
             for other in filter(self._competes_with, list(growth.limits)):
                 other._close_idle()  # the next answer counts that room
-        opened = len(self.connected) + self._engine.pool.checkedin()
+        opened = len(self.connected) + idle_connections(self._engine.pool)
         # The engine's other limits count on the same idle and free connections.
         others = [each for each in self._engine.dialect.greenworker_limits.values() if each is not self]
         promised = sum(max(0, each.free_permits()) for each in others)
@@ -212,8 +201,9 @@ class EngineGrowth:
 
         self._baseline = baseline
         self._ceiling = ceiling
-        event.listen(pool.QueuePool, "checkin", _on_checkin)
-        event.listen(pool.QueuePool, "detach", _on_checkin)
+        for pool_class in pool.QueuePool, pool.NullPool:
+            event.listen(pool_class, "checkin", _on_checkin)
+            event.listen(pool_class, "detach", _on_checkin)
 
     def widen_default(self, pool: Any) -> None:
         """Let a pool of SQLAlchemy's default size serve as many tasks as prefork would, with one in each child."""
@@ -221,17 +211,21 @@ class EngineGrowth:
         if is_default:
             pool._max_overflow = max(DEFAULT_OVERFLOW, self._baseline - DEFAULT_SIZE)
 
-    def applies_to(self, engine: Any) -> bool:
+    def _applies_to(self, engine: Any) -> bool:
         if self._ceiling <= self._baseline or engine.driver not in DRIVERS or asyncio._get_running_loop() is not None:
             return False
+        if isinstance(engine.pool, sys.modules["sqlalchemy.pool"].NullPool):
+            return True
         overflow = getattr(engine.pool, "_max_overflow", None)  # only a QueuePool has it
         return overflow is not None and (overflow < 0 or engine.pool.size() + overflow > self._baseline)
 
     def connect(self, engine: Any, connect: Callable[[], Any]) -> Any:
-        """Wait for a permit, and return what ``connect`` returns."""
+        """Wait for a permit if the engine needs one, and return what ``connect`` returns."""
         run = green_run()
         if run is None:
             return connect()
+        if not self._applies_to(engine):
+            return refusal_guard.connect(engine, connect, partial(self._waiting, run, 0))
         if run not in self._held:
             self._held[run] = {}
             at_run_end(run, partial(self._on_run_end, run))
@@ -249,7 +243,7 @@ class EngineGrowth:
             if not permit.is_set():
                 with self._waiting(run, depth):
                     limit.wait(permit)
-            connection = self._connect_until_accepted(engine.pool, connect, partial(self._waiting, run, depth))
+            connection = refusal_guard.connect(engine, connect, partial(self._waiting, run, depth))
         except BaseException:
             _release(held, permit)
             raise
@@ -257,20 +251,6 @@ class EngineGrowth:
             limit.connected.add(permit)
         connection.record_info[RELEASE] = partial(_release, held, permit)
         return connection
-
-    @staticmethod
-    def _connect_until_accepted(pool: Any, connect: Callable[[], Any], waiting: Callable[[], Any]) -> Any:
-        """Several engines and workers may have been told of the same free connections."""
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while True:
-            try:
-                return connect()
-            except Exception as exc:
-                is_refused = TOO_MANY_CONNECTIONS.search(str(exc)) and time.monotonic() < deadline
-                if not (is_refused and (pool.checkedin() or Checkouts.is_in_use(pool))):
-                    raise
-            with waiting():
-                time.sleep(RETRY_DELAY)
 
     @contextmanager
     def _waiting(self, run: CurrentRun, depth: int) -> Iterator[None]:

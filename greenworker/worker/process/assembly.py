@@ -71,7 +71,9 @@ def build_worker(
 def _limit_engines(controller: WorkController) -> None:
     if registry.states.get("sqlalchemy") == ACTIVE:
         from greenworker.integrations.sqlalchemy.growth import growth  # lazy: only SQLAlchemy's users need it
+        from greenworker.integrations.sqlalchemy.refusals import refusal_guard
 
+        refusal_guard.start(controller.isolation.database_times, lambda: controller.timer)
         growth.start(controller.baseline.tasks_at_once, controller.settings.worker.slots.maximum)
 
 

@@ -1,0 +1,201 @@
+"""Shares the last connections of a database server between a worker's green tasks and its children.
+
+Each of those processes has its own pools, so together they keep more connections than prefork would. Rules:
+
+* When the server is short of connections, all of the worker's processes close their idle ones.
+* A refused task waits while another task of the worker works with a connection, and for a few seconds beyond that.
+  After those, other clients have filled the server or all holders are waiting too, and it fails as in prefork.
+* A process that has no connection comes first, or another's backlog would keep them all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from greenworker.base.clock import Timer
+from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.shared_times import SharedTimes
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
+from greenworker.integrations.django.database_pool import RETRY_DELAY, WAIT_TIMEOUT, warn_from_thread
+from greenworker.integrations.django.limited_connections import TOO_MANY_CONNECTIONS
+
+logger = logging.getLogger(__name__)
+
+# All in seconds
+CHECK_INTERVAL = 0.5
+RELEASE_TIMEOUT = 5.0  # for other processes to close their idle connections. Another worker needs about two
+GIVE_WAY_DELAY = 2 * RETRY_DELAY
+WARNING_INTERVAL = 600.0
+
+# The events whose last times the processes share, for each server
+SHORTAGE = "shortage"
+IN_USE = "in use"
+STARVED = "starved"  # a process without any connection is waiting
+REFUSAL = "refusal"
+FIRST_REFUSAL = "first refusal"  # of a series
+
+Waiting = Callable[[], AbstractContextManager[object]]
+
+
+class RefusalGuard:
+    """One process's part. It does nothing until ``start``. Threads change its collections by single operations."""
+
+    _times: SharedTimes
+    _get_timer: Callable[[], Timer]
+
+    def __init__(self) -> None:
+        self._is_started = False
+        self._is_checking = False
+        self._checked_at = 0.0  # monotonic, like the next
+        self._warned_at = -math.inf
+        self._pools: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # with their servers
+        self._connections: WeakKeyDictionary[Any, tuple[str, CurrentRun]] = WeakKeyDictionary()
+        self._refused: list[CurrentRun | None] = []
+
+    def start(self, times: SharedTimes, get_timer: Callable[[], Timer]) -> None:
+        self._times = times
+        self._get_timer = get_timer
+        self._is_started = True
+
+    def start_in_child(self, times: SharedTimes, timer: Timer, waiting: Waiting) -> None:
+        """Also patch SQLAlchemy, because a child has none of the worker's patches."""
+
+        def connect(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+            return self.connect(engine, partial(original, engine, *args, **kwargs), waiting)
+
+        self.start(times, lambda: timer)
+        install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect))
+
+    def note_shortage(self, engine: Any) -> None:
+        """Have all processes close their idle connections to the engine's server."""
+        self._times.mark(SHORTAGE, _server_of(engine))
+
+    def connect(self, engine: Any, connect: Callable[[], Any], waiting: Waiting) -> Any:
+        """Return what ``connect`` returns. Each wait happens within ``waiting()``."""
+        if not self._is_started or engine.name == "sqlite" or asyncio._get_running_loop() is not None:
+            return connect()
+        server = _server_of(engine)
+        run = current_run()
+        self._pools[engine.pool] = server
+        if not self._is_checking:
+            self._is_checking = True
+            self._checked_at = time.monotonic()
+            self._get_timer().call_later(CHECK_INTERVAL, self._check)
+        if self._times.since(STARVED, server) < GIVE_WAY_DELAY and (server, run) not in self._holders():
+            with waiting():
+                close_idle(engine.pool, idle_connections(engine.pool))
+                time.sleep(GIVE_WAY_DELAY)
+        try:
+            connection = connect()
+        except Exception as exc:
+            if not self._should_retry(server, exc):
+                raise
+            self._warn(engine)
+            with waiting():
+                connection = self._retry(server, run, connect)
+        self._times.mark(IN_USE, server)
+        if run is not None:
+            self._connections[connection] = server, run
+        return connection
+
+    def _retry(self, server: str, run: CurrentRun | None, connect: Callable[[], Any]) -> Any:
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        self._refused.append(run)
+        try:
+            while True:
+                if server not in self._servers_in_use():
+                    self._times.mark(STARVED, server)
+                time.sleep(RETRY_DELAY)
+                try:
+                    return connect()
+                except Exception as exc:
+                    if time.monotonic() >= deadline or not self._should_retry(server, exc):
+                        raise
+        finally:
+            self._refused.remove(run)
+
+    def _should_retry(self, server: str, error: Exception) -> bool:
+        """Record a refusal, if ``error`` is one, and return whether a connection may become free."""
+        if not TOO_MANY_CONNECTIONS.search(str(error)):
+            return False
+        times = self._times
+        if times.since(REFUSAL, server) > RELEASE_TIMEOUT:  # only once, or each task of a backlog would wait in turn
+            times.mark(FIRST_REFUSAL, server)
+        times.mark(REFUSAL, server)
+        times.mark(SHORTAGE, server)
+        return min(times.since(FIRST_REFUSAL, server), times.since(IN_USE, server)) < RELEASE_TIMEOUT
+
+    def _warn(self, engine: Any) -> None:
+        if time.monotonic() >= self._warned_at + WARNING_INTERVAL:
+            self._warned_at = time.monotonic()
+            warn_from_thread(
+                "Database %r has refused a connection, so tasks wait for a free one, and SQLAlchemy's idle ones are "
+                "closed. If this recurs, raise the connection limit of the server or the role",
+                engine.url.database,
+            )
+
+    def _holders(self) -> list[tuple[str, CurrentRun]]:
+        return [holder for connection, holder in _items(self._connections) if connection.is_valid]
+
+    def _servers_in_use(self) -> set[str]:
+        """Return the servers to which a task has a connection, without waiting for another itself."""
+        servers = set()
+        for server, run in self._holders():
+            is_waiting = run in self._refused or getattr(run, "pool_waits", 0)
+            if not (is_waiting or run.ended):
+                servers.add(server)
+        return servers
+
+    def _check(self) -> None:
+        self._get_timer().call_later(CHECK_INTERVAL, self._check)
+        now = time.monotonic()
+        elapsed = now - self._checked_at
+        self._checked_at = now
+        for server in self._servers_in_use():
+            self._times.mark(IN_USE, server)
+        for pool, server in _items(self._pools):
+            if self._times.since(SHORTAGE, server) <= elapsed:
+                close_idle(pool, idle_connections(pool))
+
+
+def _server_of(engine: Any) -> str:
+    """Include the role, which may have a limit of its own."""
+    url = engine.url
+    return f"{url.username}@{url.host}:{url.port}"
+
+
+def _items(mapping: WeakKeyDictionary[Any, Any]) -> list[tuple[Any, Any]]:
+    """Iterating would fail if another thread added a key."""
+    keys = [reference() for reference in mapping.keyrefs()]
+    return [(key, mapping[key]) for key in keys if key is not None]
+
+
+def idle_connections(pool: Any) -> int:
+    """Return how many idle connections a QueuePool has, or 0 for another kind of pool."""
+    return int(pool.checkedin()) if hasattr(pool, "checkedin") else 0
+
+
+def close_idle(pool: Any, count: int) -> None:
+    """Close up to ``count`` idle connections of a QueuePool."""
+    from sqlalchemy.util.queue import Empty
+
+    # No public method shrinks a pool: dispose() miscounts the connections in use, and invalidated ones reopen.
+    try:
+        with suppress(Empty):  # another thread has taken the rest
+            for _ in range(count):
+                entry = pool._pool.get(block=False)
+                pool._dec_overflow()
+                entry.close()
+    except Exception as exc:  # the project's listeners may raise anything
+        logger.warning("Cannot close the idle connections of a SQLAlchemy engine. Lower its pool_size: %r", exc)
+
+
+refusal_guard = RefusalGuard()  # the patches are the process's, so there is one

@@ -1,0 +1,88 @@
+"""With as many free connections as prefork needs, no task of SQLAlchemy is lost between children and green threads."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.support.programs import load_program
+from tests.support.servers.postgres import Postgres, missing
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture
+def server(request):
+    skip_or_fail(request, missing())
+    with Postgres(100) as server:
+        yield server
+
+
+@pytest.fixture
+def scene(open_scene):
+    scene = open_scene("redis", results="redis", app="shop:app")
+    (scene.folder / "shop.py").write_text(load_program("libraries/default_engine"))
+    return scene
+
+
+def start(scene, server, *, free, cores=2, pool="QueuePool", names=("one",), flags=""):
+    server.execute(f"ALTER ROLE shop CONNECTION LIMIT {free}")
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
+    return scene.start(*names, environ={**environ, "CORES": str(cores), "POOL": pool}, arguments=flags.split())
+
+
+def run_backlog(scene, count):
+    """Return the ids of the processes that have run it."""
+    outcomes = [scene.outcome(each) for each in scene.send("query", 0.3, count=count)]
+    errors = [each for each in outcomes if isinstance(each, Exception)]
+    assert not errors, f"{len(errors)} of {count} are lost"
+    return set(outcomes)
+
+
+def run_until_green(scene, workers, count):
+    in_children = {worker.pid for worker in workers}
+    for _ in range(8):
+        in_children -= run_backlog(scene, count)
+        if not in_children:
+            return
+    pytest.fail("the task has not gone green")
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        {"free": 2},
+        {"free": 2, "flags": "-c 2 --isolation auto"},
+        {"free": 8, "cores": 8},
+        {"free": 9, "cores": 8, "pool": "NullPool"},
+        {"free": 4, "names": ("one", "two")},
+        {"free": 5, "names": ("one", "two"), "pool": "NullPool"},
+    ],
+    ids=["two-cores", "fixed", "eight-cores", "no-pool", "two-workers", "two-workers-no-pool"],
+)
+def test_no_task_is_lost_when_it_goes_green(scene, server, setup):
+    workers = start(scene, server, **setup)
+    run_until_green(scene, workers, 15 * setup["free"])
+    run_backlog(scene, 10 * setup["free"])
+
+
+def test_a_child_gets_a_connection_from_idle_and_from_busy_green_tasks(scene, server):
+    (worker,) = start(scene, server, free=2)
+    run_until_green(scene, [worker], 30)
+    run_backlog(scene, 10)
+    assert scene.run("rare_query", 0) != worker.pid
+    backlog = scene.send("query", 1, count=40)
+    scene.outcome(backlog[5])
+    assert scene.run("rare_query", 0) != worker.pid
+    assert not scene.client.AsyncResult(backlog[-3]).ready()
+    (scene.folder / "hurry").touch()
+    assert all(isinstance(scene.outcome(each), int) for each in backlog)
+
+
+@pytest.mark.parametrize("flags", ["", "--isolation green"], ids=["child", "green"])
+def test_tasks_fail_soon_if_no_connection_can_become_free(scene, server, flags):
+    start(scene, server, free=0, flags=flags)
+    backlog = scene.send("rare_query", 0, count=30)
+    assert all("too many connections" in str(scene.outcome(each)) for each in reversed(backlog))
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 1")
+    assert "too many connections" in str(scene.outcome(scene.call("nested_query").id))
