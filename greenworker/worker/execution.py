@@ -218,6 +218,11 @@ class Execution:
         if consumer.source is not None and not consumer.closing.is_set():
             self._recovery.run(consumer.source)
 
+    @property
+    def has_unfinished_tasks(self) -> bool:
+        """Whether a shutdown has stopped waiting for any task."""
+        return self._worker.shutdown.requeued > 0
+
     def connected(self) -> None:
         """Prepare for a new connection, just before the consumer loop runs on it."""
         self.learned_store.catch_up()

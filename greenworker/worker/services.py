@@ -17,7 +17,10 @@ class AppStep(Step[Execution]):
     name = "app"
 
     def stop(self, parent: Execution) -> None:
-        parent.app.close()
+        # An abandoned task may still wait for the broker to take its next step. A closed publisher would fail that
+        # step, and call the errbacks of a success. The exit of the process closes the connections then.
+        if not parent.has_unfinished_tasks:
+            parent.app.close()
         parent.hub_calls.close()
 
 
