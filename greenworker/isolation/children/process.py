@@ -42,11 +42,13 @@ from greenworker.isolation.children.channel import (
 )
 from greenworker.isolation.children.fork_server import ForkServer, kill_group
 from greenworker.isolation.children.handoff import Handoff, handoff_failure
+from greenworker.isolation.children.overhead import Overhead
 
 logger = logging.getLogger("greenworker.isolation.children")  # the released name
 
 # All in seconds
 KILL_DELAY = 1.0
+MIN_EXTENSION = 0.02  # of a time limit, for the overhead of an examination
 JOB_TIMEOUT = 60.0  # for a child to read its job
 EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
 
@@ -86,6 +88,7 @@ class ChildProcess:
         self._stopped = False  # its task was told to stop
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
+        self._overhead: Overhead | None = None  # of its current job, if that is examined
         self._jobs, jobs = socket.socketpair()
         self._reports, reports = socket.socketpair()
         with jobs, reports:
@@ -139,6 +142,7 @@ class ChildProcess:
     def _run(self, request: Request) -> JobResult:
         delivery, self.usage = request.delivery, None
         self.seen.clear()
+        self._overhead = Overhead(self.pid) if self.examines else None
         is_paused = False
         job = Job(
             self._number,
@@ -166,7 +170,7 @@ class ChildProcess:
                     request.note_success()
             elif kind == ReportKind.PAUSED:
                 if is_paused := not self.retired:  # otherwise it has been interrupted, and the remaining timers stand
-                    self._cancel_timers()
+                    self._pause_limits()
             elif kind == ReportKind.RESUMED:
                 if is_paused:
                     self._start_limits(request, value)
@@ -186,11 +190,32 @@ class ChildProcess:
             report(value[1])
 
     def _start_limits(self, request: Request, used: float = 0.0) -> None:
-        timer, soft, hard = self._services.timer, request.soft_time_limit, request.time_limit
+        if self._overhead is not None:
+            self._overhead.resume()
+        soft, hard = request.soft_time_limit, request.time_limit
         if soft is not None:
-            self._entries.append(timer.call_later(soft - used, partial(self._soft_limit, request, soft)))
+            self._set_limit(self._number, soft - used, partial(self._soft_limit, request, soft))
         if hard is not None:
-            self._entries.append(timer.call_later(hard - used, partial(self._hard_limit, request, hard)))
+            self._set_limit(self._number, hard - used, partial(self._hard_limit, request, hard))
+
+    def _pause_limits(self) -> None:
+        self._cancel_timers()
+        if self._overhead is not None:
+            self._overhead.update()
+
+    def _set_limit(self, number: int, delay: float, enforce: Callable[[], None], extension: float = 0.0) -> None:
+        on_due = partial(self._on_limit_due, number, enforce, extension)
+        self._entries.append(self._services.timer.call_later(delay, on_due))
+
+    def _on_limit_due(self, number: int, enforce: Callable[[], None], extension: float) -> None:
+        """Enforce a limit, unless the examination may have taken more time than its ``extension`` so far."""
+        if number != self._number:  # with native threads, that job may have ended while its limit was being extended
+            return
+        overhead = 0.0 if self._overhead is None else self._overhead.update()
+        if overhead < extension + MIN_EXTENSION:
+            enforce()
+        else:
+            self._set_limit(number, overhead - extension, enforce, overhead)
 
     def _soft_limit(self, request: Request, limit: float) -> None:
         logger.info("Task %s has reached its soft time limit of %g s", request, limit)

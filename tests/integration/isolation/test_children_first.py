@@ -195,6 +195,31 @@ ChildWorker._pause = long_pause
 
 
 @full
+def test_following_calls_is_outside_the_time_limits(own_scene):
+    slow = """
+from greenworker.sharing.comparison import Comparison
+on_function = Comparison.on_function
+def slow_on_function(self, frame):
+    if frame.f_code.co_name == "notify":
+        note(event="followed", pid=os.getpid())
+        deadline = time.thread_time() + 0.9
+        while time.thread_time() < deadline:
+            pass
+    on_function(self, frame)
+Comparison.on_function = slow_on_function
+
+@app.task(name="tests.spin")
+def spin(number):
+    while True:
+        pass
+"""
+    with billing(own_scene, "-c", "1", source=SOURCE + slow):
+        assert "TimeLimit" not in repr(burst(own_scene, "notify", 3, soft_time_limit=0.8, time_limit=0.9))
+        assert pids(own_scene, "followed")
+        assert "TimeLimit" in repr(burst(own_scene, "spin", 1, time_limit=0.2))
+
+
+@full
 @pytest.mark.parametrize("failure", ["raise OSError('the port is taken')", "raise SystemExit(1)"])
 @pytest.mark.parametrize("is_remembered", [False, True], ids=["new", "remembered"])
 def test_names_stay_in_children_if_the_workers_own_init_fails(own_scene, failure, is_remembered):
