@@ -198,7 +198,8 @@ class CelerySettler(Settler):
             return _report_to_celery(request, outcome)
         OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
         log_unsent_links(request)
-        self.store_lost_result(request, RESULT_LOST)
+        if request.message.linked or not request.ignore_result:
+            self.store_lost_result(request, RESULT_LOST)
         return Ignored()
 
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:

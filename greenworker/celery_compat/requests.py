@@ -239,8 +239,10 @@ class CeleryRequest(Request):
         run, limits = self.run, self.limits
         assert run is not None
         run.interruptible = False
-        if self.message.linked and has_returned and not isinstance(run.interrupted, StopTask):
-            self.note_success()  # now, because sending the links may have to wait for the broker
+        if has_returned and not isinstance(run.interrupted, StopTask):
+            self.has_succeeded = True
+            if self.message.linked:
+                self.note_success()  # now, because sending the links may have to wait for the broker
         if limits is not None:
             limits.end()
             self.limits = None

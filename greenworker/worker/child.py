@@ -36,7 +36,7 @@ from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
-from greenworker.execution.outcome import Succeeded
+from greenworker.execution.outcome import Requeued, Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
@@ -158,11 +158,7 @@ class ChildWorker:
         releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
-        if uses_django() and worker.isolation.in_worker and not registry.is_off("django"):
-            retry_refused_connections(self._pause, worker.isolation.pool_has_sessions)
-        if worker.baseline.is_prefork and worker.isolation.in_worker and not registry.is_off("sqlalchemy"):
-            start_guard = partial(refusal_guard.start_in_child, worker.isolation.database_times, timer, self._pause)
-            call_when_imported("sqlalchemy.engine", start_guard)
+        self._wait_for_full_databases(worker)
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 
@@ -199,6 +195,17 @@ class ChildWorker:
         )
         timer.call_later(STACK_INTERVAL, partial(self._report_stack, _thread.get_ident()))
         timer.start()
+
+    def _wait_for_full_databases(self, worker: WorkController) -> None:
+        """Let refused tasks wait, if the worker's green tasks may have taken the connections."""
+        isolation = worker.isolation
+        if not isolation.in_worker:
+            return
+        if uses_django() and not registry.is_off("django"):
+            retry_refused_connections(self._pause, isolation.pool_has_sessions)
+        if worker.baseline.is_prefork and not registry.is_off("sqlalchemy"):
+            start_guard = partial(refusal_guard.start_in_child, isolation.database_times, self._timer, self._pause)
+            call_when_imported("sqlalchemy.engine", start_guard)
 
     def run_in_context(self, job: Job) -> None:
         """Run a job with the context variables of the process, as prefork does, or else with a copy of them."""
@@ -370,6 +377,8 @@ class ChildWorker:
             if number == run.number:
                 if isinstance(exc, StopTask):
                     run.subject.stopping = exc.args[0]
+                    if run.subject.has_succeeded and run.subject.stopping == Requeued():  # a shutdown has to know
+                        self.send(ReportKind.BODY_ENDED, True)
                 self._interrupter.throw(exc, partial(run.admit, exc))
 
     def stop(self) -> None:
@@ -452,7 +461,8 @@ class ChildRun:
         """Have the worker cancel the time limits, and not kill this process."""
         self.limits_started_at = None
         request = self.subject
-        if self._has_limits or request.stopping is not None or request.has_succeeded:
+        sends_links = request.has_succeeded and request.message.linked
+        if self._has_limits or request.stopping is not None or sends_links:
             self._child.send(ReportKind.BODY_ENDED, request.has_succeeded)
 
     def raise_due(self, *, locking: bool = False) -> None:

@@ -35,8 +35,7 @@ POLL_INTERVAL = 0.25  # how often a warm shutdown checks whether a cold one was 
 class Shutdown:
     """Shuts a worker down, once.
 
-    ``requeued`` counts the tasks that could not finish. The exit code depends on it. ``lost`` counts those among them
-    that were acked early, so that the broker will not deliver them again.
+    ``requeued`` counts the tasks that could not finish. The exit code depends on it.
     """
 
     def __init__(
@@ -58,7 +57,7 @@ class Shutdown:
         gives running tasks ``cold_delay`` seconds. ``on_request`` is called from any thread, and must take no lock.
         """
         self.requeued = 0
-        self.lost = 0
+        self._acked: list[Request] = []  # of ``requeued``: those that were running, and will not be redelivered
         self._unstored = 0  # of ``requeued``: those that were acked early and have finished, but are not settled
         self._consumer = consumer
         self._running = running
@@ -82,11 +81,14 @@ class Shutdown:
 
     def summary(self) -> str:
         """Say what has become of the tasks that could not finish."""
-        text = f"{self.requeued - self.lost - self._unstored} running task(s) requeued"
-        if self.lost:
-            text += f", and {self.lost} lost because they were acked early"
-        if self._unstored:
-            text += f", and {self._unstored} finished without their results being stored or passed on"
+        succeeded = sum(request.has_succeeded for request in self._acked)
+        lost = len(self._acked) - succeeded
+        finished = self._unstored + succeeded
+        text = f"{self.requeued - lost - finished} running task(s) requeued"
+        if lost:
+            text += f", and {lost} lost because they were acked early"
+        if finished:
+            text += f", and {finished} finished, but their results may not have been stored or passed on"
         return text
 
     def start_deadline(self, mode: ShutdownMode) -> float:
@@ -113,7 +115,8 @@ class Shutdown:
         if request is not None and not isinstance(request.stopping, Requeued):
             request.stopping = Requeued()
             self.requeued += 1
-            self.lost += acked
+            if acked:
+                self._acked.append(request)
         return True
 
     def _deadline(self, *, acked: bool) -> float:
@@ -208,7 +211,7 @@ class Shutdown:
         """Requeue running tasks. With ``acked``, also terminate early-acked ones, which are then lost."""
         if acked:
             uncounted = [each for each in self._ledger.at(Stage.RUNNING) if not isinstance(each.stopping, Requeued)]
-            self.lost += sum(each.delivery.settled is not None for each in uncounted)
+            self._acked += [each for each in uncounted if each.delivery.settled is not None]
         count = self._running.requeue(acked=acked)
         self.requeued += count
         if count or acked:

@@ -172,8 +172,22 @@ def test_a_success_that_was_never_stored_calls_no_errback(open_scene: OpenScene,
     assert not scene.ids("errback")
     assert isinstance(error, CeleryWorkerLostError)
     assert "task succeeded" in str(error)
-    assert signum == signal.SIGKILL or "0 running task(s) requeued, and 1 finished without" in first.output
+    assert signum == signal.SIGKILL or "0 running task(s) requeued, and 1 finished, but" in first.output
     assert not list(scene.folder.rglob("*.inflight"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [[], ["--isolation", "green"]], ids=["child", "green"])
+def test_a_cold_shutdown_does_not_call_a_success_lost(open_scene: OpenScene, flags: list[str]) -> None:
+    scene = open_scene("redis", app=APP, results="redis")
+    (scene.folder / "hang-after-success").touch()
+    (worker,) = scene.start("worker", environ={"BROKER": scene.url, "BACKEND": scene.results_url}, arguments=flags)
+    done = scene.call("early", 0)
+    wait_until(lambda: scene.ids("success"), 30.0, "the success")
+    scene.wait_notes(1, scene.call("wait_for_file", "never"))
+    worker.stop(signal.SIGQUIT)
+    assert "0 running task(s) requeued, and 1 lost because they were acked early, and 1 finished" in worker.output
+    assert done.state == "SUCCESS"
 
 
 def inflight_states(scene: Scene) -> list[int]:
@@ -195,8 +209,9 @@ def inflight_states(scene: Scene) -> list[int]:
     [("celery", []), ("celery", ["--isolation", "green"]), ("native", [])],
     ids=["child", "green", "native"],
 )
+@pytest.mark.parametrize("workflow", ["chain", "chord"])
 def test_a_success_whose_next_step_was_never_sent_calls_no_errback(
-    open_scene: OpenScene, project: str, flags: list[str], signum: signal.Signals
+    open_scene: OpenScene, project: str, flags: list[str], signum: signal.Signals, workflow: str
 ) -> None:
     scene = open_scene("redis", app=APP, results="redis")
     client = scene.new_celery(task_queues=None)
@@ -206,11 +221,17 @@ def test_a_success_whose_next_step_was_never_sent_calls_no_errback(
         environ = {"GREENWORKER_BROKER_URL": scene.through(proxy), "GREENWORKER_RESULTS_URL": scene.results_url}
     environ.update(scene.journal.environ)
     first, second = (Worker(scene.folder, app=APP, environ=environ, arguments=flags) for _ in range(2))
-    order = client.signature("tests.wait_for_file", ["go"]) | client.signature("tests.ship")
-    shipped = order.on_error(client.signature("tests.errback")).delay()
+    charge = client.signature("tests.wait_for_file", ["go"], task_id="charge")
+    ship = client.signature("tests.ship")
+    errback = client.signature("tests.errback")
+    if workflow == "chain":
+        shipped = (charge | ship).on_error(errback).delay()
+    else:
+        shipped = chord([charge], ship.on_error(errback), app=client).delay()
+    (scene.folder / "exit-slowly").touch()
     first.launch()
     try:
-        scene.wait_notes(1, shipped.parent.id, timeout=60)
+        scene.wait_notes(1, "charge", timeout=60)
         proxy.refuse()
         proxy.cut()
         (scene.folder / "go").touch()
@@ -218,13 +239,19 @@ def test_a_success_whose_next_step_was_never_sent_calls_no_errback(
         first.stop(signum)
     finally:
         first.kill()
+    assert not scene.ids("errback")
+    assert "lost because" not in first.output
+    (scene.folder / "exit-slowly").unlink()
     proxy.refuse(False)
     with second:
         client.send_task("tests.early", [0]).get(timeout=30)
-        report = rf"\[{shipped.parent.id}\] succeeded, but .* may not have been sent: tests.ship\[{shipped.id}\]"
+        report = rf"\[charge\] succeeded, but .* may not have been sent: tests.ship\[{shipped.id}\]"
         wait_until(lambda: re.search(report, first.output + second.output), 30.0, "the report")
     assert not scene.ids("errback")
-    assert not scene.ids("ship")
+    if workflow == "chain":
+        assert not scene.ids("ship")
+    else:  # the next worker sends the body if the part's result was stored
+        assert len(scene.ids("ship")) <= 1
     assert not list(scene.folder.rglob("*.inflight"))
 
 

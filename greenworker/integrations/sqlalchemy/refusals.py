@@ -149,7 +149,7 @@ class RefusalGuard:
         """Return the servers to which a task has a connection, without waiting for another itself."""
         servers = set()
         for server, run in self._holders():
-            is_waiting = run in self._refused or getattr(run, "pool_waits", 0)
+            is_waiting = run in self._refused or getattr(run, "pool_waits", 0) > 0
             if not (is_waiting or run.ended):
                 servers.add(server)
         return servers

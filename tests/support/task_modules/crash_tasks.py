@@ -11,13 +11,29 @@ if Path("no-more-workers").exists():
     raise SystemExit(1)
 
 if "BROKER" in os.environ:
-    from celery import Celery
+    from celery import Celery, signals
 
     app = Celery("crashes", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 else:
-    from greenworker import App
+    from greenworker import App, signals
 
     app = App("crashes")
+
+
+@signals.worker_shutdown.connect
+def exit_slowly(**_):
+    """Leave time for the threads of abandoned tasks, as a project does that flushes its metrics."""
+    if Path("exit-slowly").exists():
+        time.sleep(2.5)
+
+
+def hang_after_success(**_):
+    note(event="success", id="")
+    time.sleep(60)
+
+
+if Path("hang-after-success").exists():
+    signals.task_success.connect(hang_after_success)
 
 
 def wait(self, seconds):
