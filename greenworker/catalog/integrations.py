@@ -82,7 +82,7 @@ ROWS = (
         module="sqlalchemy",
         kind=Kind.GREEN,
         installer="sqlalchemy.engines:install",
-        change="Tasks wait for a full pool without deadlocks, and can share an async engine or a Connection.",
+        change="Tasks wait for a full pool or server, and can share an async engine or a Connection.",
         reason="Its pools are sized for one task, and an async pool belongs to one event loop.",
         loss="Tasks fail after pool_timeout, or on sharing an async engine: set max_running, or isolation = process",
         code="integrations/sqlalchemy",
