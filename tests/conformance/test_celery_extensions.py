@@ -70,3 +70,10 @@ def test_a_green_task_sees_what_was_revoked_by_remote_control(project: Project) 
     ask(scene, "revoke", task_id=task_id)
     scene.celery.send_task("proj.is_revoked", [task_id])
     assert worker.wait_for_line(f"^is_revoked {task_id}", TIMEOUT).endswith("True")
+
+
+@pytest.mark.full
+def test_a_green_task_is_among_the_active_requests(project: Project) -> None:
+    scene, worker = project
+    task_id = scene.celery.send_task("proj.report_running").id
+    assert task_id in worker.wait_for_line(f"^running {task_id}", TIMEOUT).partition("among")[2]

@@ -52,3 +52,9 @@ def revoked(request, **kwargs):
 @app.task
 def is_revoked(task_id):
     say(f"is_revoked {task_id} {task_id in worker_state.revoked}")
+
+
+@app.task
+def report_running():
+    active = [request.id for request in worker_state.active_requests]
+    say(f"running {app.current_task.request.id} among {active}")

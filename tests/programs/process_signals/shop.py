@@ -81,6 +81,7 @@ def left():
 def careless():
     for signum in (signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.SIG_DFL)
+    signal.set_wakeup_fd(-1)
     faulthandler.register(signal.SIGTERM)
     faulthandler.dump_traceback_later(0.1, exit=True)
     signal.setitimer(signal.ITIMER_VIRTUAL, 0.01)

@@ -105,3 +105,16 @@ def test_thread_join_returns_on_timeout(pool: str) -> None:
 def test_uncontended_queues_and_conditions_do_not_yield(pool: str) -> None:
     out = run_patched(pool, load_program("green_patching/queue_switches"))
     assert out.splitlines() == ["0 switches", "cannot notify on un-acquired lock"]
+
+
+@pytest.mark.full
+@pytest.mark.every_environment
+@green_pools
+def test_libraries_find_a_plain_process_after_the_patches_are_undone(pool: str) -> None:
+    run_patched(pool, load_program("green_patching/after_undo"))
+
+
+@pytest.mark.full
+def test_patching_searches_for_entry_points_once() -> None:
+    """Each search reads the metadata of all installed packages."""
+    assert run_python(load_program("green_patching/entry_point_searches")) == "1\n"

@@ -15,6 +15,8 @@ from greenworker.app.context import CURRENT, TaskContext, running
 from greenworker.green.backends import get_backend
 from greenworker.service.logs import log_routine_line, set_up
 from greenworker.settings.model import LogSettings
+from tests.support.greenproc import green_pools, run_patched
+from tests.support.programs import load_program
 
 
 @pytest.fixture(autouse=True)
@@ -179,3 +181,9 @@ def test_json_carries_extra_fields_beside_its_own() -> None:
     assert (line["level"], line["extra_level"]) == ("INFO", 3)
     assert (line["task_id"], line["extra_task_id"]) == ("id-1", 7)
     assert "secret" not in stream.getvalue()
+
+
+@pytest.mark.full
+@green_pools
+def test_a_native_thread_logs_while_the_hub_is_blocked(pool: str) -> None:
+    assert "from a native thread" in run_patched(pool, load_program("worker_logs/native_thread"))

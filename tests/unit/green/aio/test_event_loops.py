@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.greenproc import GREEN_POOLS, run_patched
+from tests.support.greenproc import GREEN_POOLS, run_patched, run_python
 from tests.support.programs import load_program
 
 pytestmark = pytest.mark.quick_cases("gevent")
@@ -86,3 +86,16 @@ def test_all_loops_share_a_bounded_number_of_native_threads(pool: str) -> None:
 @green_pools
 def test_polling_without_a_wait_does_not_switch_away_from_a_coroutine(pool: str) -> None:
     run_patched(pool, load_program("event_loops/zero_timeouts"))
+
+
+@pytest.mark.full
+@pytest.mark.every_environment
+@green_pools
+def test_native_and_green_threads_wake_each_other(pool: str) -> None:
+    run_patched(pool, load_program("event_loops/native_thread_waits"))
+
+
+@pytest.mark.full
+@green_pools
+def test_each_green_thread_sets_its_own_loop_after_an_early_import(pool: str) -> None:
+    run_python(load_program("event_loops/early_import"), pool)
