@@ -101,10 +101,12 @@ def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: 
 
 
 @pytest.mark.full
-def test_a_scoped_session_needs_no_release_setting(orders: Postgres, tmp_path: Path) -> None:
+@pytest.mark.parametrize("task", ["sqlalchemy", "keeps_session"])
+def test_a_scoped_session_needs_no_release_setting(task: str, orders: Postgres, tmp_path: Path) -> None:
+    """The garbage collector cannot return the connection of a session that the project still refers to."""
     count = CONNECTIONS + 5
     with make_worker(tmp_path, orders, count, "", pool_timeout=1.0), client(tmp_path) as app:
-        sent = app.bulk(("database.sqlalchemy", (number,)) for number in range(count))
+        sent = app.bulk((f"database.{task}", (number,)) for number in range(count))
         assert [result.get(20.0) for result in sent] == [1] * count
 
 

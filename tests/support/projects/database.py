@@ -154,3 +154,12 @@ def ends(self: Any, kind: str, how: str) -> None:
                 cursor.execute("SELECT pg_sleep(30)")
         else:
             Session.execute(sqlalchemy.text("SELECT pg_sleep(30)"))
+
+
+KEPT_SESSIONS: list[object] = []
+
+
+@app.task(name="database.keeps_session")
+def keeps_session(number: int) -> int:
+    KEPT_SESSIONS.append(Session())
+    return with_sqlalchemy.run(number)
