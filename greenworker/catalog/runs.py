@@ -95,6 +95,7 @@ ROWS = (
         kind=Kind.BUILT_IN,
         change="Logging has native locks, and the worker's handler is its last resort.",
         reason="A native thread cannot take a green lock while a task blocks the hub.",
+        upstream=("https://github.com/eventlet/eventlet/issues/432",),
         loss="Native threads cannot log while a task blocks the event loop",
         code="service/logs.py",
         patches={"logging": "lastResort"},

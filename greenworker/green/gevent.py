@@ -6,7 +6,6 @@ Rule: only the hub switches to another greenlet, because no other greenlet is ru
 from __future__ import annotations
 
 import contextlib
-import queue
 import select
 import threading
 import time
@@ -241,9 +240,6 @@ class GeventBackend(Backend):
         share(gevent.select.poll, "poll")
         share(gevent.selectors.GeventSelector, "select")
         share(threading.Event, "wait", "set", "clear")
-        share(queue.SimpleQueue, "get", "put")
-        for queue_class in queue.Queue, queue.LifoQueue, queue.PriorityQueue:
-            share(queue_class, "get", "put", "join", "task_done")
         return partial(_use_hub, hub)
 
     def track_timeouts(self) -> None:

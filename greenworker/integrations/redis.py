@@ -17,7 +17,7 @@ def install(_threads: object) -> None:
     blocking = redis.BlockingConnectionPool
     for_asyncio = redis.asyncio.ConnectionPool if hasattr(redis, "asyncio") else object  # redis-py 4 does not import it
 
-    if redis.__version__.startswith(("4.4.", "4.5.")):  # corrected in 4.5.5
+    if redis.__version__.startswith(("4.4.", "4.5.")):  # https://github.com/redis/redis-py/issues/2499, fixed in 4.5.5
         for name in "send_packed_command", "read_response":
             setattr(redis.Connection, name, _closing_if_interrupted(getattr(redis.Connection, name)))
 

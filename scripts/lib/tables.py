@@ -60,8 +60,15 @@ def _patches(rows: tuple[Row, ...]) -> Iterator[str]:
 
 
 def _reason(row: Row) -> str:
-    links = [f"([upstream]({url}))" for url in row.upstream]
-    return " ".join([row.reason, *links])
+    if not row.upstream:
+        return row.reason
+    return f"{row.reason} See {', '.join(map(_link, row.upstream))}."
+
+
+def _link(url: str) -> str:
+    issue = re.fullmatch(r"https://github.com/.+/(.+)/(?:issues|pull)/(\d+)", url)
+    label = f"{issue[1]}#{issue[2]}" if issue else "the source"
+    return f"[{label}]({url})"
 
 
 def _steps() -> Iterator[str]:
