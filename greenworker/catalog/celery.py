@@ -16,12 +16,13 @@ ROWS = (
         tested=CELERY,
         patches={"celery.worker.state": "active_requests revoked"},
         private_names={
+            "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",
             "celery.app.base:Celery()": "_local _tasks",
             "celery.app.task:Task": "_get_exec_options",
             "celery.app.utils:Settings()": "_keys",
             "celery.worker.request:Request": "_announce_revoked",
         },
-        unchecked_names={"celery.app.task:Task()": "_orig_run", "celery.beat:Scheduler": "_do_sync"},
+        unchecked_names={"celery.beat:Scheduler": "_do_sync"},
     ),
     Row(
         name="celery_fast_path",

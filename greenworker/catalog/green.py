@@ -36,11 +36,10 @@ ROWS = (
         private_names={
             "gevent.hub": "_get_hub set_hub",
             "gevent.socket:socket": "_wait _internal_connect _drop_events_and_close _read_event _write_event _sock",
-            "gevent.thread": "_start_new_greenlet>=3.13",
+            "gevent.thread": "_start_new_greenlet>=24.11 _ThreadHandle>=24.11",
+            "gevent.threading": "_ForkHooks>=24.11",
         },
         unchecked_names={
-            "gevent.thread": "_start_new_greenlet _ThreadHandle",
-            "gevent.threading": "_ForkHooks",
             "threading": "_start_new_thread _set_sentinel",
         },
     ),
@@ -58,7 +57,7 @@ ROWS = (
         tested=EVENTLET,
         patches={
             "eventlet": "monkey_patch",
-            "eventlet.green.thread:_ThreadHandle": "join>=3.13",
+            "eventlet.green.thread:_ThreadHandle": "join",
             "eventlet.greenthread": "_spawn_n",
             "eventlet.greenthread:GreenThread": "__init__",
             "eventlet.hubs.hub:BaseHub": "switch",
@@ -69,11 +68,10 @@ ROWS = (
             "_thread": "start_new_thread",
         },
         private_names={
-            "eventlet.green.thread": "_ThreadHandle>=3.13",
             "eventlet.greenthread": "_spawn_n",
             "eventlet.hubs": "_threadlocal",
         },
-        unchecked_names={"ssl": "_create_default_https_context"},
+        unchecked_names={"eventlet.green.thread": "_ThreadHandle", "ssl": "_create_default_https_context"},
     ),
     Row(
         name="thread_context",
@@ -170,7 +168,7 @@ ROWS = (
         code="green/patching.py green/aio/polling.py",
         tested=GEVENT,
         patches={"gevent.select:poll": "poll", "select": "select"},
-        unchecked_names={"gevent.select:poll()": "fds"},
+        optional_names={"gevent.select:poll()": "fds"},
     ),
     Row(
         name="resolver",
@@ -208,11 +206,11 @@ ROWS = (
         kind=Kind.BUILT_IN,
         change="A task's timeouts end with it, and its direct use of gevent or eventlet is noticed.",
         reason="A timeout fires in its greenlet, whichever task runs there by then.",
-        loss="A forgotten timeout interrupts the next task",
+        loss="A forgotten timeout interrupts the next task, or a task is wrongly taken to need gevent",
         code="green/shared.py green/direct_use.py",
         tested=GEVENT,
         patches={"gevent:Timeout": "__init__ start", "eventlet:Timeout": "__init__ start"},
-        unchecked_names={"gevent:Timeout": "_start_new_or_dummy"},
+        optional_names={"gevent:Timeout": "_start_new_or_dummy"},
     ),
     Row(
         name="subprocess",
@@ -227,8 +225,7 @@ ROWS = (
             "subprocess": "io",
             "subprocess:Popen": "__init__ _communicate poll",
         },
-        optional_names={"subprocess:Popen": "_communicate"},
-        unchecked_names={"subprocess": "_PIPE_BUF _PopenSelector"},
+        unchecked_names={"subprocess": "_PIPE_BUF _PopenSelector", "subprocess:Popen": "_communicate"},
     ),
     Row(
         name="file_locks",
@@ -357,6 +354,6 @@ ROWS = (
         loss="With both Sentry and OpenTelemetry, no thread starts in a child",
         code="green/leftovers.py",
         tested=Versions("wrapt", "2.5", "2.5"),
-        unchecked_names={"wrapt:BoundFunctionWrapper()": "_self_owner"},
+        optional_names={"wrapt:BoundFunctionWrapper()": "_self_owner>=2.5"},
     ),
 )

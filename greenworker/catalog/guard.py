@@ -9,6 +9,7 @@ import functools
 import importlib
 import inspect
 import pkgutil
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from greenworker.catalog.rows import PYTHON, Names, Versions
 from greenworker.errors import VersionError
 
 ROWS = {row.name: row for table in (integrations, green, runs, brokers, celery) for row in table.ROWS}
+logged_warnings: list[str] = []  # for ``doctor``; at most two for each row
 
 
 @functools.cache
@@ -26,7 +28,7 @@ def require(name: str) -> None:
     row = ROWS[name]
     missing = first_missing(row.private_names)
     if missing:
-        raise _refusal(row.tested, missing)
+        raise refusal(row.tested, missing)
 
 
 @contextmanager
@@ -35,7 +37,7 @@ def relying_on(tested: Versions) -> Iterator[None]:
     try:
         yield
     except (ImportError, AttributeError) as exc:
-        raise _refusal(tested, str(exc)) from exc
+        raise refusal(tested, str(exc)) from exc
 
 
 @functools.cache
@@ -59,15 +61,20 @@ def warn_of_fallbacks() -> None:
 
 
 def first_missing(names: Names) -> str:
-    """Return the first of these names that this Python should have and does not, or "". This imports their modules."""
+    """Return the first of these names that should exist and does not, or "". This imports their modules."""
     for owner, attributes in names.items():
         for each in attributes.split():
-            attribute, _, oldest_python = each.partition(">=")
-            if oldest_python and sys.version_info < parse_version(oldest_python):
-                continue
-            if not _exists(owner, attribute):
+            attribute, _, since = each.partition(">=")
+            if not _exists(owner, attribute) and is_expected(owner, since):
                 return full_name(owner, attribute)
     return ""
+
+
+def is_expected(owner: str, since: str) -> bool:
+    """Return whether the installed package of ``owner`` is at least the version ``since``, which may be empty."""
+    if not since:
+        return True
+    return parse_version(_installed_version(_package_of(owner))) >= parse_version(since)
 
 
 def full_name(owner: str, attribute: str) -> str:
@@ -77,39 +84,51 @@ def full_name(owner: str, attribute: str) -> str:
 
 
 def parse_version(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in version.split("."))
+    """Return the release series: (3, 15) for "3.15.0rc1"."""
+    return tuple(int(part) for part in re.findall(r"\d+", version)[:2])
 
 
 def describe_versions(tested: Versions) -> str:
     """Return a text such as "kombu 5.8.0 (tested: kombu 5.3 to 5.7)"."""
-    return f"{tested.package} {_installed_version(tested)} (tested: {tested})"
+    installed = _installed_version(tested.package) or "of an unknown version"
+    return f"{tested.package} {installed} (tested: {tested})"
 
 
-def _installed_version(tested: Versions) -> str:
+def _installed_version(package: str) -> str:
+    """Return "" if the package is not installed, or has no metadata."""
+    if package == PYTHON.package or package in sys.stdlib_module_names:
+        return sys.version.split()[0]
     from importlib import metadata  # lazy: it imports socket
 
-    if tested is PYTHON:
-        return sys.version.split()[0]
-    for distribution in tested.package, tested.package.removesuffix("-binary"):
+    for distribution in package, package.removesuffix("-binary"):
         for found in metadata.distributions(name=distribution):
             return found.version
-    return "of an unknown version"
+    return ""
 
 
-def _refusal(tested: Versions, missing: str) -> VersionError:
+def refusal(tested: Versions, missing: str) -> VersionError:
+    """Return the error for a package that lacks something which the worker cannot do without."""
+    package = tested.package
+    installed = _installed_version(package)
+    if not installed:
+        return VersionError(f"expected {tested}, but it is not installed ({missing}): pip install {package}")
     if tested is PYTHON:
-        remedy = f"use Python {tested.newest}"
+        remedy = "use an earlier Python"
+    elif parse_version(installed) == parse_version(tested.newest):  # a patch release has changed it
+        remedy = f"pip install '{package}<{installed}'"
     else:
-        remedy = f"pip install '{tested.package}=={tested.newest}.*'"
+        remedy = f"pip install '{package}=={tested.newest}.*'"
     return VersionError(
-        f"expected {tested}, got {_installed_version(tested)}, which lacks what greenworker needs ({missing}): "
+        f"expected {tested}, got {installed}, which lacks what greenworker needs ({missing}): "
         f"upgrade greenworker, or {remedy}"
     )
 
 
 def _warn(text: str) -> None:
-    logging = importlib.import_module("logging")  # lazy: its locks must be created after patching
-    logging.getLogger(__name__).warning("%s", text)
+    if text not in logged_warnings:
+        logged_warnings.append(text)
+        logging = importlib.import_module("logging")  # lazy: its locks must be created after patching
+        logging.getLogger(__name__).warning("%s", text)
 
 
 def _module_of(name: str) -> str:
@@ -123,15 +142,19 @@ def _package_of(name: str) -> str:
 def _exists(owner_name: str, attribute: str) -> bool:
     module_name, _, path = owner_name.removesuffix("()").partition(":")
     try:
+        importlib.import_module(module_name)
+    except (ImportError, AttributeError) as exc:  # kombu's Redis transport raises the second without redis-py
+        # If the whole package or one of its dependencies is not installed, its user reports that, with better advice.
+        has_moved = isinstance(exc, ImportError) and (exc.name or "").startswith(f"{_package_of(module_name)}.")
+        return not has_moved
+    try:
         owner = pkgutil.resolve_name(f"{module_name}:{path}")
     except AttributeError:  # the class has gone too
         return False
-    except ImportError as exc:
-        # If the whole package or one of its dependencies is not installed, its user reports that, with better advice.
-        has_moved = (exc.name or "").startswith(f"{_package_of(module_name)}.")
-        return not has_moved
     if hasattr(owner, attribute):
         return True
+    if inspect.isfunction(owner):
+        return attribute in inspect.unwrap(owner).__code__.co_names
     return owner_name.endswith("()") and _is_used_by_methods(owner, attribute)
 
 

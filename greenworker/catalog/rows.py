@@ -12,7 +12,8 @@ from typing import NamedTuple
 #         "amqp.serialization": "loads dumps",  # of a module
 #         "amqp:Connection": "_on_blocked",     # of a class
 #         "amqp:Connection()": "_transport",    # of its instances
-#         "threading": "_ThreadHandle>=3.13",   # only from this version of Python on
+#         "threading": "_ThreadHandle>=3.13",   # only from this version of its package on
+#         "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",  # that a function sets
 #     }
 Names = Mapping[str, str]
 NO_NAMES: Names = {}
@@ -64,9 +65,9 @@ class Row(NamedTuple):
     patches: Names = NO_NAMES  # the attributes of modules and classes that hold our code afterwards
     private_names: Names = NO_NAMES  # if one is missing, the change is not made, and one line says so
     optional_names: Names = NO_NAMES  # if one is missing, our code has a fallback, and one line says so
-    unchecked_names: Names = NO_NAMES  # not checked, since some supported versions lack them or we cannot look
+    unchecked_names: Names = NO_NAMES  # only old versions have these, or their loss does little harm
 
     # Only for integrations:
     module: str = ""  # whose import installs it
     installer: str = ""  # ``module:function`` in ``greenworker.integrations``; empty if the caller of ``admit`` does it
-    in_children: bool = False
+    in_children: bool = False  # only for the manual: children keep observers and timers, but not the kind GREEN

@@ -33,7 +33,7 @@ def importing_celery_compat() -> Iterator[None]:
     except (ImportError, AttributeError) as exc:
         missing = str(exc)
     if missing:
-        raise AppError(f"{found}, which lacks what greenworker needs ({missing}): upgrade greenworker, or {INSTALL}")
+        raise AppError(str(guard.refusal(CELERY, missing)))
 
 
 @functools.cache

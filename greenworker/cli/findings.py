@@ -212,7 +212,9 @@ def _check_integrations(facts: Facts) -> Issues:
         if state == DECLINED and name in INTEGRATIONS:  # a newer worker may have others
             loss, _, fix = INTEGRATIONS[name].loss.partition(": ")
             text = f"The {name} integration does not fit the installed library. {loss}"
-            yield WARNING, text, fix or "install a version that the manual lists under Integrations"
+            yield WARNING, text, fix or f"install {INTEGRATIONS[name].tested}"
+    for text in sorted({text for node in facts.values() for text in node.get("version_warnings", ())}):
+        yield WARNING, text, "upgrade greenworker, or install an earlier version"
 
 
 def _check_acks(facts: Facts) -> Issues:

@@ -18,8 +18,6 @@ from greenworker.app.remote.purge import Purge
 from greenworker.app.task_sections import has_history
 from greenworker.base.units import format_duration
 from greenworker.broker.delivery import QueueSpec
-from greenworker.catalog import guard
-from greenworker.catalog.brokers import REQUIRED_BY_DRIVER
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.detach import DETACHED_VARIABLE, close_report, detached_output, finish_detaching, report_loaded
@@ -43,6 +41,7 @@ from greenworker.cli.project import (
     start_notes,
     with_app_config_file,
 )
+from greenworker.cli.version_check import check_private_names
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
 from greenworker.green.backends import get_backend
@@ -60,7 +59,6 @@ from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import SettingsWarning
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory, for_current_user
-from greenworker.settings.urls import broker_of
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.beat_check import check_beat_later
 from greenworker.worker.controller import WorkController
@@ -278,7 +276,7 @@ def _run(
     assert settings is not None
     check_broker_directory(settings)
     check_database_sharing(settings)
-    _check_private_names(settings)
+    check_private_names(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
     _report_unpatched(namespace.patch_findings, settings)
@@ -330,7 +328,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
     check_database_sharing(settings)
-    _check_private_names(settings)
+    check_private_names(settings)
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 
@@ -391,17 +389,6 @@ def _raise_open_file_limit(slots: int) -> None:
             limit,
             slots,
         )
-
-
-def _check_private_names(settings: Settings) -> None:
-    """Raise VersionError now if a package lacks what the worker would miss once it connects or restarts."""
-    guard.require("exit_handlers")
-    for name in REQUIRED_BY_DRIVER[broker_of(settings.broker.url[0]).driver]:
-        guard.require(name)
-    for url in settings.results.url, settings.cluster.store_url:
-        if url and broker_of(url).driver == "redis":
-            guard.require("redis_sockets")
-    guard.warn_of_fallbacks()
 
 
 def _report_unpatched(patch_findings: Iterable[PatchFinding], settings: Settings) -> None:

@@ -16,6 +16,7 @@ from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.resources import cpu_count
+from greenworker.catalog import guard
 from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.control.node import Node
 from greenworker.green.patching import GREEN_POOLS, blocking_drivers
@@ -53,6 +54,7 @@ def facts(node: Node) -> dict[str, Any]:
         "blocking_drivers": _blocking_drivers(node.settings.worker.pool),
         "settings_warnings": [list(warning) for warning in node.settings.warnings],
         "integrations": dict(registry.states),
+        "version_warnings": list(guard.logged_warnings),
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
         "setup": _setup(node),
         "tasks": _tasks(node),

@@ -76,7 +76,7 @@ class Comparison:
         """``pause()`` encloses each comparison in the middle of the run, so that its time is not the task's."""
         self._history = history
         self._rules = rules
-        self._pause = pause
+        self._pause_time_limits = pause
         self._snapshot = Snapshot(history.project_modules, history.used_names)
         self._settings_before = resources.read_process_settings()
         self._compared_waits: set[tuple[int, ...]] = set()  # each as the line numbers of the project's stack
@@ -183,7 +183,7 @@ class Comparison:
                     yield suspicion
 
         has_compared = bool(self._snapshot.holders)
-        history.is_quiet = has_compared and not self._uses and not history.suspect_roots
+        history.last_run_was_clean = has_compared and not self._uses and not history.suspect_roots
 
     def _suspicion_about(self, changes: list[Change], *, is_repeated: bool) -> Suspicion | None:
         """Judge this run's changes of one place. ``is_repeated`` says that an earlier run has changed it too."""
@@ -246,7 +246,9 @@ class Comparison:
     def _on_wait(self, frame: FrameType) -> None:
         """Compare the state at a wait, which is where another green run would see it."""
         holders = self._snapshot.holders
-        max_waits = FEW_WAITS if self._history.is_quiet else MAX_WAITS
+        max_waits = MAX_WAITS
+        if self._history.last_run_was_clean:  # Then another thorough look is unlikely to be worth its time.
+            max_waits = FEW_WAITS
         if not holders or len(self._compared_waits) >= max_waits:
             return
         # A wait is identified by the project's lines on the stack, so a wait in a loop is compared only once.
@@ -259,7 +261,7 @@ class Comparison:
             holders = holders[:NEAREST_HOLDERS]
         if self._history.reports_locks:
             self._note_held_locks(frame)
-        with self._pause():
+        with self._pause_time_limits():
             self._compare(holders, is_locked=self._rules.is_locked(frame))
 
     def _note_held_locks(self, frame: FrameType) -> None:
@@ -273,7 +275,9 @@ class Comparison:
         """Collect the changes in ``holders`` and in the process's settings. ``is_locked`` says the run holds a lock."""
         for name, value in resources.read_process_settings().items():
             if value != self._settings_before[name]:
-                self._uses[hash(name)] = Hazard.at(NO_LINE, self._history.task, CHANGED, name)
+                # Places are known by their hashes, so that later runs can compare them without keeping any data.
+                place = hash(name)
+                self._uses[place] = Hazard.at(NO_LINE, self._history.task, CHANGED, name)
         for holder in holders:
             for change in holder.changes():
                 place = _hash_of_place(change.route)

@@ -64,8 +64,8 @@ class Examiner:
         run_number = self._watch.count_run(task)
         run = WatchedRun(task, run_number, wait_marker=thread_waits, report=found.add, is_examined=True)
         self._run = run
-        if history.is_quiet and run_number > WATCH_RUNS:  # Earlier runs have shown nothing, so trace less of this one.
-            run.max_events = FEW_CALLS
+        if history.last_run_was_clean and run_number > WATCH_RUNS:
+            run.max_events = FEW_CALLS  # Earlier runs have shown nothing, so trace less of this one.
         compared = ComparedRun(self._watch, history, self._pause)
         try:
             with self._following_threads(history), compared.comparing(is_warm=is_warm), self._watch.watching(run):
@@ -135,7 +135,7 @@ class ComparedRun:
         stop_following = follow_calls(
             on_function=partial(self._safely, comparison.on_function),
             on_call=partial(self._safely, comparison.on_call),
-            max_calls=FEW_CALLS if history.is_quiet else MAX_CALLS,
+            max_calls=FEW_CALLS if history.last_run_was_clean else MAX_CALLS,
         )
         try:
             yield
@@ -146,7 +146,7 @@ class ComparedRun:
                 self._is_complete = False
             self._safely(self._collect_suspicions, comparison)
             if not self._is_complete:
-                history.is_quiet = False
+                history.last_run_was_clean = False
 
     def _collect_suspicions(self, comparison: Comparison) -> None:
         self._suspicions.extend(comparison.finish())

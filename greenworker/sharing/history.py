@@ -52,7 +52,7 @@ class TaskHistory:
         self.known_roots: set[str] = set()  # the modules from which a snapshot has begun
         self.suspect_roots: set[str] = set()  # those of them that have led to a suspicious change
         self.values_noted = 0  # in all snapshots together
-        self.is_quiet = False  # The last run was compared, and nothing is under suspicion.
+        self.last_run_was_clean = False  # The last run was compared, and nothing is under suspicion.
 
     def add_function(self, frame: FrameType, project: ProjectCode) -> None:
         """Note that a run has entered the function of this frame."""

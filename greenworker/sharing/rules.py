@@ -145,10 +145,15 @@ class Rules:
         return True
 
     def end(self, run: WatchedRun) -> None:
-        """Judge the assignments of a run that has ended, and forget its writes."""
+        """Judge the assignments of a run that has ended, and forget its writes.
+
+        After ``client.key = key``, the run has *left* a value. If ``client.key = None`` follows, that has undone the
+        write, and the value was only *temporary*.
+        """
         writes = run.writes.copy()  # A thread of the run may still be adding some.
         run.writes.clear()
         assignments = {place: write for place, write in writes.items() if write.site.action == ASSIGN}
+        # A run that leaves ``rates = ...`` behind may be a refresh, whose temporary ``is_busy = True`` is harmless.
         run_leaves_a_value = any(write.undone_by is None for write in assignments.values())
         for place, write in assignments.items():
             if self._latest_writes.get(place) is write:

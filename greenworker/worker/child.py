@@ -98,7 +98,10 @@ def _before_fork() -> None:
 def _run_child(serve: Callable[..., None], worker: WorkController, *arguments: int) -> None:
     if uses_django():
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
-            connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
+            if hasattr(connection, "_thread_ident"):
+                connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
+            else:
+                connection.inc_thread_sharing()
     serve(worker, *arguments)
 
 

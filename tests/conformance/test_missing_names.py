@@ -1,5 +1,6 @@
 """Without any one private name, the worker logs one line, and then either serves tasks or refuses to start."""
 
+import subprocess
 import sys
 from importlib.metadata import packages_distributions
 from uuid import uuid4
@@ -12,10 +13,11 @@ from greenworker.catalog import guard
 from greenworker.catalog.rows import Kind
 from greenworker.errors import EXIT_CONFIG
 from tests.support.programs import load_program
-from tests.support.worker import Worker
+from tests.support.worker import Worker, environment
 
 QUICK = {"kombu_redis-_in_poll"}
 FULL = {
+    "django_threads-_thread_ident",
     "amqp-_on_close",
     "gevent-_wait",
     "asyncio-_write_to_self",
@@ -25,19 +27,30 @@ FULL = {
 NEEDS_OTHER_SERVER = {"kombu_sqs"}
 
 
+def expected_names(names):
+    for owner, attributes in names.items():
+        for each in attributes.split():
+            name, _, since = each.partition(">=")
+            if name.startswith("_") and guard.is_expected(owner, since):
+                yield name
+
+
 def cases():
-    """Yield each checked name of this Python. There are over a hundred, so most are left to the job ``packages``."""
+    """Yield each checked name of these versions. There are over a hundred, so most are left to the job ``packages``."""
     for row in guard.ROWS.values():
         if row.name in NEEDS_OTHER_SERVER:
             continue
         for is_optional, names in (False, row.private_names), (True, row.optional_names):
-            for each in sorted(set(" ".join(names.values()).split())):
-                name, _, oldest_python = each.partition(">=")
-                if not name.startswith("_") or sys.version_info < guard.parse_version(oldest_python or "3"):
-                    continue
+            for name in sorted(set(expected_names(names))):
                 case = f"{row.name}-{name}"
                 mark = pytest.mark.full if case in FULL else pytest.mark.packages
                 yield pytest.param(row, name, is_optional, id=case, marks=[] if case in QUICK else mark)
+
+
+def run(folder, environ, *arguments):
+    command = [sys.executable, "-m", "greenworker", *arguments, "-A", "proj"]
+    variables = environment(folder, environ)
+    return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=90, check=False)
 
 
 @pytest.fixture(scope="module")
@@ -71,15 +84,28 @@ def test_hidden_name(row, name, is_optional, *, installed, tmp_path, redis_url, 
         worker.launch()
         assert worker.wait(60) == EXIT_CONFIG, worker.output
         assert len(worker.output.splitlines()) == 1, worker.output
+        if row.name in ("amqp", "gevent"):
+            assert f"{name}_gone" in run(tmp_path, environ, "check-config", "--import").stderr
     else:
         client = Celery(broker=broker, backend=redis_url, set_as_current=False)
         with worker, client, Service(capacity=10).running() as host:
             for task in "proj.in_worker", "proj.in_child":
                 assert client.send_task(task, [f"http://{host}/"], queue=queue).get(timeout=60) == 200
             assert client.control.ping(limit=1, timeout=30)
+            if row.name == "django_threads":
+                assert f"{name}_gone" in run(tmp_path, environ, "doctor", "--json").stdout
             assert worker.stop() == 0
 
     assert "Traceback" not in worker.output, worker.output
     lines = [line for line in worker.output.splitlines() if f"{name}_gone" in line]
     assert len(lines) == 1, worker.output
-    assert f"{row.tested.oldest} to {row.tested.newest}" in lines[0] or "tested: Python" in lines[0]
+    assert str(row.tested).removeprefix(row.tested.package) in lines[0] or "tested: Python" in lines[0]
+
+
+@pytest.mark.full
+def test_a_project_without_redis_py_is_told_to_install_it(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['redis'] = None\n")
+    (tmp_path / "proj.py").write_text("import celery\napp = celery.Celery(broker='redis://127.0.0.1:1')\n")
+    done = run(tmp_path, {}, "worker")
+    assert done.returncode == EXIT_CONFIG
+    assert "needs redis-py: pip install redis" in done.stderr

@@ -60,7 +60,7 @@ def test_tasks_use_celerys_own_tracer_and_backend(
         pytest.param(
             [],
             "import celery.worker.request\ndel celery.worker.request.Request._announce_revoked\n",
-            "Request._announce_revoked): upgrade greenworker, or pip install 'celery==5.7.*'",
+            "Request._announce_revoked): upgrade greenworker, or pip install 'celery<5.7.",
             id="private name",
         ),
         pytest.param(

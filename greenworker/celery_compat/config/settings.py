@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
+from importlib.util import find_spec
 from types import MappingProxyType
 from typing import Any
 
@@ -340,7 +341,11 @@ def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
         )
         return
     except (KeyError, ValueError, TypeError, AttributeError) as exc:  # raised by kombu for an invalid URL
-        got = f"{mask_url(str(celery.conf.broker_read_url))} ({type(exc).__name__})"
+        url = mask_url(str(celery.conf.broker_read_url))
+        if url.startswith(("redis", "sentinel")) and find_spec("redis") is None:  # kombu then raises AttributeError
+            merged.problems.append(f"broker_url of the Celery project: {url} needs redis-py: pip install redis")
+            return
+        got = f"{url} ({type(exc).__name__})"
         merged.problems.append(
             f"broker_url of the Celery project: expected a URL such as amqp://user:password@host//, got {got}. Fix it "
             "there, or set [broker] url"

@@ -18,6 +18,7 @@ from greenworker.cli.project import (
     project_steps,
 )
 from greenworker.cli.section_warnings import section_warnings
+from greenworker.cli.version_check import check_private_names
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
@@ -63,6 +64,8 @@ def run(namespace: argparse.Namespace) -> int:
         return EXIT_CONFIG
     warnings = [*settings.warnings, *settings_warnings(settings)]
     if app is not None:
+        for worker_settings in settings.by_worker.values() or [settings]:
+            check_private_names(worker_settings)
         warnings += [*default_queue_warnings(app), *section_warnings(app), *socketio_warnings()]
     print(_summary(settings, len(warnings)))
     if app is not None:

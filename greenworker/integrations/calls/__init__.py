@@ -1,1 +1,1 @@
-"""Observes a task's HTTP and SMTP calls and its logged errors, which its outcome does not show."""
+"""Observes a task's HTTP, SMTP and SSH calls, its locks and its logged errors, which its outcome does not show."""

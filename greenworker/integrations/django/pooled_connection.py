@@ -119,7 +119,7 @@ class PooledConnection(LimitedConnection):
         self._open_cursors: WeakSet[Any] = WeakSet()
         # This is a unique object while the task believes that it is connected, and otherwise None. A session remembers
         # the token of its last user, so a task that gets the same session again can skip the set-up.
-        self._user_token: object = None
+        self._connect_token: object = None
         self._is_initialized = False  # Django's ``init_connection_state`` has run for this connection.
         self._in_ensure_connection = False
         self._receiver_wrappers: tuple[Any, ...] = ()  # See ``_carry_wrappers``.
@@ -159,13 +159,15 @@ class PooledConnection(LimitedConnection):
 
     def hand_over(self, caller: FrameType) -> Any:
         """Give the driver's connection to the project's code, and touch it. Return None if Django would have none."""
-        looks_connected = self._user_token is not None
+        looks_connected = self._connect_token is not None  # The task has connected, and has not closed since.
         is_connecting = self._lease.is_opening_or_closing or self._in_ensure_connection
         if looks_connected and not is_connecting:
             # The session may have been given back, so borrow one. We call the method through the class, because the
             # caller may be a patched ``self.ensure_connection``, which would recurse.
             PooledConnection.ensure_connection(self)
         lease = self._lease
+        # While a session opens, the project's code runs only as a receiver of ``connection_created``. If the project
+        # trusts its SQL, such a receiver sets up each session alike, so other tasks may still have this one.
         is_trusted_receiver = self.trusts_sql and lease.is_opening_or_closing
         if lease.driver_connection is not None and not is_trusted_receiver:
             self._touch(f"the use of the driver's connection in {_describe(caller)}")
@@ -212,8 +214,8 @@ class PooledConnection(LimitedConnection):
 
     def _get_session(self, server: Hashable) -> None:
         """Borrow an idle session that works, or else open a new one. The permit has been acquired."""
-        if self._user_token is None:
-            self._user_token = object()
+        if self._connect_token is None:
+            self._connect_token = object()
         while True:
             session = self.shared_pool.sessions.take(server, self.alias)
             if session is None:
@@ -239,7 +241,7 @@ class PooledConnection(LimitedConnection):
             needs_ping = get_socket is None or idle_for > PING_AFTER
             if needs_ping and not super().is_usable():
                 return False
-            if session.last_user is self._user_token:  # This task had the session last, so it is still set up.
+            if session.last_user is self._connect_token:  # This task had the session last, so it is still set up.
                 lease.is_opening_or_closing = False
                 return True
             self._open(lease)
@@ -286,7 +288,7 @@ class PooledConnection(LimitedConnection):
         if lease.session is not None:
             if self.trusts_sql:
                 self._carry_wrappers(lease.session, wrappers_before)
-            lease.session.last_user = self._user_token
+            lease.session.last_user = self._connect_token
         lease.is_opening_or_closing = False
 
     def _carry_wrappers(self, session: Session, wrappers_before: tuple[Any, ...]) -> None:
@@ -348,7 +350,7 @@ class PooledConnection(LimitedConnection):
 
     def is_usable(self) -> bool:
         """Test the session. If the task looks connected but has given its session back, borrow one for the test."""
-        has_given_back = self._user_token is not None and self._lease.driver_connection is None
+        has_given_back = self._connect_token is not None and self._lease.driver_connection is None
         if not has_given_back:
             return bool(super().is_usable())
         try:
@@ -372,7 +374,7 @@ class PooledConnection(LimitedConnection):
         """Yield a cursor. Django's own code opens it, so ``_track`` cannot see whether it is for raw SQL."""
         caller = sys._getframe(2)  # Frame 1 is contextlib's ``__enter__``.
         caller_module = caller.f_globals.get("__name__", "")
-        looks_connected = self._user_token is not None
+        looks_connected = self._connect_token is not None
         if looks_connected:
             # If Django finds no session, it closes the connection afterwards, which the task does not expect.
             self.ensure_connection()
@@ -530,7 +532,7 @@ class PooledConnection(LimitedConnection):
             lease.is_passed_on = lease.session.raw_uses < self.reuse_max
 
     def close(self) -> None:
-        self._user_token = None
+        self._connect_token = None
         self._permit.first_used_at = 0.0  # The thread's next task must not inherit this one's place in the queue.
         super().close()
 

@@ -21,8 +21,8 @@ def compare_with_catalog():
     for row in guard.ROWS.values():
         for owner, attributes in row.patches.items():
             for each in attributes.split():
-                attribute, _, oldest_python = each.partition(">=")
-                if oldest_python and sys.version_info < guard.parse_version(oldest_python):
+                attribute, _, since = each.partition(">=")
+                if not guard.is_expected(owner, since):
                     continue
                 if owner.partition(":")[0] in sys.modules and not guard.first_missing({owner: attribute}):
                     value = inspect.getattr_static(pkgutil.resolve_name(owner), attribute)

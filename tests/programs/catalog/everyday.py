@@ -12,9 +12,11 @@ from celery import Celery
 
 if "django" in os.environ["IMPORTS"]:
     import django.conf
+    import django.db
 
     django.conf.settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}})
     django.setup()
+    django.db.connections.all()  # as the import of any model does
 for module in os.environ["IMPORTS"].split():
     importlib.import_module(module)
 

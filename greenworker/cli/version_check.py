@@ -1,0 +1,26 @@
+"""Checks at startup the private names that a worker would otherwise miss only once it connects or restarts."""
+
+from __future__ import annotations
+
+import warnings
+
+from greenworker.catalog import guard
+from greenworker.catalog.brokers import REQUIRED_BY_DRIVER
+from greenworker.green.patching import GREEN_POOLS
+from greenworker.settings import Settings
+from greenworker.settings.urls import broker_of
+
+
+def check_private_names(settings: Settings) -> None:
+    """Raise VersionError if a package lacks what these settings need, and warn of fallbacks. Call after the import."""
+    required = ["exit_handlers", "thread_context"]
+    if settings.worker.pool in GREEN_POOLS:
+        required += ["threading", settings.worker.pool]
+    required += REQUIRED_BY_DRIVER[broker_of(settings.broker.url[0]).driver]
+    for url in settings.results.url, settings.cluster.store_url:
+        if url and broker_of(url).driver == "redis":
+            required.append("redis_sockets")
+    with warnings.catch_warnings(action="ignore"):  # eventlet warns on import that it is being retired
+        for name in required:
+            guard.require(name)
+    guard.warn_of_fallbacks()
