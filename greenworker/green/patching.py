@@ -359,7 +359,7 @@ def patch_when_imported(name: str, call: Callable[[], object]) -> None:
 
 def call_when_imported(name: str, call: Callable[[], object]) -> None:
     """Call ``call`` right after the module ``name`` is imported, or immediately if it already has been."""
-    if name in sys.modules:
+    if sys.modules.get(name) is not None:  # None is how a project forbids an import
         call()
     else:
         sys.meta_path.insert(0, _Finder(name, call))
