@@ -15,10 +15,12 @@ Terms:
 * A *connection* is Django's DatabaseWrapper. Each thread has one for each *alias*, which is a key of DATABASES.
 * A *session* is a real connection to a *server*, opened by a *driver* such as psycopg. Django keeps the driver's object
   in the attribute ``connection.connection``.
-* A *lease* is one connection's use of one session, from borrowing it until giving it back.
+* A *lease* is one connection's use of one session, from borrowing it until giving it back. Meanwhile the connection
+  is a *holder*.
 * A session is *touched* once a task may have left state in it, as with ``SET search_path``. It is then not shared, but
   *pinned*: it stays with its task until the connection is closed. The *toucher* is the cause, in words for the log.
 * A *permit* is one thread's right to hold a session of each database.
+* A *run* is the worker's record of one execution of a task.
 * A *borrower* is a task together with its threads. It is *admitted* while any of them has a permit. The pool's *limit*
   is the number of borrowers that it admits.
 * The pool *stalls* if no permit changes hands for a while. That may be a deadlock, so it admits a few more borrowers,

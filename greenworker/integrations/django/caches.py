@@ -19,10 +19,10 @@ MAX_IDLE_CLIENTS = 100  # for each cache; any more are left to the garbage colle
 
 
 def reuse_cache_connections() -> None:
-    """Patch ``django.core.cache.caches``. Idempotent."""
+    """Make each new RedisCache take over the client of a finished task, if there is one. Idempotent."""
     caches = importlib.import_module("django.core.cache").caches
     create = caches.create_connection
-    if hasattr(create, "greenworker_reuses"):
+    if hasattr(create, "greenworker_reuses"):  # This is already our function, which is marked below.
         return
     # A client is the object in ``RedisCache._cache``, which has the connection pool. The key is the cache's alias and
     # its location, because a project's tests may override the settings.
@@ -69,4 +69,5 @@ def _has_stock_client(cache: Any, redis_backend: Any) -> bool:
     if stock_property is None:  # This version of Django does not have the private name.
         return False
     cache_class = type(cache)
+    # ``_cache`` builds the client from the servers and options that ``__init__`` has stored, so both must be Django's.
     return cache_class._cache is stock_property and cache_class.__init__ is stock_class.__init__

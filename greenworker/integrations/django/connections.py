@@ -17,7 +17,7 @@ from greenworker.integrations.django.database_pool import WAIT_TIMEOUT, Database
 from greenworker.integrations.django.database_servers import DjangoHeadroom
 from greenworker.integrations.django.limited_connections import UnsharedConnection
 from greenworker.integrations.django.pooled_connection import PooledConnection
-from greenworker.integrations.django.touches import STATEFUL_BACKENDS, TouchLog, backend_toucher
+from greenworker.integrations.django.touches import TENANT_BACKENDS, TouchLog, backend_toucher
 from greenworker.settings.baseline import Baseline
 from greenworker.settings.kinds import ALWAYS
 
@@ -45,7 +45,8 @@ def share_connections(
     * ``share`` is the setting ``share_database_connections``: True, ALWAYS, or False to apply only the limit.
     * ``reuse_max`` is CELERY_DB_REUSE_MAX.
     * ``is_explicit`` says that the operator has chosen ``size``. Otherwise the limit can grow to the ``baseline``, and
-      shrinks to fit a small server, which this number of worker ``processes`` share.
+      shrinks to fit a small server.
+    * ``processes`` is the number of worker processes, which divide a server's connections among them.
     * ``has_sessions`` tells the child processes whether the pool has any sessions open.
     """
     db = sys.modules["django.db"]
@@ -57,6 +58,7 @@ def share_connections(
         if not is_explicit:
             # Leave room on a small server, which would otherwise refuse the extra connections that end a deadlock.
             # But do not go below the ceiling for that, since Celery would open as many.
+            # With size 20, a share of 8 gives 8 if the ceiling is 4, and 12 if the ceiling is 12.
             share_of_server = usable_on_server // processes
             fitting = max(share_of_server, limits.ceiling)
             connections = min(size, fitting)
@@ -65,12 +67,12 @@ def share_connections(
     has_sessions = has_sessions or SharedFlag()
     pool = DatabasePool(backend, usual_limit, limits.overflow, timeout, children=children, has_sessions=has_sessions)
     touch_log = TouchLog(pool)
-    db.connections.greenworker_touch_log = touch_log  # ``session_touchers`` finds it there.
+    db.connections.greenworker_touch_log = touch_log  # The worker's diagnostics read it from there.
     headroom = DjangoHeadroom(pool, limits.ceiling)
     consumer_thread = threading.get_ident()
     trusts_sql = share == ALWAYS
     if trusts_sql:
-        _send_once_per_session()
+        _run_receivers_once_per_session()
 
     @functools.cache
     def with_mixin(backend_class: type) -> type:
@@ -81,6 +83,7 @@ def share_connections(
             # Django sends connection_created with ``sender=self.__class__``. A receiver that has subscribed to the
             # backend's class would not be called for a subclass.
             "__class__": property(lambda _: backend_class),
+            # The rest are the mixins' settings. They are on the class because ``__init__`` keeps Django's arguments.
             "shared_pool": pool,
             "touch_log": touch_log,
             "headroom": headroom,
@@ -114,7 +117,7 @@ def check_sharing(share: bool | str) -> None:
     for alias, settings in db.connections.settings.items():
         backend_class = db.utils.load_backend(settings["ENGINE"]).DatabaseWrapper
         for cls in backend_class.__mro__:
-            if cls.__module__.startswith(STATEFUL_BACKENDS):
+            if cls.__module__.startswith(TENANT_BACKENDS):
                 problem = (
                     f"[worker] share_database_connections = always: expected backends that leave nothing in a session, "
                     f"but database {alias!r} uses {cls.__module__}, which keeps the tenant there. Tasks would use each "
@@ -123,24 +126,24 @@ def check_sharing(share: bool | str) -> None:
                 raise SettingsError([problem])
 
 
-@functools.cache
+@functools.cache  # All callers must get the same signal.
 def session_reused() -> Any:
     """Return the Django signal that is sent in place of ``connection_created`` for a session that is already set up.
 
-    The worker needs one of the two, to know that a task has a connection to release. The cache makes it a singleton.
+    The worker listens to both signals, to learn which tasks have a connection to release when they end.
     """
     return importlib.import_module("django.dispatch").Signal()
 
 
 @functools.cache  # The signal must only be patched once.
-def _send_once_per_session() -> None:
+def _run_receivers_once_per_session() -> None:
     """Leave out ``connection_created`` for sessions that its receivers have already set up."""
     signal = importlib.import_module("django.db.backends.signals").connection_created
     send = signal.send
 
     def send_once(sender: Any, **named: Any) -> Any:
         connection = named.get("connection")
-        if isinstance(connection, PooledConnection) and connection.is_set_up:
+        if isinstance(connection, PooledConnection) and connection.can_skip_receivers:
             return session_reused().send(sender, **named)
         return send(sender, **named)
 

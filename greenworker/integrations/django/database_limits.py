@@ -16,6 +16,7 @@ from greenworker.base.records import record
 from greenworker.settings.baseline import Baseline
 
 DEFAULT_POOL_SIZE = 4  # of Django's own pool, and of django-db-geventpool's
+NEVER_RAISED = 0  # the ceiling of a limit that does not rise, even if the server has room
 OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
 
 
@@ -25,7 +26,7 @@ class DatabaseLimits:
 
     least: int  # This many are allowed even if child processes take all of ``database_connections``.
     most: int  # Up to this many are allowed without asking the server.
-    ceiling: int  # The limit may rise to this if the server has room. With 0, it never rises.
+    ceiling: int  # The limit may rise to this if the server has room.
     overflow: int = 0  # This many more are allowed during a stall. A project's own pool cannot overflow.
 
     def usual(self, available: int) -> int:
@@ -37,6 +38,7 @@ def database_limits(size: int, baseline: Baseline | None, *, is_explicit: bool) 
     """Return the limits that suit all databases. ``size`` is this process's share of ``database_connections``."""
     databases = sys.modules["django.db"].connections.settings.values()
     limits = [_limits_of(database, size, baseline, is_explicit=is_explicit) for database in databases]
+    # One permit covers all databases, so the strictest value of each bound counts.
     return DatabaseLimits(
         least=min(each.least for each in limits),
         most=min(each.most for each in limits),
@@ -48,9 +50,12 @@ def database_limits(size: int, baseline: Baseline | None, *, is_explicit: bool) 
 def _limits_of(
     database: Mapping[str, Any], size: int, baseline: Baseline | None, *, is_explicit: bool
 ) -> DatabaseLimits:
-    """Return the limits for one entry of DATABASES. ``is_explicit`` says that the operator has chosen ``size``."""
+    """Return the limits for one entry of DATABASES.
+
+    ``size`` is this process's share of ``database_connections``. ``is_explicit`` says that the operator has set that.
+    """
     if baseline is None or is_explicit:
-        ceiling = 0
+        ceiling = NEVER_RAISED
     else:
         ceiling = baseline.tasks_at_once
     overflow = max(1, size // OVERFLOW_DIVISOR)
@@ -61,11 +66,12 @@ def _limits_of(
 
     if has_gevent_pool(database):
         # Tasks can wait in django-db-geventpool without a timeout, so a small MAX_CONNS need not lower our limit.
+        # A large one raises it, below, if Celery's one process would open that many and the operator has set no limit.
         celery_has_one_process = baseline is not None and baseline.is_threaded
         if is_explicit or not celery_has_one_process:
             return default_limits
         if own_size <= size:  # Celery would open no more than we allow already, so the limit need not rise.
-            return replace(default_limits, ceiling=0)
+            return replace(default_limits, ceiling=NEVER_RAISED)
 
     if baseline is not None and baseline.is_prefork:
         # Each process of prefork would have such a pool, so every running task could get a connection.
@@ -76,6 +82,7 @@ def _limits_of(
 
 def has_gevent_pool(database: Mapping[str, Any]) -> bool:
     """Return whether an entry of DATABASES uses django-db-geventpool."""
+    # The option also reveals a project's subclass of that backend, whose ENGINE has another name.
     return "MAX_CONNS" in database["OPTIONS"] or database["ENGINE"].startswith("django_db_geventpool.")
 
 
@@ -89,6 +96,7 @@ def own_pool_size(database: Mapping[str, Any]) -> int | None:
         return None
     if pool_options is True:
         return DEFAULT_POOL_SIZE
+    # Without ``max_size``, psycopg's pool has the fixed size ``min_size``.
     return pool_options.get("max_size") or pool_options.get("min_size") or DEFAULT_POOL_SIZE
 
 
@@ -104,6 +112,6 @@ def grow_own_pool(connection: Any, size: int) -> None:
 def idle_in_own_pool(connection: Any) -> int:
     """Return the number of idle connections in Django's own pool, if a Django connection has one."""
     pool: Any = getattr(connection, "pool", None)
-    if not hasattr(pool, "get_stats"):
+    if not hasattr(pool, "get_stats"):  # Only psycopg's pool, which Django uses, has this method.
         return 0
     return int(pool.get_stats()["pool_available"])

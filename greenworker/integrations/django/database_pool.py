@@ -19,6 +19,7 @@ Invariants:
   all tasks need, so it goes first and may exceed the limit at once.
 * A task's time limits do not run while it waits to be admitted. In prefork it would not have started yet.
 * A refused task waits only for connections that this worker holds. Otherwise it fails, as in prefork.
+* After a server has refused a connection, its database has a lower limit for a while, which is called a *backoff*.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from greenworker.base.shared_flag import SharedFlag
 from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
 from greenworker.integrations.django.permits import ENDED_TASKS, Borrower, LocalPermit, Permit, Waiter
-from greenworker.integrations.django.sessions import POOLER_WAIT, IdleSessions
+from greenworker.integrations.django.sessions import POOLER_QUEUED_AFTER, IdleSessions
 from greenworker.integrations.pools import PoolState
 
 logger = logging.getLogger("greenworker.middleware.database_pool")  # Users' logging settings rely on this name.
@@ -59,7 +60,7 @@ THREAD_TIMEOUT = 10.0  # A task's thread fails after this long if the reserve or
 MAX_HEAD_START = 10.0  # A task's age counts only up to this in the queue, so that long tasks cannot starve new ones.
 CHECK_INTERVAL = 1.0  # We look this often for stalls, for exited threads and for sessions to close.
 RETRY_DELAY = 0.1  # After a server has refused a connection, the task tries again this much later.
-BACKOFF = 10.0  # After such a refusal, the limit stays lower for this long.
+REFUSAL_BACKOFF = 10.0  # After such a refusal, the limit stays lower for this long.
 DEADLOCK_BACKOFF = 600.0  # It stays lower for longer after a deadlock at a full server, since each one fails a task.
 # An idle session is closed after this long. To drop, rename or copy a database, PostgreSQL waits only 5 seconds for
 # its sessions to end.
@@ -79,8 +80,8 @@ class Database:
     """What limits the sessions of one entry of DATABASES. Times are monotonic."""
 
     alias: str
-    usable: int = sys.maxsize  # three quarters of the connections that its server allows, once that is known
-    was_asked: bool = False  # The server has been asked for that number.
+    usable_connections: int = sys.maxsize  # three quarters of those that its server allows, once that is known
+    has_asked_server_limit: bool = False
     # The key is the cause, "refusal" or "deadlock", so that a short backoff does not replace a long one.
     backoffs: dict[str, LoweredLimit] = field(default_factory=dict)
     served_at: float = 0.0  # when a task last got a session
@@ -111,27 +112,28 @@ class DatabasePool:
     ) -> None:
         """Create an empty pool.
 
-        * ``usual_limit`` returns the number of tasks to admit, given ``Database.usable``.
+        * ``usual_limit`` returns the number of tasks to admit, given how many of a server's connections we may use.
         * ``overflow`` is how many more are admitted during a stall.
         * ``children`` returns how many connections the worker's child processes may be holding.
         * ``has_sessions`` tells those processes whether this pool has any sessions open.
         """
         self._usual_limit = usual_limit
         self._has_sessions = has_sessions
-        self._children = children
+        self._count_child_connections = children
         self._overflow = overflow
         self.timeout = timeout
         self.raised_limit = 0  # ``database_servers.Headroom`` sets this while the server has room for more.
         self._local = LocalPermit(backend.green)
-        self._warn_at: dict[str, float] = {}  # for each warning, the monotonic time before which it is not repeated
-        self._inherited: list[object] = []  # See ``_forget_parent``.
+        # For each warning, this has the monotonic time before which it is not repeated.
+        self._next_warning_at: dict[str, float] = {}
+        self._inherited: list[object] = []  # keeps the parent's sessions from being finalized after a fork
         # This native lock guards all that follows, and no green thread may block while holding it. It is reentrant
         # because the garbage collector may close a cursor, and so release a permit, in the middle of our code.
         self._lock = backend.original("_thread", "RLock")()
         self.sessions = IdleSessions(backend, self._lock)
-        self._changed_at = 0.0  # the monotonic time at which a task last acquired or released a permit
-        self._largest = Database("default")  # the database whose server allows the most connections
-        self._databases = {"default": self._largest}  # by alias; the others are added on first use
+        self._changed_hands_at = 0.0  # the monotonic time at which a task last acquired or released a permit
+        self._largest_database = Database("default")  # the database whose server allows the most connections
+        self._databases = {"default": self._largest_database}  # by alias; the others are added on first use
         self._reset()
         os.register_at_fork(after_in_child=self._forget_parent)
 
@@ -145,7 +147,7 @@ class DatabasePool:
         self._reserve_holder: Borrower | None = None  # the one whose threads may use the RESERVE
         # This is a heap of the waiters whose borrowers are not admitted. Removing from a heap is slow, so an entry that
         # is out of date stays until it reaches the top.
-        self._queue: list[Waiter] = []
+        self._admission_queue: list[Waiter] = []
 
     def report_to(self, listener: TaskListener) -> None:
         """Tell the scheduler which tasks use the database, so that it holds back those that would wait."""
@@ -156,11 +158,11 @@ class DatabasePool:
 
     def has_overflow(self) -> bool:
         """Return whether one more task would be admitted if the others stall."""
-        return len(self._admitted) < self._current_limit() + self._overflow
+        return len(self._admitted) < self._limit_with_backoff() + self._overflow
 
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
-        return self._current_limit() - len(self._borrowers)
+        return self._limit_with_backoff() - len(self._borrowers)
 
     def acquired_permits(self) -> int:
         """Return the number of permits that tasks and their threads hold."""
@@ -169,20 +171,20 @@ class DatabasePool:
     @property
     def limit(self) -> int:
         """The number of tasks to admit, unless the server has refused a connection."""
-        return max(self._usual_limit(self._largest.usable), self.raised_limit)
+        return max(self._usual_limit(self._largest_database.usable_connections), self.raised_limit)
 
     def raise_limit(self, limit: int) -> None:
         """Admit ``limit`` tasks from now on, if that is more than usual."""
         with self._lock:
             self.raised_limit = limit
-            self._grant()
+            self._grant_to_waiters()
 
-    def holders(self) -> dict[Any, Hashable]:
+    def server_by_holder(self) -> dict[Any, Hashable]:
         """Return the Django connections that hold a session, and their servers."""
         holders: dict[Any, Hashable] = {}
         with self._lock:
             for permit in self._acquired:
-                holders.update(permit.holders)
+                holders.update(permit.server_by_holder)
         return holders
 
     def open_sessions(self, server: Hashable) -> int:
@@ -190,7 +192,7 @@ class DatabasePool:
             return self._lent_sessions(server) + self.sessions.count(server)
 
     def _lent_sessions(self, server: Hashable) -> int:
-        servers_in_use = list(self.holders().values())
+        servers_in_use = list(self.server_by_holder().values())
         return servers_in_use.count(server)
 
     # --- databases with a lower limit than the pool's
@@ -199,30 +201,35 @@ class DatabasePool:
         """Return the record for an alias. A new one counts as unlimited until its server has been asked."""
         if alias not in self._databases:
             database = self._databases.setdefault(alias, Database(alias))  # Another thread may have been faster.
-            self.set_usable(database, sys.maxsize)
+            self.set_usable_connections(database, sys.maxsize)  # It may now be the largest database.
         return self._databases[alias]
 
-    def set_usable(self, database: Database, usable: int) -> None:
+    def set_usable_connections(self, database: Database, usable: int) -> None:
         """Record how many connections we may use on a database's server. That may change the pool's limit."""
         with self._lock:
-            database.usable = usable
+            database.usable_connections = usable
             databases = list(self._databases.values())
-            self._largest = max(databases, key=lambda candidate: candidate.usable)
-            self._grant()
+            self._largest_database = max(databases, key=lambda candidate: candidate.usable_connections)
+            self._grant_to_waiters()
 
     def is_capped_by_server(self, database: Database) -> bool:
-        """Return whether a higher limit for the pool would open no more connections to ``database``."""
-        return database is not self._largest and database.usable <= self.limit
+        """Return whether a higher limit for the pool would open no more connections to ``database``.
 
-    def must_wait(self, permit: Permit, database: Database, since: float) -> bool:
+        That is so for a smaller database whose server allows us 15, say, while the pool already admits 20 tasks.
+        """
+        return database is not self._largest_database and database.usable_connections <= self.limit
+
+    def must_wait_for_database(self, permit: Permit, database: Database, since: float) -> bool:
         """Return whether a task that has got its permit must still wait, because ``database`` has a lower limit.
 
         ``since`` is when the task began to connect.
         """
-        if database is self._largest or permit.for_logging:
+        if database is self._largest_database:  # Its limit is the pool's, which the task has passed.
+            return False
+        if permit.is_for_log_handler:  # The handler holds a lock that all tasks need.
             return False
         limit = self._limit_of(database)
-        if limit >= self._current_limit():  # The permits already enforce this limit.
+        if limit >= self._limit_with_backoff():  # The permits already enforce this limit.
             return False
         last_progress = max(since, database.served_at)
         is_stalled = time.monotonic() - last_progress >= STALL_TIMEOUT
@@ -233,34 +240,35 @@ class DatabasePool:
             return False
         return len(users) >= limit
 
-    def wait_for(self, permit: Permit, database: Database) -> None:
+    def wait_for_database(self, permit: Permit, database: Database) -> None:
         """Wait until a session of ``database`` may be free. Release the permit, so tasks of other databases go on."""
         self.release(permit)
-        with time_limits_paused(permit.borrower.key):
+        with time_limits_paused(run=permit.borrower.key):
             database.queue.wait(CHECK_INTERVAL)
 
     def note_served(self, database: Database) -> None:
         """Note that a task has got a session, which ends a series of refusals."""
         database.served_at = time.monotonic()
         database.refused_since = math.inf
-        self._has_sessions.set()
+        self._has_sessions.set()  # A child process that the server refuses now waits for us to close one.
 
     def _users_of(self, database: Database) -> set[Borrower]:
         """Return the borrowers that hold a session of ``database``."""
         users = set()
         with self._lock:
             for permit in self._acquired:
-                for connection in tuple(permit.holders):  # Its thread changes ``holders`` without the lock.
+                # Its thread changes ``server_by_holder`` without the lock.
+                for connection in tuple(permit.server_by_holder):
                     if connection.alias == database.alias:
                         users.add(permit.borrower)
         return users
 
     def _limit_of(self, database: Database) -> int:
         """Return the number of tasks that may use ``database`` now."""
-        usual = self._usual_limit(database.usable)
-        raised = min(self.raised_limit, database.usable)
+        usual = self._usual_limit(database.usable_connections)
+        raised = min(self.raised_limit, database.usable_connections)
         limit = max(usual, raised)
-        for backoff in tuple(database.backoffs.values()):
+        for backoff in tuple(database.backoffs.values()):  # We copy them because another thread may add one.
             if time.monotonic() < backoff.until:
                 limit = min(limit, backoff.limit)
         return limit
@@ -268,26 +276,25 @@ class DatabasePool:
     # --- permits
 
     @property
-    def permit(self) -> Permit:
-        """The current thread's permit."""
+    def current_thread_permit(self) -> Permit:
         return self._local.permit
 
     def acquire(self, permit: Permit) -> None:
         """Block until ``permit`` is acquired. Raise Django's OperationalError on timeout."""
-        if permit in self._acquired:
+        if permit in self._acquired:  # The thread may have it for a session of another database.
             return
         if not self._is_maintaining:
             self._is_maintaining = True
             threading.Thread(target=self._maintain, name="database pool", daemon=True).start()
         now = time.monotonic()
-        if not permit.first_used_at:
-            permit.first_used_at = now
+        if not permit.task_first_query_at:
+            permit.task_first_query_at = now
 
         run = current_run()
         borrower_key: object
         if run is None:  # A thread that works for no task is a borrower by itself.
             borrower_key = permit
-        elif run.ended:
+        elif run.ended:  # All threads that have outlived their tasks count as one borrower.
             borrower_key = ENDED_TASKS
         else:
             borrower_key = run
@@ -295,9 +302,9 @@ class DatabasePool:
         with self._lock:
             # In the usual case, this is the task's only thread, nobody is waiting, and there is room.
             is_new_borrower = borrower_key not in self._borrowers
-            if is_new_borrower and not self._queue and len(self._admitted) < self._current_limit():
+            if is_new_borrower and not self._admission_queue and len(self._admitted) < self._limit_with_backoff():
                 permit.borrower = self._borrower_for(borrower_key)
-                self._give(permit)
+                self._mark_acquired(permit)
                 return
             waiter = self._add_waiter(permit, borrower_key, now)
         try:
@@ -310,45 +317,45 @@ class DatabasePool:
 
     def _add_waiter(self, permit: Permit, borrower_key: object, now: float) -> Waiter:
         """Queue the calling thread for its permit. Call with the lock."""
-        permit.for_logging = in_logging_handler()
-        if permit.for_logging:
+        permit.is_for_log_handler = in_logging_handler()
+        if permit.is_for_log_handler:
             # A logging handler holds a lock that all tasks need. So it goes first, as a borrower by itself.
-            permit.borrower = self._borrower_for(permit)
+            permit.borrower = self._borrower_for(key=permit)
             rank = -math.inf
         else:
             # The task whose first query is the oldest goes first, but its age counts only up to MAX_HEAD_START.
             permit.borrower = self._borrower_for(borrower_key)
-            rank = max(permit.first_used_at, now - MAX_HEAD_START)
+            rank = max(permit.task_first_query_at, now - MAX_HEAD_START)
         waiter = Waiter(rank, since=now, permit=permit, granted=threading.Event())
         permit.borrower.waiters.append(waiter)
-        self._on_borrower_changed(permit.borrower)
+        self._update_admission(permit.borrower)
         return waiter
 
     def _remove_waiter(self, waiter: Waiter) -> None:
         with self._lock:
-            if not waiter.is_waiting:
+            if not waiter.is_waiting:  # It has just got its permit, which has removed it.
                 return
             waiter.is_waiting = False
-            waiter.permit.for_logging = False
+            waiter.permit.is_for_log_handler = False
             borrower = waiter.permit.borrower
             # ``list.remove`` could take another waiter, because those with the same rank and time compare equal.
             borrower.waiters = [other for other in borrower.waiters if other is not waiter]
-            self._on_borrower_changed(borrower)
+            self._update_admission(borrower)
 
     def release(self, permit: Permit) -> None:
         """Release ``permit``, unless one of its connections holds a session."""
         with self._lock:
-            if permit.holders or permit not in self._acquired:
+            if permit.server_by_holder or permit not in self._acquired:
                 return
             borrower = permit.borrower
             self._acquired.remove(permit)
             borrower.permits.remove(permit)
             borrower.released_at = time.monotonic()
-            if not permit.for_logging:  # Logging goes on during a deadlock, so it is no sign of progress.
-                self._changed_at = borrower.released_at
-            permit.for_logging = False
-            self._on_borrower_changed(borrower)
-            self._grant()
+            if not permit.is_for_log_handler:  # Logging goes on during a deadlock, so it is no sign of progress.
+                self._changed_hands_at = borrower.released_at
+            permit.is_for_log_handler = False
+            self._update_admission(borrower)
+            self._grant_to_waiters()
 
     def _borrower_for(self, key: Any) -> Borrower:
         """Return the borrower with this key, and create it if there is none. Call with the lock."""
@@ -358,47 +365,47 @@ class DatabasePool:
                 self._listener.on_database_entered(key)
         return self._borrowers[key]
 
-    def _current_limit(self) -> int:
+    def _limit_with_backoff(self) -> int:
         """Return the number of tasks to admit now. That is ``limit``, or less after the server has refused one."""
-        if self._largest.backoffs:
-            return self._limit_of(self._largest)
+        if self._largest_database.backoffs:
+            return self._limit_of(self._largest_database)
         return self.limit
 
-    def _on_borrower_changed(self, borrower: Borrower) -> None:
+    def _update_admission(self, borrower: Borrower) -> None:
         """Queue a borrower that holds nothing for admission, or forget it if it wants nothing. Call with the lock."""
         has_extra_permits = len(borrower.permits) > 1
         if borrower is self._reserve_holder and not has_extra_permits:
-            self._reserve_holder = None
-        if borrower.permits:
+            self._reserve_holder = None  # Another task may have the reserve now.
+        if borrower.permits:  # It stays admitted.
             return
         self._admitted.discard(borrower)
         if borrower.waiters:
-            heapq.heappush(self._queue, borrower.waiters[0])  # Its first thread queues for the whole task.
+            heapq.heappush(self._admission_queue, borrower.waiters[0])  # Its first thread queues for the whole task.
             return
         del self._borrowers[borrower.key]
         if self._listener is not None:
             self._listener.on_database_left(borrower.key)
 
-    def _give(self, permit: Permit) -> None:
+    def _mark_acquired(self, permit: Permit) -> None:
         """Mark a permit as acquired, and its borrower as admitted. Call with the lock."""
         self._acquired.add(permit)
         self._admitted.add(permit.borrower)
         permit.borrower.permits.add(permit)
-        if not permit.for_logging:  # Logging goes on during a deadlock, so it is no sign of progress.
-            self._changed_at = time.monotonic()
+        if not permit.is_for_log_handler:  # Logging goes on during a deadlock, so it is no sign of progress.
+            self._changed_hands_at = time.monotonic()
 
-    def _grant(self) -> None:
+    def _grant_to_waiters(self) -> None:
         """Hand permits to as many waiters as the limits allow. Call with the lock."""
         # First admit new borrowers, in the order of the queue.
-        while self._queue:
-            first = self._queue[0]
+        while self._admission_queue:
+            first = self._admission_queue[0]
             borrower = first.permit.borrower
             needs_admission = first.is_waiting and not borrower.permits  # If not, the entry is out of date.
             if needs_admission:
-                if len(self._admitted) >= self._current_limit() + self._overflow_for(first):
+                if len(self._admitted) >= self._limit_with_backoff() + self._overflow_for(first):
                     break
-                self._wake_next_thread(borrower)
-            heapq.heappop(self._queue)
+                self._grant_to_next_thread(borrower)
+            heapq.heappop(self._admission_queue)
         # Then serve the further threads of the admitted borrowers.
         with_waiting_threads = [borrower for borrower in self._admitted if borrower.waiters]
         for borrower in with_waiting_threads:
@@ -406,9 +413,10 @@ class DatabasePool:
 
     def _overflow_for(self, waiter: Waiter) -> int:
         """Return by how many borrowers the limit may be exceeded to admit this waiter."""
-        if self._overflow == 0:  # The project's own pool has no further sessions to give.
+        if self._overflow == 0:  # This means that the project has an own pool, which has no further sessions to give.
             return 0
-        if waiter.permit.for_logging:  # A logging handler must get in even when tasks have taken all the overflow.
+        # A logging handler must get in even when tasks have taken all the overflow.
+        if waiter.permit.is_for_log_handler:
             return self._overflow + 1
         if self._is_stalled(waiter):
             return self._overflow
@@ -418,7 +426,8 @@ class DatabasePool:
         """Give permits to the waiting threads of a task that is already admitted. Call with the lock."""
         while borrower.waiters:
             extras_in_use = len(self._acquired) - len(self._admitted)  # Each borrower's first permit is not extra.
-            shared_extras = self._usual_limit(self._largest.usable)  # All tasks share as many extras as the limit.
+            # With a usual limit of 20 tasks, their threads share 20 extra permits.
+            shared_extras = self._usual_limit(self._largest_database.usable_connections)
             if extras_in_use >= shared_extras:
                 # Only one task at a time gets the reserve, so that at least this task can finish.
                 if self._reserve_holder is None:
@@ -426,24 +435,24 @@ class DatabasePool:
                 is_reserve_used_up = extras_in_use >= shared_extras + RESERVE
                 if self._reserve_holder is not borrower or is_reserve_used_up:
                     return
-            self._wake_next_thread(borrower)
+            self._grant_to_next_thread(borrower)
 
-    def _wake_next_thread(self, borrower: Borrower) -> None:
+    def _grant_to_next_thread(self, borrower: Borrower) -> None:
         waiter = borrower.waiters.pop(0)
         waiter.is_waiting = False
-        self._give(waiter.permit)
+        self._mark_acquired(waiter.permit)
         waiter.granted.set()
 
     def _wait(self, waiter: Waiter) -> None:
         """Block until the waiter has its permit. No event announces a stall or a thread's exit, so poll for those."""
         while True:
-            self._reclaim()
+            self._reclaim_abandoned()
             with self._lock:
                 needs_admission = not waiter.permit.borrower.permits
                 is_stalled = self._is_stalled(waiter) and needs_admission
-                self._grant()
-            # While a full server keeps the limit lower, the advice to raise it would be wrong.
-            if is_stalled and self._current_limit() == self.limit:
+                self._grant_to_waiters()  # This may end the stall by admitting the overflow, so it comes last.
+            # The two limits differ while the server is full, and then the advice to raise the limit would be wrong.
+            if is_stalled and self._limit_with_backoff() == self.limit:
                 self._warn(
                     "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
                     "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
@@ -462,7 +471,7 @@ class DatabasePool:
         waited = time.monotonic() - waiter.since
         if waited > LONG_WAIT:
             text = "A task waited %.0f s for a database connection: all %d are in use and %d more task(s) are waiting"
-            self._warn(text, waited, self._current_limit(), self._count_waiting())
+            self._warn(text, waited, self._limit_with_backoff(), self._count_waiting())
 
     def _timeout_message(self, waiter: Waiter) -> str | None:
         """Return the error message for a waiter that must give up, or None if it may go on waiting."""
@@ -471,7 +480,7 @@ class DatabasePool:
         # A task that has used up the reserve, and releases nothing, is waiting for itself. So it fails early.
         last_progress = max(waiter.since, borrower.released_at)
         if borrower is self._reserve_holder and now - last_progress >= THREAD_TIMEOUT:
-            extras = self._usual_limit(self._largest.usable) + RESERVE
+            extras = self._usual_limit(self._largest_database.usable_connections) + RESERVE
             return (
                 f"expected a database connection for a thread, but the other threads of its task hold "
                 f"{len(borrower.permits)}, and all tasks' threads may hold {extras} extra. A thread "
@@ -479,9 +488,10 @@ class DatabasePool:
                 "[worker] database_connections."
             )
         if now - waiter.since >= self.timeout:
+            other_waiting = max(0, self._count_waiting() - 1)
             return (
                 f"expected a database connection within {self.timeout:g} s, but {len(self._admitted)} other "
-                f"task(s) held theirs and {max(0, self._count_waiting() - 1)} more are waiting. Tasks hold connections "
+                f"task(s) held theirs and {other_waiting} more are waiting. Tasks hold connections "
                 "during transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections "
                 "if the server has room."
             )
@@ -493,10 +503,10 @@ class DatabasePool:
 
     def _is_stalled(self, waiter: Waiter) -> bool:
         """Return whether this waiter has seen no permit change hands for STALL_TIMEOUT."""
-        last_progress = max(waiter.since, self._changed_at)
+        last_progress = max(waiter.since, self._changed_hands_at)
         return time.monotonic() - last_progress >= STALL_TIMEOUT
 
-    def _reclaim(self) -> None:
+    def _reclaim_abandoned(self) -> None:
         """Make room that is still taken by threads that have exited, or by tasks that have ended."""
         with self._lock:
             abandoned = [permit for permit in self._acquired if permit.is_abandoned]
@@ -505,8 +515,8 @@ class DatabasePool:
                 if has_ended:
                     self._merge_into_ended_tasks(borrower)
         for permit in abandoned:
-            for connection in list(permit.holders):
-                connection.discard_session()
+            for connection in list(permit.server_by_holder):
+                connection.discard_session()  # The last one releases the permit. Closing may block, so we hold no lock.
 
     def _merge_into_ended_tasks(self, borrower: Borrower) -> None:
         """Move the threads that have outlived a task to the borrower ENDED_TASKS. Call with the lock.
@@ -523,7 +533,7 @@ class DatabasePool:
         self._admitted.add(ended_tasks)
         borrower.permits = set()
         borrower.waiters = []
-        self._on_borrower_changed(borrower)
+        self._update_admission(borrower)  # It is empty now, so the pool forgets it.
 
     # --- a full server
 
@@ -533,19 +543,20 @@ class DatabasePool:
         ``since`` is when the task began to connect. Raise Django's OperationalError to end a deadlock.
         """
         now = time.monotonic()
-        has_children = self._children() > 0
+        has_children = self._count_child_connections() > 0
         with self._lock:
-            database.refused_since = min(database.refused_since, now)
+            database.refused_since = min(database.refused_since, now)  # It is infinite until the first refusal.
             # The cheapest way to make room is to close an idle session, such as one of another alias on that server.
             idle_session = self.sessions.take_longest_idle(server)
             if idle_session is None:
                 if not self._may_free_a_connection(server, database, now, has_children):
                     return False  # Other clients have filled the server, so the task fails as it would in prefork.
-                # A waiter whose task holds a permit, or the logging lock, may be what all the others are waiting for.
+                # The refused connection has released its permit, so any that is left is for another session of its
+                # task. That session, or the logging lock, may be what all the other tasks are waiting for.
                 blocks_others = bool(permit.borrower.permits) or in_logging_handler()
                 refused_for = now - max(since, database.refused_since)
                 if blocks_others and refused_for >= THREAD_TIMEOUT:
-                    self._end_deadlock(database, server)
+                    self._raise_to_end_deadlock(database, server)
                 self._lower_limit(database, permit.borrower, now)
         if idle_session is None:
             self._warn(
@@ -565,27 +576,29 @@ class DatabasePool:
         if self._lent_sessions(server):
             return True
         # A server takes a moment to notice that a session was closed.
-        if now - self.sessions.last_closed_at(server) <= CHECK_INTERVAL:
+        has_just_closed_one = now - self.sessions.last_closed_at(server) <= CHECK_INTERVAL
+        if has_just_closed_one:
             return True
         # We cannot see whether the child processes hold connections, so they get only a short time to close any.
         return has_children and now - database.refused_since < STALL_TIMEOUT
 
     def _lower_limit(self, database: Database, refused: Borrower, now: float) -> None:
         """For a while, admit only three quarters of the tasks that the full server now has. Call with the lock."""
-        if database is self._largest:  # Its limit is the pool's, which counts all admitted tasks.
+        if database is self._largest_database:  # Its limit is the pool's, which counts all admitted tasks.
             users = self._admitted
         else:
             users = self._users_of(database)
         other_users = len(users - {refused})
         # The remaining quarter is for our child processes, and for the server's other clients.
         lowered = min(other_users * 3 // 4, self._limit_of(database))
-        database.backoffs["refusal"] = LoweredLimit(limit=max(1, lowered), until=now + BACKOFF)
+        database.backoffs["refusal"] = LoweredLimit(limit=max(1, lowered), until=now + REFUSAL_BACKOFF)
 
-    def _end_deadlock(self, database: Database, server: Hashable) -> None:
+    def _raise_to_end_deadlock(self, database: Database, server: Hashable) -> None:
         """Fail the calling waiter, whose task then frees a connection for the others. Call with the lock."""
         now = time.monotonic()
         held = self._lent_sessions(server)
         database.refused_since = now  # The other waiters' timeouts start again, so that only this one fails.
+        # A quarter of what we hold now stays free for the tasks that need a second connection.
         database.backoffs["deadlock"] = LoweredLimit(limit=max(1, held * 3 // 4), until=now + DEADLOCK_BACKOFF)
         raise sys.modules["django.db"].OperationalError(
             f"expected a further connection to database {database.alias!r} for a task's thread, logging handler or "
@@ -601,12 +614,12 @@ class DatabasePool:
         is_in_use = True
         while is_in_use:
             has_pooler = any(self.sessions.is_pooler.values())  # Idle sessions must be closed sooner there.
-            time.sleep(POOLER_WAIT if has_pooler else CHECK_INTERVAL)
-            self._reclaim()
+            time.sleep(POOLER_QUEUED_AFTER if has_pooler else CHECK_INTERVAL)
+            self._reclaim_abandoned()
             with self._lock:
                 expired = self.sessions.take_expired(self._idle_timeout)
                 has_idle_sessions = not self.sessions.is_empty()
-                if not has_idle_sessions and not self.holders():
+                if not has_idle_sessions and not self.server_by_holder():
                     self._has_sessions.clear()
                 is_in_use = has_idle_sessions or bool(self._borrowers)
                 self._is_maintaining = is_in_use
@@ -619,14 +632,14 @@ class DatabasePool:
             return 0.0  # Closing an idle session lets the waiting one in.
         if self.sessions.is_pooler.get(server):
             return POOLER_MAX_IDLE
-        is_over_limit = self.open_sessions(server) > self.limit
-        return CHECK_INTERVAL if is_over_limit else MAX_IDLE
+        is_over_limit = self.open_sessions(server) > self.limit  # as after a stall, or when the limit has fallen
+        return CHECK_INTERVAL if is_over_limit else MAX_IDLE  # Surplus sessions are closed sooner.
 
     def _warn(self, text: str, *args: object) -> None:
         """Log a warning, unless the same one was logged within WARNING_INTERVAL."""
         now = time.monotonic()
-        if now >= self._warn_at.get(text, 0.0):
-            self._warn_at[text] = now + WARNING_INTERVAL
+        if now >= self._next_warning_at.get(text, 0.0):
+            self._next_warning_at[text] = now + WARNING_INTERVAL
             warn_from_thread(text, *args)
 
     def _forget_parent(self) -> None:
@@ -646,7 +659,7 @@ def _run_awaiting_admission(permit: Permit) -> object:
     """
     if permit.borrower.permits:
         return None
-    return permit.borrower.key
+    return permit.borrower.key  # For a task, the key is its run. Other keys have no time limits to pause.
 
 
 @contextmanager
@@ -672,6 +685,6 @@ def warn_from_thread(text: str, *args: object) -> None:
 def in_logging_handler() -> bool:
     """Return whether ``Logger.handle`` or ``Handler.handle`` is anywhere on the call stack."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_code.co_name == "handle" and frame.f_globals is vars(logging):
+        if frame.f_code.co_name == "handle" and frame.f_globals is vars(logging):  # The module ``logging`` defines it.
             return True
     return False

@@ -25,10 +25,11 @@ logger = logging.getLogger("greenworker.middleware.database_servers")  # Users' 
 STEP = 4
 GROWTH_INTERVAL = 0.05  # seconds between queries to the server while the limit rises
 CHECK_INTERVAL = 1.0  # seconds between those queries otherwise
-KEEP_RAISED = 10.0  # seconds after the tasks have stopped needing the higher limit
+KEEP_RAISED_FOR = 10.0  # seconds after the tasks have stopped needing the higher limit
 CONNECT_TIMEOUT = 5  # seconds
 
 # The server's, the role's and the database's limits, and the connections that count towards each. -1 means no limit.
+# A row of pg_stat_activity without a ``datid`` is a background process of the server, which takes no connection.
 LIMITS = """
     (
         SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
@@ -57,7 +58,7 @@ def is_behind_pooler(connection: Any) -> bool:
         # This is another kind of database, which only speaks PostgreSQL's protocol.
         connection.rollback()
         return False
-    connection.commit()  # in case AUTOCOMMIT is off
+    connection.commit()  # If AUTOCOMMIT is off, the query has begun a transaction.
     return bool(process_id != connection.info.backend_pid)
 
 
@@ -68,11 +69,12 @@ def usable_connections(connection: Any) -> int | None:
     except connection.DatabaseError as exc:  # The server is not really PostgreSQL, or it hides its catalog.
         logger.debug("Cannot ask the database for its limit of connections: %r", exc)
         usable = None
-    connection.rollback()  # in case AUTOCOMMIT is off
+    connection.rollback()  # If AUTOCOMMIT is off, the query has begun a transaction.
     return usable
 
 
 def spare_connections(connection: Any) -> int:
+    """Return how many more connections would still leave a quarter of the server's free. This may be negative."""
     return int(_value_of(connection, SPARE_CONNECTIONS))
 
 
@@ -87,9 +89,9 @@ def _value_of(connection: Any, query: str) -> Any:
         return cursor.fetchone()[0]
 
 
-def kept_connections(pool: DatabasePool) -> list[Any]:
+def holders_crowding_pool(pool: DatabasePool) -> list[Any]:
     """Return the connections that keep their sessions until their tasks end, if they take at least half the pool."""
-    kept = [connection for connection in pool.holders() if connection.kept_by]
+    kept = [connection for connection in pool.server_by_holder() if connection.keeps_session_because]
     if len(kept) < pool.limit / 2:  # So few do not hold the other tasks up.
         return []
     return kept
@@ -113,7 +115,7 @@ class Headroom(ABC):
         self._pool = pool
         self._ceiling = ceiling
         self._is_watching = False
-        self._ask_at = 0.0  # the monotonic time at which the server is next asked
+        self._next_query_at = 0.0  # the monotonic time at which the server is next asked
         self._has_room = False  # The server's last answer allowed more connections than we took.
         self._has_warned = False
 
@@ -138,12 +140,13 @@ class Headroom(ABC):
         return bool(self._pool.free_permits() < STEP)
 
     def _watch(self) -> None:
-        deadline = time.monotonic() + KEEP_RAISED
+        """Adjust the limit while a raised one is needed, and take it back after KEEP_RAISED_FOR without that need."""
+        deadline = time.monotonic() + KEEP_RAISED_FOR
         try:
             while time.monotonic() < deadline:
                 loop_share = _sleep_and_measure_loop(GROWTH_INTERVAL)
                 if self._is_needed(loop_share):
-                    deadline = time.monotonic() + KEEP_RAISED
+                    deadline = time.monotonic() + KEEP_RAISED_FOR
                     self._adjust()
         finally:
             self._pool.raise_limit(0)  # The usual limit applies again.
@@ -153,10 +156,12 @@ class Headroom(ABC):
         """Raise the limit by a step if that is needed, or lower it if others have taken the server's connections."""
         pool = self._pool
         wants_more = self._is_nearly_full() and pool.limit < self._ceiling
-        if not wants_more and not pool.raised_limit:
+        may_need_lowering = bool(pool.raised_limit)
+        if not wants_more and not may_need_lowering:
             return
-        is_growing = wants_more and self._has_room  # Then the next step does not wait for CHECK_INTERVAL.
-        if not is_growing and time.monotonic() < self._ask_at:
+        # While the server's last answer has left room to grow, we ask again at once instead of after CHECK_INTERVAL.
+        is_growing = wants_more and self._has_room
+        if not is_growing and time.monotonic() < self._next_query_at:
             return
         answers = self._ask()
         if not answers:
@@ -165,11 +170,12 @@ class Headroom(ABC):
         allowed = self._ceiling
         wanted = self._ceiling
         for open_on_server, allowed_on_server in answers:
+            # The step counts from the open sessions, so the limit rises again only once tasks use the last step.
             wanted_on_server = max(pool.limit, open_on_server + STEP)
             allowed = min(allowed, allowed_on_server)
             wanted = min(wanted, wanted_on_server)
         self._has_room = allowed > wanted
-        self._ask_at = time.monotonic() + CHECK_INTERVAL
+        self._next_query_at = time.monotonic() + CHECK_INTERVAL
         pool.raise_limit(min(allowed, wanted))
 
 
@@ -178,35 +184,37 @@ class DjangoHeadroom(Headroom):
 
     _pool: DatabasePool
 
-    def on_borrowed(self) -> None:
-        """Note that a task has got a permit. Any thread may call this."""
+    def watch_if_nearly_full(self) -> None:
+        """Start watching if a task has just got one of the last permits. Any thread may call this."""
         if not self._is_watching and self._ceiling > self._pool.limit and self._is_nearly_full():
             self.watch()
 
     def _is_needed(self, loop_share: float) -> bool:
-        if kept_connections(self._pool):  # Each of these tasks needs a session of its own.
+        if holders_crowding_pool(self._pool):  # Each of these tasks needs a session of its own.
             return True
         # The tasks only borrow sessions. On a saturated event loop they wait for the CPU, so more would not help.
         is_half_full = self._pool.acquired_permits() >= self._pool.limit / 2
         return is_half_full and loop_share < SATURATED
 
     def _ask(self) -> list[tuple[int, int]]:
+        """Return our open and allowed sessions on each server that a higher limit would affect."""
         pool = self._pool
-        servers = {}  # For each server, this has one Django connection, whose settings say how to reach it.
-        for connection, server in pool.holders().items():
+        connection_by_server = {}  # Any one connection will do: its settings say how to reach the server.
+        for connection, server in pool.server_by_holder().items():
+            # A small database has a lower limit of its own, and must not keep the pool's limit down.
             if not pool.is_capped_by_server(pool.database(connection.alias)):
-                servers[server] = connection
+                connection_by_server[server] = connection
         # ``is_pooler`` gets an entry when a PostgreSQL server answers its first query.
-        has_any_answered = any(server in pool.sessions.is_pooler for server in servers)
-        if not has_any_answered and not pool.raised_limit:
+        has_any_answered = any(server in pool.sessions.is_pooler for server in connection_by_server)
+        if not has_any_answered and not pool.raised_limit:  # A raised limit is always checked, as it may have to fall.
             return []  # The first sessions are still being opened, or this is not PostgreSQL.
         answers = []
-        for server, connection in servers.items():
+        for server, connection in connection_by_server.items():
             opened = pool.open_sessions(server)
-            answers.append((opened, self._allowed(server, connection, opened)))
+            answers.append((opened, self._allowed_sessions(server, connection, opened)))
         return answers
 
-    def _allowed(self, server: Hashable, connection: Any, opened: int) -> int:
+    def _allowed_sessions(self, server: Hashable, connection: Any, opened: int) -> int:
         """Return how many sessions this process may have on ``server``, where it has ``opened``, or 0 if unknown."""
         may_be_pooler = self._pool.sessions.is_pooler.get(server, True)
         if may_be_pooler:  # The server's numbers say nothing about the limits of a pooler.
@@ -214,7 +222,11 @@ class DjangoHeadroom(Headroom):
         try:
             # This needs a separate session. A task's may be in a transaction, where even a query changes things.
             with closing(connection.open_unshared(connect_timeout=CONNECT_TIMEOUT)) as separate:
-                return opened + idle_in_own_pool(connection) + spare_connections(separate)
+                # The server counts an own pool's idle sessions as used. Our tasks can have them, but they are not in
+                # ``opened``.
+                already_ours = opened + idle_in_own_pool(connection)
+                spare_beyond_free_quarter = spare_connections(separate)
+                return already_ours + spare_beyond_free_quarter
         except Exception as exc:  # a third-party backend may raise anything
             if not self._has_warned:
                 self._has_warned = True

@@ -39,7 +39,7 @@ else:
 logger = logging.getLogger("greenworker.middleware.django_connections")  # Users' logging settings rely on this name.
 
 CHILD_RETRY_DELAY = 0.5  # seconds; the server starts a process for each attempt
-BY_SETTING = "share_database_connections = no"  # why an UnsharedConnection keeps its session
+SHARING_IS_OFF = "share_database_connections = no"  # why an UnsharedConnection keeps its session
 POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")  # the OPTIONS that configure a project's own pool
 # We match the message because a failure to connect has no error code: https://github.com/psycopg/psycopg/issues/1188
 TOO_MANY_CONNECTIONS = re.compile(
@@ -49,11 +49,11 @@ TOO_MANY_CONNECTIONS = re.compile(
 
 
 def retry_refused_connections(
-    pause: Callable[[], AbstractContextManager[object]], pool_has_sessions: SharedFlag
+    pause_time_limits: Callable[[], AbstractContextManager[object]], pool_has_sessions: SharedFlag
 ) -> None:
     """In a child, wait for a full server while the worker's pool has connections: it may have filled the server.
 
-    ``pause`` stops the time limits of the task in the main thread.
+    A child runs its task in the main thread. While only another thread waits, the task's time limits keep running.
     """
     base = importlib.import_module("django.db.backends.base.base").BaseDatabaseWrapper
     original_connect = base.connect
@@ -63,7 +63,7 @@ def retry_refused_connections(
         try:
             original_connect(connection)
         except Exception as exc:
-            if _is_refused(connection, exc) and pool_has_sessions.is_set():
+            if _is_server_full(connection, exc) and pool_has_sessions.is_set():
                 return False
             raise
         return True
@@ -76,7 +76,7 @@ def retry_refused_connections(
             warn_from_thread("Database %r has no free connection, so a task waits up to %g s", self.alias, WAIT_TIMEOUT)
         deadline = time.monotonic() + WAIT_TIMEOUT
         is_main_thread = threading.current_thread() is threading.main_thread()
-        time_limits_paused = pause() if is_main_thread else nullcontext()
+        time_limits_paused = pause_time_limits() if is_main_thread else nullcontext()
         with time_limits_paused:
             while time.monotonic() < deadline:
                 time.sleep(CHILD_RETRY_DELAY)
@@ -87,9 +87,10 @@ def retry_refused_connections(
     base.connect = connect
 
 
-def _is_refused(connection: Any, error: BaseException) -> bool:
+def _is_server_full(connection: Any, error: BaseException) -> bool:
     """Return whether a Django connection has got no session because the server is full."""
-    return connection.connection is None and bool(TOO_MANY_CONNECTIONS.search(str(error)))
+    has_no_session = connection.connection is None  # With a session, the error came from later code, as in a receiver.
+    return has_no_session and bool(TOO_MANY_CONNECTIONS.search(str(error)))
 
 
 class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
@@ -103,7 +104,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     _database: Database | None = None  # set by ``connect``
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._permit: Permit = self.shared_pool.permit  # that of the thread to which this connection belongs
+        self._permit: Permit = self.shared_pool.current_thread_permit  # A connection belongs to one thread.
         super().__init__(*args, **kwargs)
 
     def connect(self) -> None:
@@ -115,22 +116,22 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         began = time.monotonic()
         deadline = began + pool.timeout
         while True:
-            with TimedConnectionWait():
+            with TimedConnectionWait():  # This only measures the wait, for the task's statistics.
                 pool.acquire(self._permit)
-            # This database may have a lower limit than the pool as a whole.
-            if pool.must_wait(self._permit, database, began) and time.monotonic() < deadline:
-                pool.wait_for(self._permit, database)
-                continue
-            self._permit.holders[self] = server
+            # This database may have a lower limit than the pool as a whole. After the deadline, we connect anyway.
+            if pool.must_wait_for_database(self._permit, database, began) and time.monotonic() < deadline:
+                pool.wait_for_database(self._permit, database)
+                continue  # Waiting has released the permit.
+            self._permit.server_by_holder[self] = server
             try:
-                self.headroom.on_borrowed()
+                self.headroom.watch_if_nearly_full()
                 self._get_session(server)
                 pool.note_served(database)
                 return
             except BaseException as exc:  # Even a task that is killed here has to release its permit.
-                is_refused = _is_refused(self, exc)
+                is_server_full = _is_server_full(self, exc)
                 self.discard_session()
-                if not is_refused or time.monotonic() >= deadline:
+                if not is_server_full or time.monotonic() >= deadline:
                     raise
                 is_worth_retrying = pool.back_off(self._permit, server, database, began)
                 if not is_worth_retrying:
@@ -146,10 +147,11 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
 
     def _release_permit(self, *, has_closed: bool) -> None:
         """Tell the pool that this connection has no session now. ``has_closed`` says it was closed, and not kept."""
-        server = self._permit.holders.pop(self, None)
+        server = self._permit.server_by_holder.pop(self, None)
         if has_closed:
             self.shared_pool.sessions.note_closed(server)
         self.shared_pool.release(self._permit)
+        # Tasks that wait for this database's lower limit are not in the pool's queue, so we wake one separately.
         if self._database is not None and self._database.queue.waiters:
             self._database.queue.notify()
 
@@ -157,7 +159,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         """Return a new connection of the driver to the same database, outside the pool. Any thread may call this."""
         settings = self.settings_dict
         without_pool = {name: value for name, value in settings["OPTIONS"].items() if name not in POOL_OPTIONS}
-        backend_class = self.__class__  # ``share_connections`` makes this Django's class, without our mixin.
+        backend_class = self.__class__  # Unlike ``type(self)``, this is overridden to be the class without our mixin.
         plain_connection = backend_class({**settings, "OPTIONS": without_pool}, self.alias)
         parameters = {**plain_connection.get_connection_params(), **options}
         if has_gevent_pool(settings):  # That backend always uses its pool, so we call the driver directly.
@@ -165,6 +167,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         return plain_connection.get_new_connection(parameters)
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        """Get a session in Django's way, after making room for it in the project's own pool if there is one."""
         own_pool = getattr(self, "pool", None)
         if own_pool:
             # The project has sized its pool for one process. Let it grow to one session for each permit, but not
@@ -178,9 +181,9 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         """Use a new PostgreSQL session to learn whether the server is a pooler, and how many connections it allows."""
         pool = self.shared_pool
         sessions = pool.sessions
-        server = self._permit.holders[self]
+        server = self._permit.server_by_holder[self]
         is_psycopg = hasattr(self.connection, "info")  # Versions 2 and 3 both have this attribute.
-        if not is_psycopg:
+        if not is_psycopg:  # Detecting a pooler needs psycopg's ``info.backend_pid``.
             return
 
         # A full pooler accepts a new session, but makes its first query wait. So behind a pooler, each new session
@@ -190,21 +193,23 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         own_pool = getattr(self, "pool", None)
         is_probably_reused = own_pool and server in sessions.is_pooler
         if may_be_pooler and not is_probably_reused:
-            with sessions.connecting(server):
+            with sessions.timing_first_query(server):
                 sessions.is_pooler[server] = is_behind_pooler(self.connection)
 
         database = pool.database(self.alias)
-        if not sessions.is_pooler[server] and not database.was_asked:
+        if not sessions.is_pooler[server] and not database.has_asked_server_limit:
             usable = usable_connections(self.connection)
-            pool.set_usable(database, usable or sys.maxsize)  # A server that does not tell is taken to have no limit.
-            database.was_asked = True
+            # A server that does not tell is taken to have no limit.
+            pool.set_usable_connections(database, usable or sys.maxsize)
+            database.has_asked_server_limit = True
 
 
 class UnsharedConnection(LimitedConnection):
     """Django's own connection, which holds the permit from ``connect`` until ``close``."""
 
     connection: Any  # the driver's; Django sets it
-    kept_by = BY_SETTING
+    keeps_session_because = SHARING_IS_OFF
+    # Django's ``connect`` is running. It calls the methods below, which must not close the session that it sets up.
     _is_connecting = False
 
     def _get_session(self, server: Hashable) -> None:
@@ -215,19 +220,21 @@ class UnsharedConnection(LimitedConnection):
             self._is_connecting = False
 
     def init_connection_state(self) -> None:
+        """Probe the server in a new session. If the project calls this later, the probe could end its transaction."""
         if self.vendor == "postgresql" and self._is_connecting:
             self._probe_server()
         super().init_connection_state()
 
     def close(self) -> None:
-        self._permit.first_used_at = 0.0  # The thread's next task must not inherit this one's place in the queue.
+        # The pool serves older tasks first, and the thread's next task must not inherit this one's age.
+        self._permit.task_first_query_at = 0.0
         try:
             super().close()
         finally:
             # Inside an atomic block, Django closes the driver's object, but keeps it in ``connection``.
             is_closed = self.connection is None or self.closed_in_transaction
             if is_closed:
-                had_session = self in self._permit.holders
+                had_session = self in self._permit.server_by_holder
                 self._release_permit(has_closed=had_session)
 
     def discard_session(self) -> None:
@@ -241,13 +248,10 @@ class UnsharedConnection(LimitedConnection):
             self.connection = None
             self._release_permit(has_closed=has_session)
 
-    # A logging handler that writes to the database gets its permit ahead of the queue, and above the limit. If its task
-    # kept that permit, the next log call would block all tasks. So the methods below close the connection as soon as
-    # the handler's query or transaction has ended.
-
     def cursor(self) -> Any:
+        """Return a cursor. Closing that of a logging handler also closes the connection, to release its permit."""
         cursor = super().cursor()
-        if self._permit.for_logging:
+        if self._permit.is_for_log_handler:
             cursor.close = functools.partial(self._close_cursor, cursor.close)
         return cursor
 
@@ -256,10 +260,17 @@ class UnsharedConnection(LimitedConnection):
         self._close_if_logging()
 
     def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
+        """Notice the end of a transaction: Django turns autocommit on when the outermost ``atomic`` ends."""
         super().set_autocommit(*args, **kwargs)
         self._close_if_logging()
 
     def _close_if_logging(self) -> None:
+        """Close the connection as soon as the query or transaction of a logging handler has ended.
+
+        A handler that writes to the database gets its permit ahead of the queue, and above the limit. If its task kept
+        that permit, the next log call would block all tasks.
+        """
         is_idle = self.autocommit and not self.in_atomic_block and not self._is_connecting
-        if self._permit.for_logging and is_idle and in_logging_handler():
+        # The permit says who has asked for it, and the stack says whether that handler is still the one using it.
+        if self._permit.is_for_log_handler and is_idle and in_logging_handler():
             self.close()

@@ -20,11 +20,12 @@ class Permit:
     def __init__(self, thread_marker: ref[object], *, is_green: bool) -> None:
         """``thread_marker`` is a weak reference to an object that is freed when the thread exits."""
         self._thread_marker = thread_marker
+        # ``watch_for_exit`` returns a function that tells whether the green thread that called it has exited.
         self._has_green_thread_exited = watch_for_exit() if is_green else None
-        self.holders: dict[Any, Hashable] = {}  # the thread's Django connections that hold a session, and their servers
+        self.server_by_holder: dict[Any, Hashable] = {}  # A holder is a connection of this thread that has a session.
         self.borrower = Borrower(key=None)  # a placeholder until ``DatabasePool.acquire``
-        self.first_used_at = 0.0  # the monotonic time of the current task's first query, or 0
-        self.for_logging = False  # A logging handler has asked for the permit, and goes ahead of the queue.
+        self.task_first_query_at = 0.0  # This is a monotonic time, or 0 until the current task has made a query.
+        self.is_for_log_handler = False  # A logging handler has asked for the permit, and goes ahead of the queue.
 
     @property
     def is_abandoned(self) -> bool:
@@ -39,7 +40,8 @@ class LocalPermit(threading.local):
     """The current thread's permit. Python runs ``__init__`` again in each thread that uses a thread-local."""
 
     def __init__(self, is_green: bool) -> None:
-        # The marker is a set only because a bare ``object()`` cannot have weak references.
+        # Python frees the marker with the thread's other locals, which tells the permit that the thread has exited.
+        # It is a set only because a bare ``object()`` cannot have weak references.
         self._thread_marker: set[None] = set()
         self.permit = Permit(ref(self._thread_marker), is_green=is_green)
 
@@ -48,8 +50,8 @@ class LocalPermit(threading.local):
 class Waiter:
     """A thread that waits for its permit. The lowest ``rank`` is served first, and then the earliest ``since``."""
 
-    rank: float
-    since: float
+    rank: float  # usually the time of its task's first query, so that older tasks go first
+    since: float  # the monotonic time at which it began to wait
     permit: Permit = field(compare=False)
     granted: threading.Event = field(compare=False)
     is_waiting: bool = field(compare=False, default=True)  # False once it has got the permit, or has given up

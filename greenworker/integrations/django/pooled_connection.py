@@ -14,6 +14,10 @@ Rules:
 * As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
 * With ``share_database_connections = always``, the operator vouches for the project's SQL. Only a lock on the session,
   MySQL's switch for foreign keys and the driver's object touch it then. ``connection_created`` is sent once a session.
+  The code calls this mode ``trusts_sql``.
+
+A task *looks connected* from its first query until ``close``, although it has no session between queries. For that time
+its connection has a unique *token*. A session remembers the token for which it was last set up, or None if it is new.
 """
 
 from __future__ import annotations
@@ -35,12 +39,12 @@ from greenworker.integrations.django.database_pool import in_logging_handler, wa
 from greenworker.integrations.django.limited_connections import LimitedConnection
 from greenworker.integrations.django.sessions import Session
 from greenworker.integrations.django.touches import (
+    ALWAYS_TOUCHING_SQL,
+    DJANGO_SETUP_MODULES,
+    NON_TOUCHING_PACKAGES,
     ORM_MODULES,
-    SESSION_FUNCTIONS,
-    SESSION_LOCKS,
-    SETUP_MODULES,
     STATUS_ATTRIBUTES,
-    TRUSTED_PACKAGES,
+    TOUCHING_SQL,
     TouchLog,
 )
 from greenworker.integrations.psycopg import cancel_query
@@ -51,10 +55,10 @@ POLL_AFTER = 0.002  # seconds of idleness after which we check whether the serve
 PING_AFTER = 1.0  # seconds of idleness after which a session is tested with a query before it is used
 
 # These are the transaction statuses of libpq, PostgreSQL's client library.
-IDLE = 0
-ACTIVE = 1  # A query is running.
-IN_TRANSACTION = 2
-IN_ERROR = 3  # The transaction has failed, and can only be rolled back.
+STATUS_IDLE = 0  # There is no query and no transaction.
+STATUS_QUERY_RUNNING = 1
+STATUS_IN_TRANSACTION = 2
+STATUS_TRANSACTION_FAILED = 3  # It can only be rolled back.
 
 BEGINS_TRANSACTION = re.compile(r"\s*(begin|start\s+transaction)\b")
 
@@ -65,13 +69,13 @@ class Lease:
 
     driver_connection: Any = None
     session: Session | None = None  # This is None if the driver's connection comes from the project's own pool.
-    is_opening_or_closing: bool = False
+    is_opening_or_closing: bool = False  # Calls now come from Django's set-up or clean-up, not from the task's queries.
     touched_by: str | None = None  # the first cause, in words for the log
     is_pinned: bool = False  # The session stays with the task until ``close``.
     was_interrupted: bool = False  # A time limit or a kill has interrupted a query.
     # These two serve CELERY_DB_REUSE_MAX, with which the next task may inherit a session that only SQL has touched.
     is_touched_only_by_sql: bool = True
-    is_passed_on: bool = False
+    next_task_may_inherit: bool = False
 
 
 class StatusView:
@@ -88,11 +92,11 @@ class StatusView:
         if name in STATUS_ATTRIBUTES:
             driver_connection = self._owner._lease.driver_connection
         else:
-            driver_connection = self._owner.hand_over(caller=sys._getframe(1))
+            driver_connection = self._owner.touch_and_hand_over(caller=sys._getframe(1))
         return getattr(driver_connection, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        driver_connection = self._owner.hand_over(caller=sys._getframe(1))
+        driver_connection = self._owner.touch_and_hand_over(caller=sys._getframe(1))
         setattr(driver_connection, name, value)
 
 
@@ -110,7 +114,7 @@ class PooledConnection(LimitedConnection):
     always_touched_by: str | None  # names a third-party backend whose SQL we cannot see
 
     # This becomes False for the whole class once a receiver's SQL has failed in a session that was already set up.
-    can_repeat_setup = True
+    receivers_can_run_twice = True
 
     run_on_commit: list[Any]  # Django keeps the ``on_commit`` hooks here.
 
@@ -119,10 +123,10 @@ class PooledConnection(LimitedConnection):
         self._open_cursors: WeakSet[Any] = WeakSet()
         # This is a unique object while the task believes that it is connected, and otherwise None. A session remembers
         # the token of its last user, so a task that gets the same session again can skip the set-up.
-        self._connect_token: object = None
-        self._is_initialized = False  # Django's ``init_connection_state`` has run for this connection.
+        self._connected_token: object = None
+        self._has_run_django_setup = False  # Django's ``init_connection_state`` has run for this connection.
         self._in_ensure_connection = False
-        self._receiver_wrappers: tuple[Any, ...] = ()  # See ``_carry_wrappers``.
+        self._receiver_wrappers: tuple[Any, ...] = ()  # the execute wrappers that receivers have installed
         super().__init__(*args, **kwargs)
 
     @property
@@ -131,14 +135,14 @@ class PooledConnection(LimitedConnection):
         caller = sys._getframe(1)
         caller_module = caller.f_globals.get("__name__", "")
         lease = self._lease
-        if caller_module.startswith(TRUSTED_PACKAGES):
+        if caller_module.startswith(NON_TOUCHING_PACKAGES):
             return lease.driver_connection
         if self._in_ensure_connection and not lease.is_pinned:
             # The caller is a third-party ``ensure_connection``, which usually only checks that the session is alive.
             if lease.driver_connection is None:
                 return None
             return StatusView(self)
-        return self.hand_over(caller)
+        return self.touch_and_hand_over(caller)
 
     @connection.setter
     def connection(self, value: Any) -> None:
@@ -154,12 +158,13 @@ class PooledConnection(LimitedConnection):
         self.discard_session()
         self._lease = Lease(driver_connection=value)
         if value is not None:  # The project has opened this session itself, so it is never shared.
+            # Only reuse needs the address and the isolation level.
             self._lease.session = Session(value, self.alias, address={}, isolation_level=None)
-            self._touch(f"the use of the driver's connection in {_describe(sys._getframe(1))}")
+            self._touch(f"the use of the driver's connection in {_project_line(sys._getframe(1))}")
 
-    def hand_over(self, caller: FrameType) -> Any:
+    def touch_and_hand_over(self, caller: FrameType) -> Any:
         """Give the driver's connection to the project's code, and touch it. Return None if Django would have none."""
-        looks_connected = self._connect_token is not None  # The task has connected, and has not closed since.
+        looks_connected = self._connected_token is not None  # The task has connected, and has not closed since.
         is_connecting = self._lease.is_opening_or_closing or self._in_ensure_connection
         if looks_connected and not is_connecting:
             # The session may have been given back, so borrow one. We call the method through the class, because the
@@ -170,22 +175,25 @@ class PooledConnection(LimitedConnection):
         # trusts its SQL, such a receiver sets up each session alike, so other tasks may still have this one.
         is_trusted_receiver = self.trusts_sql and lease.is_opening_or_closing
         if lease.driver_connection is not None and not is_trusted_receiver:
-            self._touch(f"the use of the driver's connection in {_describe(caller)}")
+            self._touch(f"the use of the driver's connection in {_project_line(caller)}")
         return lease.driver_connection
 
     @property
-    def kept_by(self) -> str | None:
+    def keeps_session_because(self) -> str | None:
         """What makes the session stay with its task, if anything does."""
         return self._lease.touched_by
 
     @property
-    def is_set_up(self) -> bool:
-        """Whether the receivers of ``connection_created`` have seen the session, and need not see it again."""
+    def can_skip_receivers(self) -> bool:
+        """Whether the receivers need not run. With ``trusts_sql``, they run only for a session's first task."""
         session = self._lease.session
-        return self.trusts_sql and session is not None and session.last_user is not None
+        return self.trusts_sql and session is not None and session.set_up_for_token is not None
 
     def _touch(self, cause: str, *, by_sql: bool = False) -> None:
-        """Note that the session may now hold state of this task, so that other tasks must not get it."""
+        """Note that the session may now hold state of this task, so that other tasks must not get it.
+
+        ``by_sql`` marks the only kind of cause after which CELERY_DB_REUSE_MAX still lets the next task inherit it.
+        """
         lease = self._lease
         if not by_sql:
             lease.is_touched_only_by_sql = False
@@ -193,9 +201,9 @@ class PooledConnection(LimitedConnection):
             lease.touched_by = cause
         if not lease.is_pinned:
             # A logging handler gets its permit above the limit. If its task kept that permit, the next log call would
-            # block all tasks. So a handler's session is not pinned, and ``_give_back`` closes it after the query.
-            is_for_logging = self._permit.for_logging and in_logging_handler()
-            lease.is_pinned = not is_for_logging
+            # block all tasks. So a handler's session is not pinned, but closed after the query.
+            is_for_log_handler = self._permit.is_for_log_handler and in_logging_handler()
+            lease.is_pinned = not is_for_log_handler
 
     # --- borrowing
 
@@ -214,18 +222,18 @@ class PooledConnection(LimitedConnection):
 
     def _get_session(self, server: Hashable) -> None:
         """Borrow an idle session that works, or else open a new one. The permit has been acquired."""
-        if self._connect_token is None:
-            self._connect_token = object()
+        if self._connected_token is None:  # This is the first query, or the first since ``close``.
+            self._connected_token = object()
         while True:
             session = self.shared_pool.sessions.take(server, self.alias)
             if session is None:
                 break
-            if self._reuse(session):
+            if self._try_to_reuse(session):
                 return
             session.close()
-        self._open(Lease(is_opening_or_closing=True))
+        self._run_django_connect(Lease(is_opening_or_closing=True))
 
-    def _reuse(self, session: Session) -> bool:
+    def _try_to_reuse(self, session: Session) -> bool:
         """Connect with an idle session. Return False if it is dead or does not suit this task."""
         lease = Lease(session.driver_connection, session, is_opening_or_closing=True)
         self._lease = lease
@@ -241,10 +249,11 @@ class PooledConnection(LimitedConnection):
             needs_ping = get_socket is None or idle_for > PING_AFTER
             if needs_ping and not super().is_usable():
                 return False
-            if session.last_user is self._connect_token:  # This task had the session last, so it is still set up.
+            # If this task had the session last, it is still set up.
+            if session.set_up_for_token is self._connected_token:
                 lease.is_opening_or_closing = False
                 return True
-            self._open(lease)
+            self._run_django_connect(lease)
         except (sys.modules["django.db"].Error, self.Database.Error) as exc:  # ``Database`` is the driver's module.
             if isinstance(exc, sys.modules["django.db"].ProgrammingError):
                 # A receiver's SQL cannot run twice in one session, as with PREPARE or CREATE TEMP TABLE.
@@ -255,8 +264,8 @@ class PooledConnection(LimitedConnection):
 
     def _stop_repeating_setup(self, exc: Exception) -> None:
         """Stop passing sessions on to other tasks if a receiver has run SQL in them, and log that once."""
-        if self.can_repeat_setup:
-            type(self).can_repeat_setup = False
+        if self.receivers_can_run_twice:
+            type(self).receivers_can_run_twice = False
             warn_from_thread(
                 "The SQL that sets up a connection to database %r failed in a connection that another task had used: "
                 "%s. Each task now opens a new one, despite CELERY_DB_REUSE_MAX. To avoid that cost, make the SQL of "
@@ -265,7 +274,7 @@ class PooledConnection(LimitedConnection):
                 exc,
             )
 
-    def _open(self, lease: Lease) -> None:
+    def _run_django_connect(self, lease: Lease) -> None:
         """Run Django's ``connect``. It calls our ``get_new_connection``, sets the session up, and calls receivers."""
         self._lease = lease
         if self.always_touched_by:
@@ -277,7 +286,7 @@ class PooledConnection(LimitedConnection):
                 self._touch("the cursor or connection factory in its OPTIONS")
 
         wrappers_before = tuple(self.execute_wrappers)
-        server = self._permit.holders[self]
+        server = self._permit.server_by_holder[self]
         was_in_ensure_connection = self._in_ensure_connection
         self._in_ensure_connection = False  # Receivers must get the driver's real connection, and not a StatusView.
         try:
@@ -288,7 +297,7 @@ class PooledConnection(LimitedConnection):
         if lease.session is not None:
             if self.trusts_sql:
                 self._carry_wrappers(lease.session, wrappers_before)
-            lease.session.last_user = self._connect_token
+            lease.session.set_up_for_token = self._connected_token
         lease.is_opening_or_closing = False
 
     def _carry_wrappers(self, session: Session, wrappers_before: tuple[Any, ...]) -> None:
@@ -297,13 +306,13 @@ class PooledConnection(LimitedConnection):
         A receiver may call ``connection.execute_wrappers.append(log_query)``, which changes only one task's connection.
         With ``trusts_sql``, receivers run only once for each session, so later tasks would lack that wrapper.
         """
-        receivers_have_just_run = session.last_user is None
+        receivers_have_just_run = session.set_up_for_token is None
         if receivers_have_just_run:
             added = tuple(wrapper for wrapper in self.execute_wrappers if wrapper not in wrappers_before)
             if added:  # A receiver may add nothing if this connection has its wrapper from an earlier session.
                 self._receiver_wrappers = added
             session.execute_wrappers = self._receiver_wrappers
-        elif not self._receiver_wrappers:
+        elif not self._receiver_wrappers:  # Another task has set the session up, and we have no such wrappers yet.
             self._receiver_wrappers = session.execute_wrappers
             missing = [wrapper for wrapper in session.execute_wrappers if wrapper not in wrappers_before]
             # Insert them at the front. The task may be inside ``with connection.execute_wrapper(...)``, which removes
@@ -324,7 +333,8 @@ class PooledConnection(LimitedConnection):
             isolation_level = getattr(self, "isolation_level", None)
             lease.session = Session(driver_connection, self.alias, address, isolation_level)
         elif lease.session.address != address:
-            # The project has changed the settings, perhaps to another tenant's database. ``_reuse`` catches this.
+            # The project has changed the settings, perhaps to another tenant's database. ``_try_to_reuse`` catches this
+            # error, and the next idle session is tried.
             raise sys.modules["django.db"].InterfaceError("the idle session leads elsewhere")
         elif self.vendor == "postgresql":
             # The backend's own ``get_new_connection``, which we skip, would have set this attribute.
@@ -335,22 +345,24 @@ class PooledConnection(LimitedConnection):
         """Run Django's set-up only if the session or this connection is new. With MySQL it costs a round trip."""
         session = self._lease.session
         # We keep no record of the sessions in a project's own pool, so any of those may be new.
-        may_be_new_session = session is None or session.last_user is None
+        may_be_new_session = session is None or session.set_up_for_token is None
+        # The probe commits, so it must not run if the project calls this method later, perhaps in a transaction.
         if may_be_new_session and self.vendor == "postgresql" and self._lease.is_opening_or_closing:
             self._probe_server()
-        if may_be_new_session or not self._is_initialized:
+        if may_be_new_session or not self._has_run_django_setup:
             super().init_connection_state()
-            self._is_initialized = True
+            self._has_run_django_setup = True
 
     def get_autocommit(self) -> bool:
         if self._lease.driver_connection is None and self.settings_dict["AUTOCOMMIT"]:
-            # Django would connect just to answer. After ``on_commit`` has asked, nothing would give that session back.
+            # Django would borrow a session just to answer. ``transaction.on_commit`` asks without running a query, so
+            # nothing would give that session back.
             return True
         return bool(super().get_autocommit())
 
     def is_usable(self) -> bool:
         """Test the session. If the task looks connected but has given its session back, borrow one for the test."""
-        has_given_back = self._connect_token is not None and self._lease.driver_connection is None
+        has_given_back = self._connected_token is not None and self._lease.driver_connection is None
         if not has_given_back:
             return bool(super().is_usable())
         try:
@@ -359,40 +371,44 @@ class PooledConnection(LimitedConnection):
         except sys.modules["django.db"].Error:  # Django's method never raises either.
             return False
         finally:
-            self._give_back()
+            self._give_back_if_idle()
 
     # --- using
 
     def cursor(self) -> Any:
-        return self._track(super().cursor(), caller=sys._getframe(1))
+        return self._track_cursor(super().cursor(), caller=sys._getframe(1))
 
     def chunked_cursor(self) -> Any:
-        return self._track(super().chunked_cursor(), caller=sys._getframe(1))
+        return self._track_cursor(super().chunked_cursor(), caller=sys._getframe(1))
 
     @contextmanager
     def temporary_connection(self) -> Iterator[Any]:
-        """Yield a cursor. Django's own code opens it, so ``_track`` cannot see whether it is for raw SQL."""
+        """Yield a cursor, and touch the session if it is for the project's raw SQL.
+
+        ``cursor`` usually tells that from its caller, but here its caller is always Django's ``temporary_connection``.
+        """
         caller = sys._getframe(2)  # Frame 1 is contextlib's ``__enter__``.
         caller_module = caller.f_globals.get("__name__", "")
-        looks_connected = self._connect_token is not None
+        looks_connected = self._connected_token is not None
         if looks_connected:
             # If Django finds no session, it closes the connection afterwards, which the task does not expect.
             self.ensure_connection()
         with super().temporary_connection() as cursor:
-            if not self.trusts_sql and not caller_module.startswith(SETUP_MODULES):
-                self._touch(f"raw SQL in {_describe(caller)}", by_sql=True)
+            if not self.trusts_sql and not caller_module.startswith(DJANGO_SETUP_MODULES):
+                self._touch(f"raw SQL in {_project_line(caller)}", by_sql=True)
             yield cursor
 
-    def _track(self, cursor: Any, caller: FrameType) -> Any:
+    def _track_cursor(self, cursor: Any, caller: FrameType) -> Any:
         """Touch the session if a new cursor is for raw SQL. Hook into the cursor to see its queries and its close."""
         caller_module = caller.f_globals.get("__name__", "")
         if self._lease.is_opening_or_closing:  # The caller is Django's own set-up, or a receiver.
-            if not self.trusts_sql and not caller_module.startswith(SETUP_MODULES):
-                # ``by_sql`` lets the next task inherit the session, and the receiver would then run in it again.
-                self._touch(f"SQL while connecting, from {_describe(caller)}", by_sql=self.can_repeat_setup)
-            return cursor
+            if not self.trusts_sql and not caller_module.startswith(DJANGO_SETUP_MODULES):
+                # With ``by_sql``, the next task may inherit the session, and the receiver runs in it again. We allow
+                # that until a receiver has failed on such a second run.
+                self._touch(f"SQL while connecting, from {_project_line(caller)}", by_sql=self.receivers_can_run_twice)
+            return cursor  # It needs no hooks, because a session is never given back during its set-up.
         if not self.trusts_sql and caller_module not in ORM_MODULES:
-            self._touch(f"raw SQL in {_describe(caller)}", by_sql=True)
+            self._touch(f"raw SQL in {_project_line(caller)}", by_sql=True)
         if cursor in self._open_cursors:  # Django's ``chunked_cursor`` has called ``cursor``, which has tracked it.
             return cursor
         self._open_cursors.add(cursor)
@@ -400,23 +416,24 @@ class PooledConnection(LimitedConnection):
         cursor.execute = functools.partial(self._execute, cursor.execute)
         cursor.executemany = functools.partial(self._execute, cursor.executemany)
         cursor.close = functools.partial(self._close_cursor, cursor)
-        if self.trusts_sql:  # Otherwise, a cursor that can call procedures has touched the session already.
+        if self.trusts_sql:  # Otherwise this needs no check: only raw cursors call procedures, and they touch anyway.
             cursor.callproc = functools.partial(self._call_procedure, cursor.callproc)
         return cursor
 
     def _close_cursor(self, cursor: Any) -> None:
+        """Close a cursor that has our hooks, and give the session back if nothing else needs it."""
         # Removing our hooks uncovers the cursor's own methods. It also breaks the reference cycles that they form,
         # which would keep the rows in memory.
         del cursor.execute, cursor.executemany, cursor.close
         if self.trusts_sql:
             del cursor.callproc
         cursor.close()
-        if cursor in self._open_cursors:
+        if cursor in self._open_cursors:  # If not, its lease has ended already.
             self._open_cursors.remove(cursor)
             # The garbage collector may close the cursor of an abandoned ``QuerySet.iterator()`` in any thread.
-            is_own_thread = self.shared_pool.permit is self._permit
+            is_own_thread = self.shared_pool.current_thread_permit is self._permit
             if is_own_thread:
-                self._give_back()
+                self._give_back_if_idle()
 
     def _call_procedure(self, callproc: Callable[..., Any], procname: Any, *args: Any, **kwargs: Any) -> Any:
         """Check a procedure's name like a query. This signature lets callers pass ``procname`` as a keyword."""
@@ -426,30 +443,32 @@ class PooledConnection(LimitedConnection):
         """Run a query with the cursor's original method, after checking whether it touches the session."""
         if self.execute_wrappers and not self.trusts_sql:
             # A wrapper can change the SQL after we have checked it.
-            wrapper = self.execute_wrappers[0]
+            wrapper = self.execute_wrappers[0]  # One is enough to name in the log.
             if not hasattr(wrapper, "__qualname__"):  # It is a callable object, so the log names its class.
                 wrapper = type(wrapper)
             self._touch(f"the execute wrapper {wrapper.__module__}.{wrapper.__qualname__}")
         elif not self._lease.is_pinned:
-            self._check_sql(str(sql).lower())
+            self._touch_if_stateful(str(sql).lower())
         try:
             return execute(sql, *args, **kwargs)
         except BaseException as exc:
-            # A soft time limit is an ordinary Exception. It shows in that the server is still running the query.
+            # A kill raises a BaseException. A soft time limit raises an ordinary Exception, as a failed query does, but
+            # leaves the query running on the server.
             is_killed = not isinstance(exc, Exception)
-            if is_killed or self._transaction_status() == ACTIVE:
+            if is_killed or self._transaction_status() == STATUS_QUERY_RUNNING:
                 self._cancel_query()
             raise
 
-    def _check_sql(self, text: str) -> None:
+    def _touch_if_stateful(self, text: str) -> None:
         """Touch the session if a query, given in lower case, leaves state in it, as ``pg_advisory_lock(1)`` does."""
-        touching_names = SESSION_LOCKS if self.trusts_sql else SESSION_FUNCTIONS
+        touching_names = ALWAYS_TOUCHING_SQL if self.trusts_sql else TOUCHING_SQL
         for name in touching_names:
             if name in text:
-                self._touch(f"a query with {name!r} in it, from {_describe(sys._getframe())}", by_sql=True)
+                self._touch(f"a query with {name!r} in it, from {_project_line(sys._getframe())}", by_sql=True)
         # Django does not know of a raw BEGIN. PostgreSQL's drivers report it, but for the others we must read the SQL.
+        # Without ``trusts_sql``, any raw SQL has touched the session already.
         if self.trusts_sql and self.vendor != "postgresql" and BEGINS_TRANSACTION.match(text):
-            self._touch(f"a transaction that SQL has begun in {_describe(sys._getframe())}", by_sql=True)
+            self._touch(f"a transaction that SQL has begun in {_project_line(sys._getframe())}", by_sql=True)
 
     def _transaction_status(self) -> int | None:
         """Return PostgreSQL's transaction status, or None with another driver or without a session."""
@@ -470,7 +489,7 @@ class PooledConnection(LimitedConnection):
 
     def commit(self) -> None:
         # PostgreSQL turns the COMMIT of a failed transaction into a rollback, and reports no error.
-        if self._lease.was_interrupted and self._transaction_status() == IN_ERROR:
+        if self._lease.was_interrupted and self._transaction_status() == STATUS_TRANSACTION_FAILED:
             raise sys.modules["django.db"].OperationalError(
                 "cannot commit: a time limit has interrupted a query, which aborts its transaction. To keep the "
                 "earlier changes, put that query in an atomic block of its own, and catch the limit outside it."
@@ -482,7 +501,7 @@ class PooledConnection(LimitedConnection):
     def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
         """Give the session back after a transaction. Django turns autocommit on when the outermost ``atomic`` ends."""
         super().set_autocommit(*args, **kwargs)
-        self._give_back()
+        self._give_back_if_idle()
 
     def _set_autocommit(self, autocommit: bool) -> None:
         """Skip the driver's call if a borrowed session has the right mode. psycopg 3 would take 20 microseconds."""
@@ -497,11 +516,11 @@ class PooledConnection(LimitedConnection):
         # The hooks are set aside meanwhile: giving back may call Django's ``close``, which would drop them.
         hooks = self.run_on_commit
         self.run_on_commit = []
-        self._give_back()
+        self._give_back_if_idle()
         self.run_on_commit = hooks
         super().run_and_clear_commit_hooks()
 
-    def _give_back(self) -> None:
+    def _give_back_if_idle(self) -> None:
         """Return the session to the pool, unless the task could notice that."""
         lease = self._lease
         if lease.driver_connection is None or lease.is_opening_or_closing or lease.is_pinned:
@@ -510,11 +529,11 @@ class PooledConnection(LimitedConnection):
         if self._open_cursors or is_in_transaction:
             return
         # Trusted raw SQL may have sent a BEGIN that Django does not know of.
-        if self.trusts_sql and self._transaction_status() in (IN_TRANSACTION, IN_ERROR):
+        if self.trusts_sql and self._transaction_status() in (STATUS_IN_TRANSACTION, STATUS_TRANSACTION_FAILED):
             return
         if lease.touched_by:
-            # Only a logging handler's session is touched without being pinned. The public method lets a backend
-            # forget what it has set in the session.
+            # Touched but not pinned means that a logging handler has used it. We call the public ``close``, which a
+            # backend may override to forget what it has set in the session, such as a tenant's schema.
             self.close()
         else:
             self._close()  # Unlike after ``close``, the task still looks connected.
@@ -522,18 +541,23 @@ class PooledConnection(LimitedConnection):
     def on_task_end(self) -> None:
         """Decide whether the next task may inherit a touched session, as CELERY_DB_REUSE_MAX allows.
 
-        The worker calls this just before it calls ``close``. If the project itself closes a touched session, it ends.
+        The worker calls this just before it calls ``close``. A touched session that the project itself closes is
+        never inherited.
         """
         lease = self._lease
-        if lease.session is None or self.vendor != "postgresql":
+        if lease.session is None:
+            return
+        if self.vendor != "postgresql":  # Only there can we see whether raw SQL has left a transaction open.
             return
         if lease.touched_by and lease.is_touched_only_by_sql:
-            lease.session.raw_uses += 1
-            lease.is_passed_on = lease.session.raw_uses < self.reuse_max
+            lease.session.tasks_with_raw_sql += 1
+            lease.next_task_may_inherit = lease.session.tasks_with_raw_sql < self.reuse_max
 
     def close(self) -> None:
-        self._connect_token = None
-        self._permit.first_used_at = 0.0  # The thread's next task must not inherit this one's place in the queue.
+        """Stop looking connected, so that the next query sets its session up afresh. Django then calls ``_close``."""
+        self._connected_token = None
+        # The pool serves older tasks first, and the thread's next task must not inherit this one's age.
+        self._permit.task_first_query_at = 0.0
         super().close()
 
     def _close(self) -> None:
@@ -544,26 +568,26 @@ class PooledConnection(LimitedConnection):
         """
         lease = self._lease
         lease.is_opening_or_closing = True
-        self.touch_log.add(self.alias, lease.touched_by)
+        self.touch_log.note_lease_ended(self.alias, lease.touched_by)
         pool = self.shared_pool
         try:
             # Each branch takes out of the lease what it has dealt with. ``discard_session`` closes whatever is left.
             can_share = self._can_share()
-            session = lease.session  # This is None with the project's own pool.
-            if can_share and session is not None:
+            session = lease.session  # This is None if the driver's connection belongs to the project's own pool.
+            if can_share and session is not None:  # The session returns to our pool.
                 lease.session = None
                 lease.driver_connection = None
-                server = self._permit.holders.pop(self)
+                server = self._permit.server_by_holder.pop(self)
                 pool.sessions.put(server, session, max_idle_sessions=pool.limit)
             elif can_share:
                 super()._close()  # The session returns to the project's own pool.
                 lease.driver_connection = None
             elif session is not None:
                 super()._close()  # The session is really closed.
-                lease.session = None
+                lease.session = None  # ``driver_connection`` stays, so that the pool is told of a closed session.
             elif has_gevent_pool(self.settings_dict):
                 # As under Celery, django-db-geventpool gets even a touched session back, provided that it is healthy.
-                is_healthy = self._transaction_status() == IDLE and not lease.was_interrupted
+                is_healthy = self._transaction_status() == STATUS_IDLE and not lease.was_interrupted
                 if is_healthy:
                     super()._close()
         finally:
@@ -574,12 +598,12 @@ class PooledConnection(LimitedConnection):
         lease = self._lease
         if lease.driver_connection is None:
             return False
-        if lease.touched_by and not lease.is_passed_on:
+        if lease.touched_by and not lease.next_task_may_inherit:
             return False
-        may_be_broken = lease.was_interrupted or self.errors_occurred
+        may_be_broken = lease.was_interrupted or self.errors_occurred  # Django sets the latter after a driver's error.
         if may_be_broken:
             return False
-        if self.vendor == "postgresql" and self._transaction_status() != IDLE:
+        if self.vendor == "postgresql" and self._transaction_status() != STATUS_IDLE:  # as after a raw BEGIN
             return False
         is_in_transaction = self.in_atomic_block or not self.autocommit
         return not is_in_transaction and not self._open_cursors
@@ -611,10 +635,10 @@ class PooledConnection(LimitedConnection):
             self.pool.put(driver_connection)
         elif getattr(self, "pool", None):
             driver_connection.close()
-            super()._close()
+            super()._close()  # Django puts it back into psycopg's pool.
 
 
-def _describe(frame: FrameType) -> str:
+def _project_line(frame: FrameType) -> str:
     """Name the innermost line on the stack that is neither Django's nor this module's, so probably the project's."""
     skipped_modules = ("django.", __name__)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(skipped_modules):

@@ -21,7 +21,8 @@ class DjangoUse:
     """Remembers which threads have opened a connection or a cache, so that only those are cleaned up after a task.
 
     Asking Django after each task would add a tenth to the cost of an empty task. So would reading a thread-local flag,
-    because the worker does not reuse a green thread that has accessed a thread-local.
+    because the worker does not reuse a green thread that has accessed a thread-local. So the worker looks for the
+    thread's id in ``threads``, and only the threads that do use Django access ``_local``.
     """
 
     def __init__(self) -> None:
@@ -57,7 +58,7 @@ def close_django_connections() -> None:
     """Close the current thread's connections to databases and caches."""
     db = sys.modules["django.db"]
     for connection in db.connections.all(initialized_only=True):
-        if hasattr(connection, "on_task_end"):  # Only a PooledConnection has this method.
+        if hasattr(connection, "on_task_end"):  # A PooledConnection decides here if the next task gets its session.
             connection.on_task_end()
         _close_connection(db, connection)
     cache_module = sys.modules.get("django.core.cache")
@@ -74,7 +75,7 @@ def close_broken_connections() -> None:
         elif connection.errors_occurred and connection.connection is not None:
             if not connection.is_usable():
                 _close_connection(db, connection)
-            connection.errors_occurred = False
+            connection.errors_occurred = False  # It needs no further test until Django notes another error.
 
 
 def _close_connection(db: Any, connection: Any) -> None:

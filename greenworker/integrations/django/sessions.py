@@ -21,7 +21,7 @@ logger = logging.getLogger("greenworker.middleware.database_pool")  # Users' log
 
 MAX_AGE = 600.0  # seconds after which a session is replaced, so that it follows a changed DNS name
 POOLER_MAX_AGE = 2.0  # the same behind a pooler, whose other clients may have to wait that long for a busy worker
-POOLER_WAIT = 0.1  # seconds without an answer after which a new session is taken to be in the pooler's queue
+POOLER_QUEUED_AFTER = 0.1  # seconds without an answer after which a new session is taken to be in the pooler's queue
 POLLIN = 1  # This is select.POLLIN, which eventlet removes from that module.
 
 
@@ -35,8 +35,8 @@ class Session:
     isolation_level: object  # Django's PostgreSQL backend only learns this when it opens a session.
     opened_at: float = field(default_factory=time.monotonic)
     idle_since: float = 0.0
-    last_user: object = None  # the token of the PooledConnection that had it last, or None if it is new
-    raw_uses: int = 0  # how many tasks have run raw SQL in it, which CELERY_DB_REUSE_MAX limits
+    set_up_for_token: object = None  # the token of the PooledConnection that had it last, or None if it is new
+    tasks_with_raw_sql: int = 0  # CELERY_DB_REUSE_MAX limits this number.
     execute_wrappers: tuple[Any, ...] = ()  # those that the receivers of connection_created have installed
 
     def close(self) -> None:
@@ -51,13 +51,14 @@ class IdleSessions:
 
     def __init__(self, backend: Backend, lock: AbstractContextManager[object]) -> None:
         self._lock = lock
-        self._make_poll = backend.original("select", "poll")  # The patched one could switch to another green thread.
+        # A monkey-patched ``poll`` could switch to another green thread.
+        self._make_poll = backend.original("select", "poll")
         # The key of all four tables is the server.
         self.is_pooler: dict[Hashable, bool] = {}  # The first session on a PostgreSQL server writes its entry.
         self._idle: dict[Hashable, deque[Session]] = defaultdict(deque)  # The longest idle session comes first.
-        self._connecting_since: dict[Hashable, list[float]] = defaultdict(list)  # one time for each new session
+        self._first_query_starts: dict[Hashable, list[float]] = defaultdict(list)  # one time for each new session
         self._last_closed_at: dict[Hashable, float] = {}
-        self._inherited: list[object] = []  # See ``forget_parent``.
+        self._inherited: list[object] = []  # keeps the parent's sessions from being finalized after a fork
 
     def count(self, server: Hashable) -> int:
         """Return the number of idle sessions on a server. Call with the lock."""
@@ -100,7 +101,7 @@ class IdleSessions:
         return expired
 
     def put(self, server: Hashable, session: Session, max_idle_sessions: int) -> None:
-        """Keep a session for the next task, unless it is too old or another session waits for it at the pooler."""
+        """Keep a session for the next task. Close it if it is too old, or a new one needs its place at the pooler."""
         now = time.monotonic()
         session.idle_since = now
         with self._lock:
@@ -118,9 +119,9 @@ class IdleSessions:
         self.note_closed(server)
 
     @contextmanager
-    def connecting(self, server: Hashable) -> Iterator[None]:
+    def timing_first_query(self, server: Hashable) -> Iterator[None]:
         """Enclose a new session's first query, which a full pooler holds back until another session is closed."""
-        start_times = self._connecting_since[server]
+        start_times = self._first_query_starts[server]
         started_at = time.monotonic()
         start_times.append(started_at)
         try:
@@ -132,10 +133,11 @@ class IdleSessions:
         """Return whether one of our new sessions seems to be in the queue of a full pooler."""
         if not self.is_pooler.get(server):
             return False
-        earliest_start = min(self._connecting_since[server], default=now)
-        return now - earliest_start >= POOLER_WAIT
+        earliest_start = min(self._first_query_starts[server], default=now)
+        return now - earliest_start >= POOLER_QUEUED_AFTER
 
     def note_closed(self, server: Hashable) -> None:
+        """Record the time, because a task that the server refuses just after this may succeed if it tries again."""
         self._last_closed_at[server] = time.monotonic()
 
     def last_closed_at(self, server: Hashable) -> float:
@@ -152,4 +154,4 @@ class IdleSessions:
         """Start empty after a fork. The old sessions stay referenced, or their finalizers would close the parent's."""
         self._inherited.append(self._idle)
         self._idle = defaultdict(deque)
-        self._connecting_since = defaultdict(list)
+        self._first_query_starts = defaultdict(list)

@@ -6,33 +6,32 @@ import sys
 from collections import Counter
 
 from greenworker.integrations.django.database_pool import DatabasePool, warn_from_thread
-from greenworker.integrations.django.database_servers import kept_connections
-from greenworker.integrations.django.limited_connections import BY_SETTING, LimitedConnection
+from greenworker.integrations.django.database_servers import holders_crowding_pool
+from greenworker.integrations.django.limited_connections import SHARING_IS_OFF, LimitedConnection
 
 MIN_STREAK = 10  # The same code has to touch this many sessions in a row before it is reported.
 
-# The cursors of these modules leave nothing behind in the session. In this order, they serve the ORM, savepoints,
-# quoting, type look-ups, the database cache, and tasks that are sent within a transaction.
+# The cursors of these modules leave nothing behind in the session.
 ORM_MODULES = frozenset(
     {
-        "django.db.models.sql.compiler",
-        "django.db.backends.base.base",
-        "django.db.backends.postgresql.psycopg_any",
-        "django.contrib.postgres.signals",
-        "django.core.cache.backends.db",
-        "greenworker.broker.postgresql.transactions",
+        "django.db.models.sql.compiler",  # the ORM's queries
+        "django.db.backends.base.base",  # savepoints
+        "django.db.backends.postgresql.psycopg_any",  # quoting
+        "django.contrib.postgres.signals",  # type look-ups
+        "django.core.cache.backends.db",  # the database cache
+        "greenworker.broker.postgresql.transactions",  # tasks that are sent within a transaction
     }
 )
 # While connecting, these modules set up all sessions alike, so their SQL does not touch a session.
-SETUP_MODULES = ("django.db.backends.", "django.contrib.")
+DJANGO_SETUP_MODULES = ("django.db.backends.", "django.contrib.")
 # These packages use the driver's objects without changing the session.
-TRUSTED_PACKAGES = (
+NON_TOUCHING_PACKAGES = (
     "django.db.",
     "django.contrib.",
     "django_prometheus.",
     "celery.fixups.",
     "sentry_sdk.",
-    LimitedConnection.__module__,
+    LimitedConnection.__module__,  # our own base class, which reads ``self.connection``
 )
 # A third-party ``ensure_connection`` may read these on the driver's connection, to find out whether it is alive.
 STATUS_ATTRIBUTES = ("closed", "broken", "open", "status", "info", "get_transaction_status")
@@ -51,7 +50,7 @@ DRIVER_METHODS = (
     "make_debug_cursor",
 )
 # A query that contains one of these changes the session, or reads what earlier statements have left in it.
-SESSION_FUNCTIONS = (
+TOUCHING_SQL = (
     # PostgreSQL
     "advisory_lock",
     "set_config",
@@ -71,9 +70,9 @@ SESSION_FUNCTIONS = (
     "dbms_session",
 )
 # A query that contains one of these touches its session even with ``share_database_connections = always``.
-SESSION_LOCKS = ("advisory_lock", "get_lock", "lock tables", "foreign_key_checks")
+ALWAYS_TOUCHING_SQL = ("advisory_lock", "get_lock", "lock tables", "foreign_key_checks")
 # The backends of these packages keep each task's tenant in its session.
-STATEFUL_BACKENDS = ("django_tenants.", "tenant_schemas.", "django_pgschemas.")
+TENANT_BACKENDS = ("django_tenants.", "tenant_schemas.", "django_pgschemas.")
 
 
 def backend_toucher(backend_class: type) -> str | None:
@@ -85,7 +84,7 @@ def backend_toucher(backend_class: type) -> str | None:
             # The method's own module counts, because a package may have patched it into one of Django's classes.
             method = vars(cls)[name]
             module = str(getattr(method, "__module__", backend_class.__module__))
-            if not module.startswith(TRUSTED_PACKAGES):
+            if not module.startswith(NON_TOUCHING_PACKAGES):
                 return f"the backend {module}"
     return None
 
@@ -99,7 +98,7 @@ class TouchLog:
         self._streaks: dict[str, tuple[str | None, int]] = {}
         self._logged_touchers: set[str] = set()
 
-    def add(self, alias: str, toucher: str | None) -> None:
+    def note_lease_ended(self, alias: str, toucher: str | None) -> None:
         """Record a session that has left a task. ``toucher`` is None if it can be shared."""
         previous_toucher, streak = self._streaks.get(alias, (None, 0))
         if toucher == previous_toucher:
@@ -119,27 +118,30 @@ class TouchLog:
             )
 
     def touchers(self) -> dict[str, str]:
-        """Return by alias what has touched all of the latest sessions, or most of those that now fill the pool."""
+        """Return what keeps each database's sessions from being shared, as in ``{"default": "raw SQL in ..."}``.
+
+        A toucher counts if it has touched all of the latest sessions, or the most of those that now fill the pool.
+        """
         touchers = {}
         for alias, (toucher, streak) in self._streaks.copy().items():
             if toucher and streak >= MIN_STREAK:
                 touchers[alias] = toucher
         # Long tasks can fill the pool before any of their sessions has been recorded.
         if self._pool.free_permits() <= 0:
-            kept = kept_connections(self._pool)
-            counts = Counter((connection.alias, connection.kept_by) for connection in kept)
-            for (alias, commonest_toucher), _ in counts.most_common(1):
+            kept = holders_crowding_pool(self._pool)
+            counts = Counter((connection.alias, connection.keeps_session_because) for connection in kept)
+            for (alias, commonest_toucher), _ in counts.most_common(1):  # This has one entry, or none.
                 touchers[alias] = commonest_toucher
         # If the operator has turned sharing off, there is nothing to report.
-        return {alias: toucher for alias, toucher in touchers.items() if toucher != BY_SETTING}
+        return {alias: toucher for alias, toucher in touchers.items() if toucher != SHARING_IS_OFF}
 
 
 def advice_for(toucher: str) -> str:
     """Return what lets more tasks use a database whose sessions ``toucher`` touches."""
     advice = "raise [worker] database_connections"
-    # ``toucher`` is a phrase for the log. If it mentions one of these, the setting ``always`` would not help.
-    never_shared = (*STATEFUL_BACKENDS, *SESSION_LOCKS, "the driver's connection")
-    if any(cause in toucher for cause in never_shared):
+    # ``toucher`` is a phrase for the log. If it mentions one of these, sharing ``always`` would not help.
+    never_shared_causes = (*TENANT_BACKENDS, *ALWAYS_TOUCHING_SQL, "the driver's connection")
+    if any(cause in toucher for cause in never_shared_causes):
         return advice
     return f"{advice}, or set share_database_connections = always if no task leaves state in its session"
 
