@@ -23,7 +23,7 @@ from greenworker.execution.request import Request, current_request
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
 from greenworker.sharing.hazards import OVERLAPPING, Hazard, Hazards, locate
-from greenworker.sharing.source import ACCEPTED, ProjectCode, module_of
+from greenworker.sharing.source import ACCEPTING_COMMENT, ProjectCode, module_of
 
 logger = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class SharedState:
             return
         caller = sys._getframe(2)
         frame = next(self._project.frames(caller), caller)
-        if ACCEPTED.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
+        if ACCEPTING_COMMENT.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
             return
         place = locate(frame.f_code, module_of(frame), frame.f_lineno)
         hazard = Hazard(request.name, OVERLAPPING, name, True, True, *place)

@@ -23,11 +23,15 @@ Terms:
 * A *site* is a statement of the project that may change a place, as the watch knows it.
 * A *writer* is a statement that may explain a change which the comparison has found.
 * A *route* is the chain of attributes and items that leads to an object from a *root*, which is a module or the task.
+  The *owner* of a place is the last object before it that has attributes: ``client`` for ``client.headers["Host"]``.
 * A *plain* value is a str, bytes, int, float or bool. Comparing or hashing it cannot run the project's code.
+* ``MISSING`` stands for a value that does not exist, or that cannot be read without running the project's code.
 * *Lazy set-up* fills a place once, on first use. *Bookkeeping* is counters, timestamps and caches. Both are harmless.
+* A *refresh* replaces a value that is meant for all runs, such as an expired token. It is harmless too.
 * A *hazard*, or *finding*, reports a harmful change. It is *firm* if the change cannot be meant for other tasks to
   read, so that moving the task to a child process breaks nothing.
 * A *suspicion* is a change that becomes a finding if another run repeats it. A run that leaves none is *conclusive*.
+* A task's *history* lasts from run to run. It has the code that the runs have entered, and what they have changed.
 * The user *accepts* a line with the comment ``# greenworker: shared``, and *clears* a place by listing it in
   ``[worker] shared_places``. Neither is reported then.
 

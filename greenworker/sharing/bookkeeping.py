@@ -1,5 +1,8 @@
 """The state that libraries are known to keep for themselves, and why concurrent runs may share it.
 
+Each row has a scope, a regular expression for names of modules or classes, and a reason. The scope says how much is
+ignored: a whole package, the instances of a class, or only the attributes and items that match ``key``.
+
 Rule: a row covers no more than its reason does. A client's credentials, headers and cookies stay under examination.
 """
 
@@ -16,7 +19,7 @@ class Scope(enum.Enum):
 
     PACKAGE = enum.auto()  # the comparison does not look into these modules, or into instances of their classes
     CLASS = enum.auto()  # the comparison does not look into instances of these classes, or of their subclasses
-    LENT = enum.auto()  # even the project's own assignments to these objects do not count
+    LENT_BY_POOL = enum.auto()  # even the project's own assignments to these objects do not count
     PLACE = enum.auto()  # a change of this attribute or item does not count
     SCRATCH = enum.auto()  # a change at or below this place does not count, unless the project reads or writes it
 
@@ -31,7 +34,7 @@ class Row(NamedTuple):
     scope: Scope
     owner: str
     reason: str
-    key: str = "(?s).*"
+    key: str = "(?s).*"  # With "(?s)", the dot also matches a line break.
 
 
 ROWS = (
@@ -67,7 +70,11 @@ ROWS = (
         r"\w*sqlalchemy\..*(Cache|Registry|Dispatch|Attribute)$",
         "SQLAlchemy caches statements and mappings, and registers listeners and sessions.",
     ),
-    Row(Scope.LENT, r"sqlalchemy\.(ConnectionPoolEntry|_ConnectionRecord)$", "A pool lends an entry to only one run."),
+    Row(
+        Scope.LENT_BY_POOL,
+        r"sqlalchemy\.(ConnectionPoolEntry|_ConnectionRecord)$",
+        "A pool lends an entry to only one run.",
+    ),
     Row(Scope.PLACE, r"cachetools\.|\w+\.LRUCache", "The order of such a cache changes with each read."),
     Row(Scope.PLACE, r"logging$", "It lists all handlers, to close them at exit.", key="_handlerList"),
     Row(

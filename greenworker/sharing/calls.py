@@ -14,24 +14,29 @@ from typing import Any
 
 from greenworker.sharing.variables import read_variable
 
-MAX_REPORTS = 2_000  # for each function name, since a loop may read or write without end
+MAX_REPORTS_PER_NAME = 2_000  # A loop may read or write without end.
 
 # Calls are recognized by the function's name alone, which is cheap. ``comparison`` then checks their object.
 # These functions block. "control" is the method with which a kqueue waits.
-WAITS = frozenset({"sleep", "select", "poll", "control", "waitpid", "system", "getaddrinfo"})
-# These are methods of connections and files. QUERIES are also followed if they are written in Python.
-QUERIES = frozenset({"execute", "executemany", "cursor", "commit", "rollback", "send", "wait", "run_until_complete"})
-METHODS = QUERIES | {"sendall", "recv", "recv_into", "query", "perform", "readline", "seek", "close", "__exit__"}
+BLOCKING_FUNCTIONS = frozenset({"sleep", "select", "poll", "control", "waitpid", "system", "getaddrinfo"})
+# These are methods of connections. They are followed whether a driver has written them in C or in Python.
+CONNECTION_METHODS = frozenset(
+    {"execute", "executemany", "cursor", "commit", "rollback", "send", "wait", "run_until_complete"}
+)
+# These methods of connections and files are only followed if they are written in C.
+IO_METHODS = frozenset({"sendall", "recv", "recv_into", "query", "perform", "readline", "seek", "close", "__exit__"})
 # These change a setting of the whole process.
-SETTERS = frozenset({"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"})
+PROCESS_WIDE_SETTERS = frozenset(
+    {"chdir", "umask", "tzset", "setlocale", "dup2", "seteuid", "setrlimit", "alarm", "setitimer"}
+)
 # These reset a random generator or an lru_cache, which matters only if that object is shared.
-RESETS = frozenset({"seed", "setstate", "cache_clear"})
+RESETTING_METHODS = frozenset({"seed", "setstate", "cache_clear"})
 # The methods of Django's local-memory cache have names that are too common, so they are listed with their class.
 CACHE_METHODS = frozenset(
     {"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.incr", "LocMemCache.delete"}
 )
-BUILT_INS = WAITS | METHODS | SETTERS | RESETS
-METHODS_IN_PYTHON = QUERIES | CACHE_METHODS
+FOLLOWED_IN_C = BLOCKING_FUNCTIONS | CONNECTION_METHODS | IO_METHODS | PROCESS_WIDE_SETTERS | RESETTING_METHODS
+FOLLOWED_IN_PYTHON = CONNECTION_METHODS | CACHE_METHODS
 
 
 @contextmanager
@@ -67,11 +72,11 @@ def follow_calls(
     """Start to follow this thread, for up to ``max_calls`` calls, and return a function that stops that.
 
     ``on_function(frame)`` is called when the thread first enters a function. ``on_call(frame, name, self)`` is called
-    for the names in BUILT_INS and METHODS_IN_PYTHON. The state is in a closure, which is faster than attributes.
+    for the names in FOLLOWED_IN_C and FOLLOWED_IN_PYTHON. The state is in a closure, which is faster than attributes.
     """
     seen: dict[int, CodeType] = {}  # Keeping the code alive prevents the reuse of its id.
     calls_left = max_calls
-    reports_left = dict.fromkeys(BUILT_INS | CACHE_METHODS, MAX_REPORTS)
+    reports_left = dict.fromkeys(FOLLOWED_IN_C | FOLLOWED_IN_PYTHON, MAX_REPORTS_PER_NAME)
 
     def on_event(frame: FrameType, event: str, function: Any) -> None:
         nonlocal calls_left
@@ -81,17 +86,17 @@ def follow_calls(
             if id(code) not in seen:
                 seen[id(code)] = code
                 on_function(frame)
-            if code.co_name in QUERIES:
+            if code.co_name in CONNECTION_METHODS:
                 name = code.co_name  # "execute", in any class
             else:
                 name = code.co_qualname  # "LocMemCache.add"
-            if name in METHODS_IN_PYTHON and reports_left[name]:
+            if name in FOLLOWED_IN_PYTHON and reports_left[name]:
                 reports_left[name] -= 1
                 on_call(frame, name, read_variable(frame, "self", None))
         elif event == "c_call":  # A built-in function begins, and ``frame`` is its caller's.
             calls_left -= 1
             name = function.__name__
-            if reports_left.get(name):
+            if reports_left.get(name):  # None for a name that is not followed
                 reports_left[name] -= 1
                 on_call(frame, name, function.__self__)
         elif calls_left < 0:  # The other events are returns. It is enough to check the budget there.
@@ -102,7 +107,7 @@ def follow_calls(
         if sys.getprofile() is on_event:
             sys.setprofile(None)
             return True
-        return calls_left < 0  # Then the hook has removed itself, as planned.
+        return calls_left < 0  # With no calls left, the hook has removed itself, as planned.
 
     sys.setprofile(on_event)
     return stop

@@ -56,6 +56,7 @@ class Route(NamedTuple):
 
     def owner_names(self) -> tuple[str, ...]:
         """Return the names under which ``bookkeeping`` may list the owner of this place."""
+        # The class of every module is just "module", so a module is listed under its own name.
         is_module_or_global = self.parent is None or self.parent.parent is None
         if is_module_or_global:
             return (*self.owner_classes, self.root_name())
@@ -80,15 +81,18 @@ class Change(NamedTuple):
         return type(self.old) is list
 
 
-class Seen(NamedTuple):
-    """The contents of an object at one time, in a form that is quick to make. Most objects never change."""
+class SeenContents(NamedTuple):
+    """The contents of an object at one time, in a form that is quick to make.
+
+    Most objects never change, and ``value_ids`` is enough to show that. Only the others need the slower ``as_dict``.
+    """
 
     keys: Iterable[Any]
     value_ids: list[int]  # one for each key
     kept_values: list[Any]  # only the scalars and lazy imports among the values
 
     @classmethod
-    def of(cls, keys: Iterable[Any], values: list[Any]) -> Seen:
+    def of(cls, keys: Iterable[Any], values: list[Any]) -> SeenContents:
         value_ids = list(map(id, values))
         kept_values = [value for value in values if id(type(value)) in KEPT_TYPE_IDS]
         return cls(keys, value_ids, kept_values)
@@ -97,12 +101,13 @@ class Seen(NamedTuple):
         """Return the values by key, with an ObjectId for each that was not kept."""
         kept_by_id = {id(value): value for value in self.kept_values}
         contents = {}
+        # The keys of a sequence are a fixed range of positions, which may be longer than its values.
         for key, value_id in zip(self.keys, self.value_ids, strict=False):
             if value_id in kept_by_id:
                 value = kept_by_id[value_id]
             else:
                 value = ObjectId(value_id)
-            if type(value) is LAZY_IMPORT:
+            if type(value) is LAZY_IMPORT:  # the placeholder of a ``lazy import json`` that has not been used yet
                 value = MISSING  # So the real import will look like any other lazy set-up.
             contents[safe_key(key)] = value
         return contents
@@ -116,7 +121,7 @@ class Holder:
     owner_classes: tuple[str, ...]  # for the routes to the places in this object
     get_object: Callable[[], Any]  # made by ``objects.reference_to``
     reader: ContentReader
-    seen: Seen
+    seen: SeenContents
 
     def changes(self) -> Iterator[Change]:
         """Read the object again, and yield what has changed since it was last read."""
@@ -124,14 +129,15 @@ class Holder:
         was_freed = type(target) is object  # A dead reference returns a bare ``object()``.
         if was_freed:
             return
-        if self.reader.form != ATTRIBUTES and is_large(target):
+        has_grown_too_large = self.reader.form != ATTRIBUTES and is_large(target)
+        if has_grown_too_large:
             return
         keys, values = self.reader.read(target)
         is_unchanged = list(map(id, values)) == self.seen.value_ids
-        if is_unchanged or len(values) > MAX_ITEMS:
+        if is_unchanged or len(values) > MAX_ITEMS:  # ``is_large`` cannot measure every kind of object in advance.
             return
         old = self.seen.as_dict()
-        self.seen = Seen.of(keys, values)
+        self.seen = SeenContents.of(keys, values)
         yield from self._differences(old, self.seen.as_dict())
 
     def _differences(self, old: dict[Any, Any], new: dict[Any, Any]) -> Iterator[Change]:
@@ -145,12 +151,13 @@ class Holder:
 
         has_lost_all_keys = bool(old) and old.keys().isdisjoint(new)
         if form == ITEMS and has_lost_all_keys:
+            # This suggests ``clear()``. It is a change of the whole container, besides those of its keys below.
             yield Change(self.route, old=list(old), new=MISSING)
         for key in old | new:
             before = old.get(key, MISSING)
             after = new.get(key, MISSING)
             if type(before) is ObjectId:
-                is_same_object = before == after
+                is_same_object = before == after  # Each reading makes new stand-ins, so the ids in them are compared.
             else:
                 is_same_object = before is after  # Even an equal string shows that the place was assigned.
             if not is_same_object:

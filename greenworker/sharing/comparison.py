@@ -8,7 +8,8 @@ Rules:
 * What one run does may be lazy set-up or a refresh. It becomes a finding when a second run does it too.
 
 It collects *changes*, which the snapshot shows, and *uses*: calls on a shared connection, file, lock or setting of the
-process, whose state no snapshot can read.
+process, whose state no snapshot can read. Both are stored under a hash of their place, because the history keeps that
+for later runs, and must not hold any of the project's data.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple
 
 from greenworker.sharing import objects, resources
 from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
-from greenworker.sharing.calls import CACHE_METHODS, RESETS, SETTERS, WAITS
+from greenworker.sharing.calls import BLOCKING_FUNCTIONS, CACHE_METHODS, PROCESS_WIDE_SETTERS, RESETTING_METHODS
 from greenworker.sharing.changes import Change, Holder, Route
 from greenworker.sharing.contents import WRAPPED
 from greenworker.sharing.hazards import (
@@ -49,15 +50,14 @@ from greenworker.sharing.writers import process_wide_calls
 PROJECT_DEPTH = 8  # steps from a module
 LIBRARY_DEPTH = 5
 MAX_VALUES = 60_000  # for each walk; noting and comparing that many takes about 0.15 s
-# Once a task's snapshots have noted VALUES_PER_TASK in all, both walks skip the modules that have shown no change.
-# The project's modules among those share a short walk of FEW_VALUES instead.
+# Once all snapshots of a task together have noted this many values, the walks skip the modules that look harmless.
 VALUES_PER_TASK = 60_000
-FEW_VALUES = 8_000
+SHORT_WALK_VALUES = 8_000  # for a third walk, from the project's skipped modules
 
 # A value that a run sets and restores only shows in between. So the state is also compared at some of the run's waits.
 MAX_WAITS = 20
-FEW_WAITS = 4  # if the task's last comparison has shown nothing
-FULLY_COMPARED_WAITS = (1, 4)  # The first and the fourth wait compare the whole snapshot.
+MAX_WAITS_AFTER_CLEAN_RUN = 4  # if the task's last comparison has shown nothing
+FULLY_COMPARED_WAIT_NUMBERS = (1, 4)  # The first and the fourth wait compare the whole snapshot.
 NEAREST_HOLDERS = 300  # The other waits compare only this many objects, nearest to the roots.
 
 MAX_PLACES = 1_000  # that are remembered of one run
@@ -77,12 +77,12 @@ class Comparison:
         self._history = history
         self._rules = rules
         self._pause_time_limits = pause
-        self._snapshot = Snapshot(history.project_modules, history.used_names)
+        self._snapshot = Snapshot(history.project_modules, history.names_in_code)
         self._settings_before = resources.read_process_settings()
         self._compared_waits: set[tuple[int, ...]] = set()  # each as the line numbers of the project's stack
         self._is_connection_class: dict[int, bool] = {}  # by the id of the class
-        self._cache_keys_set: set[object] = set()  # the keys that the run has set in Django's local-memory cache
-        # A place is identified by a hash here. The history keeps that for later runs, and must not hold any data.
+        self._written_cache_keys: set[object] = set()  # in Django's local-memory cache
+        # These three are by the hash of the place.
         self._changes: dict[int, list[Change]] = defaultdict(list)
         self._changed_under_lock: set[int] = set()
         self._uses: dict[int, Hazard] = {}
@@ -92,7 +92,7 @@ class Comparison:
         project_roots: dict[str, Any] = _loaded_modules(history.project_modules)
         library_names = self._library_names(project_roots)
         library_roots = _loaded_modules(library_names)
-        if history.get_task is not None:
+        if history.get_task is not None:  # An earlier run has found Celery's task object.
             # The name of a root begins the expression in a finding, as in "self.client.key".
             task = history.get_task()
             project_roots["self"] = task
@@ -100,12 +100,12 @@ class Comparison:
 
         skipped: set[str] = set()
         if history.values_noted > VALUES_PER_TASK:  # From now on, save the cost of roots that have shown no change.
-            skipped = history.known_roots - history.suspect_roots
+            skipped = history.walked_roots - history.roots_with_suspicious_change
         history.values_noted += self._snapshot.add(_without(project_roots, skipped), PROJECT_DEPTH, MAX_VALUES)
         history.values_noted += self._snapshot.add(_without(library_roots, skipped), LIBRARY_DEPTH, MAX_VALUES)
         # The project's skipped roots still get a short walk. The snapshot ignores those that it has already visited.
-        self._snapshot.add(project_roots, PROJECT_DEPTH, FEW_VALUES)
-        history.known_roots.update(project_roots, library_names)
+        self._snapshot.add(project_roots, PROJECT_DEPTH, SHORT_WALK_VALUES)
+        history.walked_roots.update(project_roots, library_names)
 
     def _library_names(self, project_modules: dict[str, ModuleType]) -> set[str]:
         """Return the modules whose code the task has run, their packages, and those that the project has imported."""
@@ -126,6 +126,7 @@ class Comparison:
         module = module_of(frame)
         if module not in history.project_modules:
             return
+        # A call such as ``random.seed()`` counts as soon as it is in the source, even if this run skips its branch.
         for name, line_number in process_wide_calls(frame.f_code):
             line = locate(frame.f_code, module, line_number)
             self._uses[hash(line)] = Hazard.at(line, history.task, PROCESS, f"{name}()")
@@ -141,11 +142,11 @@ class Comparison:
         if name in CACHE_METHODS:
             self._on_cache_call(frame, target)
             return
-        if name == "umask" and resources.only_reads_umask(frame):
+        if name == "umask" and resources.only_reads_umask(frame):  # Reading it takes two calls that set it.
             return
         route = self._snapshot.route_to(target)  # Only a shared object, which is older than the run, has a route.
-        resets_shared_object = name in RESETS and route is not None
-        if name in SETTERS or resets_shared_object:
+        resets_shared_object = name in RESETTING_METHODS and route is not None  # as in ``generator.seed(1)``
+        if name in PROCESS_WIDE_SETTERS or resets_shared_object:
             self._on_process_change(frame, name)
         elif route is not None and self._needs_exclusive_use(target, name):
             # A logging handler protects its stream with a lock of its own.
@@ -158,7 +159,8 @@ class Comparison:
             if path:
                 self._note_use(frame, FILE, "open()", path)
 
-        may_block = name in WAITS or name == "wait" or self._is_connection(target)
+        # "wait" is listed with the methods of connections, but it also blocks on an event or a subprocess.
+        may_block = name in BLOCKING_FUNCTIONS or name == "wait" or self._is_connection(target)
         if may_block:
             self._on_wait(frame)
 
@@ -166,11 +168,11 @@ class Comparison:
         """Compare once more after the run, yield what is suspicious, and remember it for the next run."""
         history = self._history
         self._compare(self._snapshot.holders, is_locked=False)
-        earlier_suspects = history.suspects.copy()
-        history.suspects.update(self._uses.keys(), self._changes.keys())
+        touched_by_earlier_runs = history.touched_place_hashes.copy()
+        history.touched_place_hashes.update(self._uses.keys(), self._changes.keys())
 
         for place, hazard in self._uses.items():
-            is_repeated = place in earlier_suspects
+            is_repeated = place in touched_by_earlier_runs
             if hazard.kind == FILE and not is_repeated:  # Most files have a new name in each run.
                 continue
             once_is_enough = hazard.kind in (CONNECTION, CACHE_LOCK)  # These cannot be lazy set-up.
@@ -178,12 +180,15 @@ class Comparison:
 
         for place, changes in self._changes.items():
             if place not in self._changed_under_lock:
-                suspicion = self._suspicion_about(changes, is_repeated=place in earlier_suspects)
+                suspicion = self._suspicion_about(changes, is_repeated=place in touched_by_earlier_runs)
                 if suspicion is not None:
                     yield suspicion
 
         has_compared = bool(self._snapshot.holders)
-        history.last_run_was_clean = has_compared and not self._uses and not history.suspect_roots
+        # Most of ``_changes`` are harmless, so only those count that ``_suspicion_about`` has noted in the history,
+        # in this run or in any earlier one.
+        has_had_suspicious_change = bool(history.roots_with_suspicious_change)
+        history.last_run_was_clean = has_compared and not self._uses and not has_had_suspicious_change
 
     def _suspicion_about(self, changes: list[Change], *, is_repeated: bool) -> Suspicion | None:
         """Judge this run's changes of one place. ``is_repeated`` says that an earlier run has changed it too."""
@@ -194,7 +199,7 @@ class Comparison:
         hazard = judge(self._history, changes)
         if hazard is None:
             return None
-        self._history.suspect_roots.add(first.route.root_name())
+        self._history.roots_with_suspicious_change.add(first.route.root_name())
         if first.old is objects.MISSING and not is_repeated:
             return None  # The key of a new entry may be the run's own, as in ``running[task_id]``.
         return Suspicion(hazard, is_confirmed=is_repeated)
@@ -208,7 +213,7 @@ class Comparison:
     def _needs_exclusive_use(self, target: Any, method: str) -> bool:
         """Return whether concurrent runs would read each other's replies, or move each other's position in a file."""
         if self._is_connection(target):
-            return resources.is_stream(target)
+            return resources.is_stream(target)  # Datagrams, as for StatsD, cannot get mixed up.
         return method in ("seek", "readline") and resources.is_file(target)
 
     def _on_process_change(self, frame: FrameType, name: str) -> None:
@@ -217,6 +222,7 @@ class Comparison:
         # Skip a Python wrapper of the same name: ``locale.setlocale`` calls the built-in ``_locale.setlocale``.
         if frame.f_code.co_name == name and frame.f_back is not None:
             caller = frame.f_back
+        # Whoever calls these two, they change the relative paths or the random numbers of all other runs.
         counts_in_libraries_too = name in ("chdir", "seed")
         if counts_in_libraries_too or self._rules.project.owns(caller):
             self._note_use(frame, PROCESS, f"{name}()")
@@ -236,10 +242,11 @@ class Comparison:
         caller = frame.f_back or frame
         is_ordinary_caching = caller.f_code.co_name in ("get_or_set", "aget_or_set")  # These call ``add`` too.
         takes_lock = method in ("add", "aadd") and not is_ordinary_caching
-        releases_lock = key in self._cache_keys_set  # A run that changes one key twice takes it and gives it back.
-        # The async ``aadd`` goes on to call ``add``, which must not look like a second change.
+        # A run that changes one key twice takes it and gives it back: ``set("busy", 1)``, and then ``delete("busy")``.
+        releases_lock = key in self._written_cache_keys
+        # A deleted key holds no lock. The async ``aadd`` goes on to call ``add``, which must not look like a release.
         if method not in ("delete", "aadd"):
-            self._cache_keys_set.add(key)
+            self._written_cache_keys.add(key)
         if takes_lock or releases_lock:
             self._note_use(frame, CACHE_LOCK, f"cache.{method}()")
 
@@ -248,7 +255,7 @@ class Comparison:
         holders = self._snapshot.holders
         max_waits = MAX_WAITS
         if self._history.last_run_was_clean:  # Then another thorough look is unlikely to be worth its time.
-            max_waits = FEW_WAITS
+            max_waits = MAX_WAITS_AFTER_CLEAN_RUN
         if not holders or len(self._compared_waits) >= max_waits:
             return
         # A wait is identified by the project's lines on the stack, so a wait in a loop is compared only once.
@@ -257,8 +264,8 @@ class Comparison:
             return
         self._compared_waits.add(wait)
         wait_number = len(self._compared_waits)
-        if wait_number not in FULLY_COMPARED_WAITS:
-            holders = holders[:NEAREST_HOLDERS]
+        if wait_number not in FULLY_COMPARED_WAIT_NUMBERS:
+            holders = holders[:NEAREST_HOLDERS]  # To save time, compare only the objects nearest to the roots.
         if self._history.reports_locks:
             self._note_held_locks(frame)
         with self._pause_time_limits():
@@ -266,7 +273,7 @@ class Comparison:
 
     def _note_held_locks(self, frame: FrameType) -> None:
         """Note the shared locks that were free before the run, and are held during this wait."""
-        for lock in self._snapshot.free_locks:
+        for lock in self._snapshot.locks_free_before_run:
             is_for_logging = "logging.Handler" in lock.route.owner_classes  # Each handler writes under a lock.
             if objects.is_held(lock.get_object()) and not is_for_logging:
                 self._note_use(frame, LOCK, self._history.expression(lock.route))
@@ -275,12 +282,11 @@ class Comparison:
         """Collect the changes in ``holders`` and in the process's settings. ``is_locked`` says the run holds a lock."""
         for name, value in resources.read_process_settings().items():
             if value != self._settings_before[name]:
-                # Places are known by their hashes, so that later runs can compare them without keeping any data.
-                place = hash(name)
-                self._uses[place] = Hazard.at(NO_LINE, self._history.task, CHANGED, name)
+                self._uses[hash(name)] = Hazard.at(NO_LINE, self._history.task, CHANGED, name)
         for holder in holders:
             for change in holder.changes():
                 place = _hash_of_place(change.route)
+                # The first change decides. A later one, such as a restore, may only show after the lock's release.
                 is_first_change = place not in self._changes
                 if is_locked and is_first_change:
                     self._changed_under_lock.add(place)
@@ -308,7 +314,10 @@ class Comparison:
 
 
 def _hash_of_place(route: Route) -> int:
-    """Return a number for a place that is the same in each run. Positions in wrappers may vary, and are left out."""
+    """Return a number for a place that is the same in each run.
+
+    A step into a wrapper, such as a tuple or a partial, is left out. Its key is a position, which may vary.
+    """
     keys = [step.key for step in route.steps() if step.form != WRAPPED]
     return hash(tuple(keys))
 

@@ -1,5 +1,8 @@
 """Reads what an object of any class holds, as keys and values, for a snapshot.
 
+A reader's *form* says how the object holds the values: as ATTRIBUTES, as ITEMS by key, as a SEQUENCE by position, or
+WRAPPED, as in a tuple or a partial. Wrapped values are not compared, and only lead to other objects.
+
 Rules:
 
 * Run no code of the project. So read through the built-in base class, as in ``dict.keys(target)``: a subclass may have
@@ -32,10 +35,10 @@ ITEMS = "items"  # by key, as in a dictionary or a set
 SEQUENCE = "sequence"  # by position, as in a list or a buffer
 WRAPPED = "wrapped"  # inside one of the WRAPPERS, which is not compared itself, but leads to other objects
 
-CACHED_FUNCTION = type(functools.cache(id))  # The class of functions with an lru_cache has no public name.
-WRAPPERS = (tuple, types.MethodType, staticmethod, classmethod, partial, CACHED_FUNCTION, ContextVar)
+CACHED_FUNCTION_TYPE = type(functools.cache(id))  # The class of functions with an lru_cache has no public name.
+WRAPPERS = (tuple, types.MethodType, staticmethod, classmethod, partial, CACHED_FUNCTION_TYPE, ContextVar)
 CONTAINERS: tuple[Any, ...] = (dict, list, tuple, set, deque)
-ARRAYS = ("numpy.ndarray", "array.array", "bytearray.bytearray")
+ARRAY_CLASSES = ("numpy.ndarray", "array.array", "bytearray.bytearray")  # A built-in class counts as its own package.
 
 Contents = tuple[Iterable[Any], list[Any]]  # the keys, and the values in the same order
 
@@ -50,8 +53,8 @@ class ContentReader(NamedTuple):
 def is_large(target: Any) -> bool:
     """Return whether an object is a container or a cached function with more than MAX_ITEMS entries."""
     cls = type(target)
-    if cls is CACHED_FUNCTION:
-        return bool(CACHED_FUNCTION.cache_info(target).currsize > MAX_ITEMS)
+    if cls is CACHED_FUNCTION_TYPE:
+        return bool(CACHED_FUNCTION_TYPE.cache_info(target).currsize > MAX_ITEMS)
     for base in CONTAINERS:
         if issubclass(cls, base):
             return bool(base.__len__(target) > MAX_ITEMS)
@@ -65,6 +68,7 @@ def readers_for(cls: type) -> Iterator[ContentReader]:
         return
 
     get_dictionary = objects.dictionary_getter(cls)
+    # The ``__dict__`` of these two just repeats the name and docstring of their function.
     only_wraps_function = cls is classmethod or cls is staticmethod
     if get_dictionary is not None and not only_wraps_function:
         yield ContentReader(ATTRIBUTES, lambda target: _read_dict(get_dictionary(target)))
@@ -75,9 +79,11 @@ def readers_for(cls: type) -> Iterator[ContentReader]:
 
     name = objects.class_name(cls)
     is_compiled_by_cython = "__pyx_vtable__" in objects.class_dict_of(cls)
-    if name in ARRAYS:
+    keeps_fields_in_c = name == "xml.Element" or is_compiled_by_cython
+    if name in ARRAY_CLASSES:
         yield ContentReader(SEQUENCE, _read_array)
-    elif name == "xml.Element" or is_compiled_by_cython:
+    elif keeps_fields_in_c:
+        # The garbage collector lists the values of such fields, but not their names. So they are compared by position.
         yield ContentReader(SEQUENCE, _read_referents)
 
     for base, reader in BUILT_IN_READERS.items():
@@ -144,7 +150,7 @@ def _read_deque(target: Any) -> Contents:
 
 def _read_function(function: types.FunctionType) -> Contents:
     """Return what a function keeps between calls: the variables of its closure, and its default arguments."""
-    cell_contents = vars(types.CellType)["cell_contents"]
+    cell_contents = vars(types.CellType)["cell_contents"]  # ``cell.cell_contents`` would raise for an unset variable.
     cells = function.__closure__ or ()
     names = list(function.__code__.co_freevars)
     values = [_read_descriptor(cell_contents, cell) for cell in cells]
@@ -174,6 +180,7 @@ def _read_buffer(base: Any, target: Any) -> Contents:
     if is_closed:
         return _by_position([])
     start = base.getvalue(target)[:MAX_BYTES]
+    # As a sequence of lines, a buffer that only gets further lines looks like a growing log, which is harmless.
     lines = start.splitlines()
     return _by_position(lines[:MAX_ITEMS])
 

@@ -1,7 +1,7 @@
 """Estimates from a function's source where the values of its local variables come from.
 
 In this example, ``headers`` is an *alias* of ``client.headers``, because it never gets another value. ``customer`` and
-``token`` are *inputs*: they depend on the arguments, and so probably differ from run to run::
+``token`` depend on the arguments, and so probably differ from run to run::
 
     def log_in(customer):
         headers = client.headers
@@ -22,17 +22,18 @@ class DataFlow:
     """The local variables of one function."""
 
     def __init__(self, code: CodeType, statements: list[ast.stmt]) -> None:
+        # ``co_cellvars`` are shared with nested functions, and ``co_freevars`` come from an enclosing function.
         self.locals = frozenset(code.co_varnames + code.co_cellvars + code.co_freevars)
         # The variables of an enclosing function outlive a call, so they are not this function's own.
         self.own_locals = self.locals - set(code.co_freevars)
         self.aliases = self._find_aliases(statements)
-        self._inputs = self._arguments(code)
+        self._derived_from_arguments = self._arguments(code)
         for statement in statements:
-            self._add_derived_inputs(statement)
+            self._add_derived_variables(statement)
 
-    def is_input(self, value: ast.expr) -> bool:
+    def depends_on_arguments(self, value: ast.expr) -> bool:
         """Return whether an expression depends on the function's arguments."""
-        return bool(self._inputs & variables_in(value))
+        return bool(self._derived_from_arguments & variables_in(value))
 
     def uses_locals(self, value: ast.expr) -> bool:
         return bool(self.locals & variables_in(value))
@@ -49,7 +50,7 @@ class DataFlow:
         places = set()
         for part in parts:
             if isinstance(part, ast.expr):
-                lookup = as_lookup(part)
+                lookup = as_lookup(part)  # ``cache.get(key)`` reads the place ``cache[key]``.
                 if isinstance(lookup, LOOKUP_NODES):
                     places.add(ast.unparse(lookup))
         return places
@@ -66,22 +67,22 @@ class DataFlow:
         aliases = {}
         for name, values in values_by_name.items():
             if len(values) == 1:
-                aliases[name] = as_lookup(values[0])
+                aliases[name] = as_lookup(values[0])  # ``old = cache.get(key)`` is an alias of ``cache[key]``.
         return aliases
 
     def _arguments(self, code: CodeType) -> set[str]:
         """Return the names of the arguments, except ``self`` and ``cls``, which are often the same in each run."""
         count = code.co_argcount + code.co_kwonlyargcount
-        named = set(code.co_varnames[:count]) - {"self", "cls"}
-        starred = self.own_locals & {"args", "kwargs"}
+        named = set(code.co_varnames[:count]) - {"self", "cls"}  # ``co_varnames`` begins with the arguments.
+        starred = self.own_locals & {"args", "kwargs"}  # ``count`` leaves these out, so we go by their usual names.
         return named | starred
 
-    def _add_derived_inputs(self, statement: ast.stmt) -> None:
-        """Count a variable as an input if it is computed from one, as in ``for order in customer.orders``."""
+    def _add_derived_variables(self, statement: ast.stmt) -> None:
+        """Note the variables that are computed from an argument, as in ``for order in customer.orders``."""
         if isinstance(statement, ast.For):
             assigned = [(statement.target, statement.iter)]
         else:
             assigned = list(assignments(statement))
         for target, value in assigned:
-            if isinstance(target, ast.Name) and self.is_input(value):
-                self._inputs.add(target.id)
+            if isinstance(target, ast.Name) and self.depends_on_arguments(value):
+                self._derived_from_arguments.add(target.id)

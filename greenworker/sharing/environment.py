@@ -26,10 +26,10 @@ class EnvironmentWatch:
     def __init__(self, project: ProjectCode, current_run: Callable[[], WatchedRun | None]) -> None:
         self._project = project
         self._current_run = current_run
-        self._run: WatchedRun | None = None  # the latest run that has set a variable
+        self._last_writing_run: WatchedRun | None = None  # the latest run that has set a variable
         self._environ_before_run: dict[bytes, bytes] = {}
         # For each task and variable, this has the number of the first run that changed the variable.
-        self._first_runs: dict[tuple[str, bytes], int] = {}
+        self._first_run_numbers: dict[tuple[str, bytes], int] = {}
         self._original_putenv = os.putenv
 
     def start(self) -> None:
@@ -39,17 +39,18 @@ class EnvironmentWatch:
         """``os.environ[name] = value`` calls this first, so ``os.environ`` still has the old value here."""
         self._original_putenv(name, value)
         run = self._current_run()
-        if run is None or len(self._first_runs) >= MAX_NAMES:
+        if run is None or len(self._first_run_numbers) >= MAX_NAMES:
             return
-        if run is not self._run:
-            self._run = run
+        is_first_write_of_run = run is not self._last_writing_run
+        if is_first_write_of_run:
+            self._last_writing_run = run
             self._environ_before_run = dict(os.environb)
 
         name = os.fsencode(name)
         is_unchanged = self._environ_before_run.get(name) == os.fsencode(value)
         if is_unchanged:
             return
-        first_run_number = self._first_runs.setdefault((run.task, name), run.number)
+        first_run_number = self._first_run_numbers.setdefault((run.task, name), run.number)
         if run.number == first_run_number:  # This may be lazy set-up.
             return
 

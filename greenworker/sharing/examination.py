@@ -22,10 +22,10 @@ from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 
 # This many calls are followed in one run, at about 2 microseconds each.
 MAX_CALLS = 200_000
-FEW_CALLS = 15_000  # if the task's last comparison has shown nothing
+MAX_CALLS_AFTER_CLEAN_RUN = 15_000  # if the task's last comparison has shown nothing
 FIRST_RUN_CALLS = 500_000  # A first run also imports modules.
 # The watch describes a hazard more precisely than the comparison, so it gets this many runs to settle a suspicion.
-WATCH_RUNS = 3
+RUNS_RESERVED_FOR_WATCH = 3
 
 Pause = Callable[[], AbstractContextManager[object]]
 
@@ -48,11 +48,11 @@ class Examiner:
         self._pause = pause
         self._run: WatchedRun | None = None
         self._histories: dict[str, TaskHistory] = {}
-        self._watch = Watch(project, self._current)
-        EnvironmentWatch(project, self._current).start()
+        self._watch = Watch(project, self._examined_run)
+        EnvironmentWatch(project, self._examined_run).start()
 
     def check_session(self, session: object, task: str) -> None:
-        """Report a global SQLAlchemy Session. This is meant for ``SessionUsers.on_reuse``."""
+        """Report a SQLAlchemy Session if it is global. The worker calls this when a run reuses another run's."""
         if self._run is not None:
             check_session(self._watch.rules.project, session, task, self._run.report)
 
@@ -64,8 +64,8 @@ class Examiner:
         run_number = self._watch.count_run(task)
         run = WatchedRun(task, run_number, wait_marker=thread_waits, report=found.add, is_examined=True)
         self._run = run
-        if history.last_run_was_clean and run_number > WATCH_RUNS:
-            run.max_events = FEW_CALLS  # Earlier runs have shown nothing, so trace less of this one.
+        if history.last_run_was_clean and run_number > RUNS_RESERVED_FOR_WATCH:
+            run.max_events = MAX_CALLS_AFTER_CLEAN_RUN  # Earlier runs have shown nothing, so trace less of this one.
         compared = ComparedRun(self._watch, history, self._pause)
         try:
             with self._following_threads(history), compared.comparing(is_warm=is_warm), self._watch.watching(run):
@@ -94,7 +94,7 @@ class Examiner:
         """Return the code that the examined runs of a task name have entered."""
         return self._histories.setdefault(task, TaskHistory(task, reports_locks=True))
 
-    def _current(self) -> WatchedRun | None:
+    def _examined_run(self) -> WatchedRun | None:
         """Return the run under examination, unless the calling thread is left over from an earlier run."""
         run_of_thread = current_run()
         if run_of_thread is not None and run_of_thread.ended:
@@ -109,7 +109,7 @@ class ComparedRun:
         self._watch = watch
         self._history = history
         self._pause = pause
-        self._is_complete = False  # The snapshot covered the run's modules, and nothing disturbed the comparison.
+        self._is_reliable = False  # The snapshot covered the run's modules, and nothing disturbed the comparison.
         self._suspicions: list[Suspicion] = []
 
     def preparing(self) -> AbstractContextManager[None]:
@@ -129,24 +129,26 @@ class ComparedRun:
         comparison = Comparison(history, self._watch.rules, self._pause)
         module_count_before = len(history.project_modules)
         # A first run is full of lazy set-up. And only an earlier run can show at which modules the snapshot begins.
-        self._is_complete = is_warm and bool(history.modules)
-        if self._is_complete:
+        can_take_snapshot = is_warm and bool(history.modules)
+        self._is_reliable = can_take_snapshot  # An error in any step below sets this to False.
+        if can_take_snapshot:
             self._safely(comparison.take_snapshot)
         stop_following = follow_calls(
             on_function=partial(self._safely, comparison.on_function),
             on_call=partial(self._safely, comparison.on_call),
-            max_calls=FEW_CALLS if history.last_run_was_clean else MAX_CALLS,
+            max_calls=MAX_CALLS_AFTER_CLEAN_RUN if history.last_run_was_clean else MAX_CALLS,
         )
         try:
             yield
         finally:
             was_undisturbed = stop_following()
+            # ``on_function`` adds each module that the run enters. A new one was not among the snapshot's roots.
             snapshot_missed_modules = len(history.project_modules) != module_count_before
             if snapshot_missed_modules or not was_undisturbed:
-                self._is_complete = False
+                self._is_reliable = False
             self._safely(self._collect_suspicions, comparison)
-            if not self._is_complete:
-                history.last_run_was_clean = False
+            if not self._is_reliable:
+                history.last_run_was_clean = False  # So the next run is examined in full.
 
     def _collect_suspicions(self, comparison: Comparison) -> None:
         self._suspicions.extend(comparison.finish())
@@ -155,7 +157,8 @@ class ComparedRun:
         """Combine the findings of the watch with the suspicions of the comparison."""
         lines_found_by_watch = {(hazard.path, hazard.line) for hazard in found_by_watch}
         # The watch's findings are more precise, so the comparison holds back while the watch may still make one.
-        waits_for_watch = not run.is_conclusive and run.number <= WATCH_RUNS
+        watch_is_undecided = not run.is_conclusive
+        waits_for_watch = watch_is_undecided and run.number <= RUNS_RESERVED_FOR_WATCH
         confirmed = []
         has_open_suspicion = False
         for suspicion in self._suspicions:
@@ -174,7 +177,7 @@ class ComparedRun:
             with_line = [hazard for hazard in confirmed if hazard.line]
             candidates = with_line or confirmed
             hazards.append(candidates[0])
-        is_conclusive = self._is_complete and run.is_conclusive and not has_open_suspicion
+        is_conclusive = self._is_reliable and run.is_conclusive and not has_open_suspicion
         return RunFindings(is_conclusive, hazards)
 
     def _safely(self, step: Callable[..., object], *args: Any) -> None:
@@ -182,5 +185,5 @@ class ComparedRun:
         try:
             step(*args)
         except OUR_BUGS as exc:
-            self._is_complete = False
+            self._is_reliable = False
             self._watch.on_bug(exc, self._history.task)

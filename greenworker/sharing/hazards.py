@@ -33,15 +33,15 @@ class Wording(NamedTuple):
     cure: str
 
 
-PASS_IT = "pass the value as an argument, or keep it in a ContextVar"
+PASS_THE_VALUE = "pass the value as an argument, or keep it in a ContextVar"
 KINDS = {
-    RESTORED: Wording("saves and restores {}", f"change a copy, {PASS_IT}"),
-    TEMPORARY: Wording("sets {} around a wait", PASS_IT),
-    OVERLAPPING: Wording("sets {} while another running task relies on its own value", PASS_IT),
-    OVERWRITTEN: Wording("overwrites {} in each run", PASS_IT),
+    RESTORED: Wording("saves and restores {}", f"change a copy, {PASS_THE_VALUE}"),
+    TEMPORARY: Wording("sets {} around a wait", PASS_THE_VALUE),
+    OVERLAPPING: Wording("sets {} while another running task relies on its own value", PASS_THE_VALUE),
+    OVERWRITTEN: Wording("overwrites {} in each run", PASS_THE_VALUE),
     SESSION: Wording("uses the SQLAlchemy Session or Connection {}", "open one in each run, or use a scoped_session"),
     FILLED: Wording("fills and empties {}", "give each run its own, in a local variable"),
-    CHANGED: Wording("changes {} in run after run", f"give each run its own object, {PASS_IT}"),
+    CHANGED: Wording("changes {} in run after run", f"give each run its own object, {PASS_THE_VALUE}"),
     CONNECTION: Wording("uses {}, which stays open between runs", "open one in each run, or use a pool"),
     LOCK: Wording(
         "waits while it holds {}, so its green runs would take turns",
@@ -78,7 +78,7 @@ class Hazard(NamedTuple):
     kind: str
     expression: str  # what is shared, such as "client.api_key"
     is_firm: bool  # The change cannot be meant for other tasks, so this task may move to another process.
-    needs_restart: bool  # A run may have restored another run's value, which then stays.
+    needs_restart: bool  # A run may have saved and restored another run's value, which stays until the worker restarts.
     # The rest are the fields of a SourceLine. They are repeated here because a hazard is saved as a flat list.
     path: str
     line: int
@@ -120,16 +120,17 @@ class Hazard(NamedTuple):
             return cure
         if self.kind == LOCK:
             return f"{cure}. But if it holds the lock only briefly, add {self.expression} to [worker] shared_places"
-        clearing = "end the line with the comment # greenworker: shared"
-        if not self.path:
-            clearing = f"add {self.expression} to [worker] shared_places"
-        return f"{cure}. If the value is shared on purpose, {clearing}"
+        if self.path:
+            how_to_allow = "end the line with the comment # greenworker: shared"
+        else:  # No line is known that could take the comment.
+            how_to_allow = f"add {self.expression} to [worker] shared_places"
+        return f"{cure}. If the value is shared on purpose, {how_to_allow}"
 
     def in_current_code(self) -> Hazard | None:
         """Return this saved hazard with its present file and line, or None if its function has been edited."""
         if not self.checksum:  # There is no source to compare.
             return self
-        path = find_module(self.module) or self.path
+        path = find_module(self.module) or self.path  # A deploy may have put the module into another folder.
         for source in find_functions(path, self.function):
             if source.checksum == self.checksum:
                 offset_in_function = self.line - self.function_line
@@ -137,6 +138,7 @@ class Hazard(NamedTuple):
         return None
 
     def is_graver_than(self, other: Hazard) -> bool:
+        """Rank a firm hazard above one that is not. Among equals, one that needs a restart is graver."""
         if self.is_firm != other.is_firm:
             return self.is_firm
         return self.needs_restart and not other.needs_restart

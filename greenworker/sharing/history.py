@@ -1,4 +1,8 @@
-"""Remembers the code that one task name has run, and what the comparisons of its earlier runs have shown."""
+"""Remembers the code that one task name has run, and what the comparisons of its earlier runs have shown.
+
+The *names* in a function are its globals, attributes and string constants. Those of the project are matched in lower
+case, because a library may store the project's ``headers["Host"]`` under the key "host".
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from greenworker.sharing.writers import Writer, writers_in
 MAX_FUNCTIONS = 20_000  # A project may compile new code for each run.
 HIDDEN_KEY = "[...]"  # replaces a key that could be a customer's data
 # A snapshot follows these although no code mentions them: the body of a task, and a function's default arguments.
-ALWAYS_USED_NAMES = ("run", "defaults", "kwdefaults")
+IMPLICIT_NAMES = ("run", "defaults", "kwdefaults")
 
 
 class EnteredFunction(NamedTuple):
@@ -42,15 +46,14 @@ class TaskHistory:
         # ``add_function`` collects these from the functions that the runs enter.
         self.modules: set[str] = set()
         self.project_modules: set[str] = set()
-        self.used_names = set(ALWAYS_USED_NAMES)  # the globals, attributes and strings in those functions
-        # The same for only the project's functions. They are in lower case, because HTTP headers are stored that way.
-        self.project_names: set[str] = set()
+        self.names_in_code = set(IMPLICIT_NAMES)  # the globals, attributes and strings in those functions
+        self.lowercase_project_names: set[str] = set()  # the same for only the project's functions
         self._functions: dict[int, EnteredFunction] = {}  # by the id of the code
 
         # Each Comparison updates these for the next one.
-        self.suspects: set[int] = set()  # the hashes of the places that runs have changed or used
-        self.known_roots: set[str] = set()  # the modules from which a snapshot has begun
-        self.suspect_roots: set[str] = set()  # those of them that have led to a suspicious change
+        self.touched_place_hashes: set[int] = set()  # the places that runs have changed or used
+        self.walked_roots: set[str] = set()  # the modules from which a snapshot has begun
+        self.roots_with_suspicious_change: set[str] = set()  # in any run so far
         self.values_noted = 0  # in all snapshots together
         self.last_run_was_clean = False  # The last run was compared, and nothing is under suspicion.
 
@@ -65,13 +68,16 @@ class TaskHistory:
         names = _names_in(code)
         self._functions[id(code)] = EnteredFunction(code, module)
         self.modules.add(module)
-        self.used_names.update(names)
+        self.names_in_code.update(names)
         if project.owns(frame):
             self.project_modules.add(module)
-            self.project_names.update(map(str.lower, names))
+            self.lowercase_project_names.update(map(str.lower, names))
 
     def read_names(self) -> set[str]:
-        """Return the names that the project's functions use, except the attributes that they also assign."""
+        """Return the names that the project's functions use, except the attributes that they also assign.
+
+        The worker looks among these for values that a green run would lack. A task cannot lack what it assigns itself.
+        """
         names: set[str] = set()
         assigned: set[str] = set()
         for function in self._functions.values():
@@ -89,13 +95,14 @@ class TaskHistory:
         text: str = root.key
         for step in steps:
             is_global = step.parent is root
-            is_known_attribute = step.form == ATTRIBUTES and (is_global or step.key in self.used_names)
-            is_known_key = type(step.key) is str and step.key.lower() in self.project_names
+            # An attribute may be named in any code, including a library's. A key has to be in the project's own.
+            is_known_attribute = step.form == ATTRIBUTES and (is_global or step.key in self.names_in_code)
+            is_known_key = type(step.key) is str and step.key.lower() in self.lowercase_project_names
             if is_known_attribute:
                 text += f".{step.key}"
             elif is_known_key:
                 text += f"[{step.key!r}]"
-            elif not text.endswith(HIDDEN_KEY):
+            elif not text.endswith(HIDDEN_KEY):  # Several hidden steps in a row share one "[...]".
                 text += HIDDEN_KEY
         return text
 
@@ -106,10 +113,10 @@ class TaskHistory:
     def project_writers(self, place: Route) -> list[Writer]:
         """Return the statements in the project's functions that change something with the name of this place."""
         name = str(place.key).lower()
-        if name not in self.project_names:
+        if name not in self.lowercase_project_names:
             # The project may assign ``client.token``, a property that stores the value in ``client._token``.
             name = name.removeprefix("_")
-        if name not in self.project_names:
+        if name not in self.lowercase_project_names:
             return []
         writers = []
         for function in self._functions.values():
@@ -122,7 +129,7 @@ class TaskHistory:
 
     def all_writers(self, place: Route) -> list[Writer]:
         """Return the statements that change something with the name of this place, including those of libraries."""
-        if place.key not in self.used_names:
+        if place.key not in self.names_in_code:
             return []
         name = str(place.key).lower()
         writers = []
@@ -135,7 +142,7 @@ class TaskHistory:
 
 def _matching_writers(code: CodeType, name: str, place: Route) -> list[Writer]:
     """Return the statements of one function that write to ``name``, and could mean this place by it."""
-    writers = [writer for writer in writers_in(code, id(code)) if writer.name == name]
+    writers = [writer for writer in writers_in(code, id(code)) if writer.lowercase_name == name]
     if _may_be_method_of_owner(code, place):
         return writers
     # ``self.token = ...`` in a method of Invoice cannot have changed the token of a Client.
@@ -143,10 +150,12 @@ def _matching_writers(code: CodeType, name: str, place: Route) -> list[Writer]:
 
 
 def _may_be_method_of_owner(code: CodeType, place: Route) -> bool:
+    """Return whether ``self`` in this function could be the owner of the place, judging by the names of classes."""
     enclosing_names = code.co_qualname.split(".")  # such as ["Client", "log_in"]
     for owner_class in place.owner_classes:
         _, _, class_name = owner_class.rpartition(".")
-        owner_is_a_class = class_name == "type"  # The route does not say which class, so any method may match.
+        # For a class attribute, the route only has the metaclass "type", and not the class. So any method may match.
+        owner_is_a_class = class_name == "type"
         if owner_is_a_class or class_name in enclosing_names:
             return True
     return False

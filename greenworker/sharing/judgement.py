@@ -2,7 +2,8 @@
 
 Most are harmless: counters, timestamps and the entries of caches. The values and the place's writers tell them apart.
 Throughout this module, ``changes`` are those of one place in one run, in order. There are several if the place had one
-value at a wait, and another one later.
+value at a wait, and another one later. A change is *of a whole container* if a sequence has lost or replaced elements,
+or if a dictionary or a set has lost all its keys.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from greenworker.sharing.history import HIDDEN_KEY, TaskHistory
 from greenworker.sharing.objects import MISSING, TASK_CLASS, class_name, is_same
 from greenworker.sharing.writers import ASSIGNMENT, BORROW, Writer
 
-MEASUREMENT_TYPES = (float, datetime.datetime, datetime.timedelta)
+FLOAT_AND_TIME_TYPES = (float, datetime.datetime, datetime.timedelta)
 
 
 def judge(history: TaskHistory, changes: list[Change]) -> Hazard | None:
@@ -42,7 +43,8 @@ def _is_harmless_whoever_writes(changes: list[Change]) -> bool:
     first = changes[0]
     place = first.route
     has_changed_once = len(changes) == 1
-    if place.form == ATTRIBUTES and TASK_CLASS in place.owner_classes:
+    is_attribute_of_task = place.form == ATTRIBUTES and TASK_CLASS in place.owner_classes
+    if is_attribute_of_task:
         # The worker keeps ``self.rows = []`` on a task apart for each run (isolation/repairs/task_attributes).
         # It cannot do that for ``self.rows.clear()``.
         return not first.is_of_whole_container
@@ -50,12 +52,12 @@ def _is_harmless_whoever_writes(changes: list[Change]) -> bool:
         return True
     if _is_handler_list(place) and first.is_of_whole_container:
         # A run may add a logging handler and remove it again. The worker gives that handler only the run's own
-        # records (isolation/repairs/run_output).
+        # records (isolation/repairs/run_output). Adding to a list is not a change, so only the removal shows here.
         has_removed_last_handler = first.new == first.old[:-1]
         return has_changed_once and has_removed_last_handler
     is_timestamp = type(first.new) is int and time.time() - DAY < first.new < time.time() + DAY
     # A float that changes twice is more likely a setting, such as a timeout, that the run sets and restores.
-    is_measurement = type(first.new) in MEASUREMENT_TYPES and has_changed_once
+    is_measurement = type(first.new) in FLOAT_AND_TIME_TYPES and has_changed_once
     return is_timestamp or is_measurement
 
 
@@ -75,7 +77,8 @@ def _is_accepted(history: TaskHistory, place: Route) -> bool:
 def _nearest_writers(place: Route, find_writers: Callable[[Route], list[Writer]]) -> list[Writer]:
     """Return the writers of a place. For an item without any, such as ``cache[42]``, return those of its container."""
     writers = find_writers(place)
-    if writers or place.form == ATTRIBUTES or place.parent is None:
+    is_item = place.form != ATTRIBUTES
+    if writers or not is_item or place.parent is None:
         return writers
     return _nearest_writers(place.parent, find_writers)
 
@@ -85,7 +88,7 @@ def _is_scratch_data(history: TaskHistory, place: Route) -> bool:
     for step in place.steps():
         if is_bookkeeping(Scope.SCRATCH, step.owner_names(), step.key):
             # If the project reads the attribute itself, as with ``parser.toc``, it could get another run's result.
-            is_used_by_project = step is place and str(place.key).lower() in history.project_names
+            is_used_by_project = step is place and str(place.key).lower() in history.lowercase_project_names
             return not is_used_by_project
     return False
 
@@ -105,27 +108,29 @@ def _is_harmless(history: TaskHistory, changes: list[Change], writers: list[Writ
     exists_now = last.new is not MISSING
     if existed_before != exists_now:
         # An entry has come or gone. If its key does not appear in the code, it is taken to be the entry of a cache.
-        return history.expression(place).endswith(HIDDEN_KEY)
+        return history.expression(place).endswith(HIDDEN_KEY)  # Such a key is shown as in "shop.cache[...]".
 
-    if all(is_same(change.old, change.new) for change in changes):
+    was_assigned_equal_values = all(is_same(change.old, change.new) for change in changes)
+    if was_assigned_equal_values:
         return _is_always_same_value(history, place, writers)
 
-    if type(last.new) is int or type(last.new) in MEASUREMENT_TYPES:
+    if type(last.new) is int or type(last.new) in FLOAT_AND_TIME_TYPES:
         return _is_counter(history, place, writers)
 
     # Any other value is suspicious, unless it is known to be bookkeeping that holds nothing from the arguments.
-    return bool(writers) and all(writer.is_bookkeeping and not writer.is_input for writer in writers)
+    return bool(writers) and all(writer.is_bookkeeping and not writer.depends_on_arguments for writer in writers)
 
 
 def _is_output_of_run(history: TaskHistory, change: Change) -> bool:
     """Return whether a run captures its output in a way that the worker keeps apart for each run."""
     place = change.route
     if place.key in ("stdout", "stderr"):
-        return f"redirect_{place.key}" in history.used_names  # contextlib's redirect_stdout or redirect_stderr
+        return f"redirect_{place.key}" in history.names_in_code  # contextlib's redirect_stdout or redirect_stderr
     # In newer Pythons, ``removeHandler`` replaces the logger's list with a copy. That explains a new list, unless the
     # project uses ``logger.handlers`` or ``basicConfig`` itself.
-    is_new_handler_list = _is_handler_list(place) and type(change.old) is ObjectId
-    return is_new_handler_list and history.project_names.isdisjoint(["handlers", "basicconfig"])
+    is_other_object = type(change.old) is ObjectId  # After a change within the list, ``old`` would be its elements.
+    is_new_handler_list = _is_handler_list(place) and is_other_object
+    return is_new_handler_list and history.lowercase_project_names.isdisjoint(["handlers", "basicconfig"])
 
 
 def _is_cache_or_pool(change: Change, writers: list[Writer]) -> bool:
@@ -144,7 +149,7 @@ def _is_always_same_value(history: TaskHistory, place: Route, writers: list[Writ
     ``client.key = customer.key`` would not. It only looks constant while all runs are for one customer.
     """
     if writers:
-        return not any(writer.is_input for writer in writers)
+        return not any(writer.depends_on_arguments for writer in writers)
     # A library has assigned it. We trust it with its own globals, but not with an object of the project.
     return place.root_name() not in history.project_modules
 
@@ -158,5 +163,6 @@ def _is_counter(history: TaskHistory, place: Route, project_writers: list[Writer
         # ``self.number = ...`` sets an attribute of the instance, so it cannot have changed that of the class.
         assignments = [writer for writer in assignments if not writer.is_on_self]
     if not assignments:
+        # No statement shows how the number is computed, so only the class of its owner can tell.
         return "collections.Counter" in place.owner_classes
     return all(writer.is_bookkeeping for writer in assignments)

@@ -23,11 +23,19 @@ PLAIN_TYPE_IDS = frozenset(map(id, (str, bytes, int, float, bool)))
 
 # The classes below are named as ``class_name`` returns them.
 # These mappings are not dictionaries, but their methods are known to be safe to call.
-READABLE_MAPPINGS = frozenset(
+SAFELY_READABLE_MAPPINGS = frozenset(
     {"os._Environ", "requests.CaseInsensitiveDict", "httpx.Headers", "urllib3.HTTPHeaderDict"}
 )
 # A class whose name ends like this keeps separate state for each green thread, or is a mock in a test.
-PRIVATE_SUFFIXES = ("local", "Local", "LocalProxy", "ConnectionProxy", "BaseDatabaseWrapper", "scoped_session", "Mock")
+PER_THREAD_CLASS_SUFFIXES = (
+    "local",
+    "Local",
+    "LocalProxy",
+    "ConnectionProxy",
+    "BaseDatabaseWrapper",
+    "scoped_session",
+    "Mock",
+)
 # The worker gives each run its own attributes on a Celery task object. It does so with a descriptor, RunAttribute, in
 # isolation/repairs/task_attributes.
 TASK_CLASS = "celery.Task"
@@ -48,20 +56,21 @@ class Reached(NamedTuple):
     """The value of an expression, and how it was reached."""
 
     value: Any = MISSING
-    is_shared: bool = False  # The chain leads through a global, a class or a module, so any run can follow it.
+    is_global: bool = False  # The chain leads through a global, a class or a module, so any run can follow it.
     chain: tuple[Any, ...] = ()  # For ``a.b.c``, these are the objects ``a``, ``a.b`` and ``a.b.c``.
 
 
 UNKNOWN = Reached()
-# A chain starts at one of these two.
-FROM_GLOBALS = Reached(is_shared=True)
-FROM_RUN = Reached(is_shared=False)
+# A chain starts at one of these two: a module's globals, or what the run has to itself, such as its local variables.
+FROM_GLOBALS = Reached(is_global=True)
+FROM_RUN = Reached(is_global=False)
 
 
 def resolve(node: ast.expr, frame: FrameType, function: ParsedFunction, *, follow_alias: bool = True) -> Reached:
     """Evaluate a constant, a variable, an attribute or an item in a frame. Any other expression is UNKNOWN.
 
-    With ``follow_alias``, a local variable is traced back by one assignment, to find out whether its value is shared.
+    With ``follow_alias``, a local variable is traced back by one assignment, as in ``headers = client.headers``. That
+    only shows whether the value is global, so it is turned off where nothing but the value is needed.
     """
     match node:
         case ast.Constant(value=value):
@@ -71,20 +80,20 @@ def resolve(node: ast.expr, frame: FrameType, function: ParsedFunction, *, follo
         case ast.Attribute(value=inner, attr="__class__") | ast.Call(func=ast.Name(id="type"), args=[inner]):
             # ``inner.__class__`` or ``type(inner)`` is shared, wherever the instance comes from.
             instance = resolve(inner, frame, function, follow_alias=False)
-            return Reached(type(instance.value), is_shared=True)
+            return Reached(type(instance.value), is_global=True)
         case ast.Attribute(value=inner, attr=name):  # inner.name
             holder = resolve(inner, frame, function, follow_alias=follow_alias)
             return _step_to_attribute(holder, name)
         case ast.Subscript(value=inner, slice=index):  # inner[index]
             holder = resolve(inner, frame, function, follow_alias=follow_alias)
             key = resolve(index, frame, function, follow_alias=False)
-            return _step(holder, read_item(holder.value, key.value))
+            return _extend_chain(holder, read_item(holder.value, key.value))
     return UNKNOWN
 
 
 def _resolve_variable(name: str, frame: FrameType, function: ParsedFunction, follow_alias: bool) -> Reached:
     if name not in function.locals:
-        return _step(FROM_GLOBALS, frame.f_globals.get(name, MISSING))
+        return _extend_chain(FROM_GLOBALS, frame.f_globals.get(name, MISSING))
     value = read_variable(frame, name, MISSING)
     if follow_alias and name in function.aliases:
         # After ``headers = client.headers``, the local variable is as shared as ``client.headers``, provided that
@@ -92,13 +101,13 @@ def _resolve_variable(name: str, frame: FrameType, function: ParsedFunction, fol
         origin = resolve(function.aliases[name], frame, function, follow_alias=False)
         if origin.value is value:
             return origin
-    return _step(FROM_RUN, value)
+    return _extend_chain(FROM_RUN, value)
 
 
-def _step(holder: Reached, value: Any) -> Reached:
+def _extend_chain(holder: Reached, value: Any) -> Reached:
     """Extend the chain of ``holder`` by a value that was found in it."""
-    is_class_or_module = issubclass(type(value), (type, ModuleType))
-    return Reached(value, is_shared=holder.is_shared or is_class_or_module, chain=(*holder.chain, value))
+    is_class_or_module = issubclass(type(value), (type, ModuleType))  # These are global, however they were reached.
+    return Reached(value, is_global=holder.is_global or is_class_or_module, chain=(*holder.chain, value))
 
 
 def _step_to_attribute(holder: Reached, name: str) -> Reached:
@@ -108,10 +117,10 @@ def _step_to_attribute(holder: Reached, name: str) -> Reached:
         name = f"_{name}"
     value = read_attribute(holder.value, name)
     if value is _class_attribute(cls, name):  # All instances share an attribute of their class.
-        return _step(holder._replace(is_shared=True), value)
+        return _extend_chain(holder._replace(is_global=True), value)
     if is_task(holder.value):  # The task object is global, but each run has its own attributes on it.
-        return _step(FROM_RUN, value)
-    return _step(holder, value)
+        return _extend_chain(FROM_RUN, value)
+    return _extend_chain(holder, value)
 
 
 def reference_to(value: Any) -> Callable[[], Any]:
@@ -137,7 +146,7 @@ def read_attribute(holder: Any, name: str) -> Any:
     cls = holder if is_class else type(holder)
     from_class = _class_attribute(cls, name)
     if not is_class:
-        # Two descriptors are safe to call: that of an entry in ``__slots__``, and our own.
+        # Two descriptors are safe to call: that of an entry in ``__slots__``, and ours for a task's attributes.
         is_slot = type(from_class) is MemberDescriptorType
         if is_slot or class_name(type(from_class)) == RUN_ATTRIBUTE:
             with suppress(AttributeError):  # The attribute has no value yet.
@@ -151,6 +160,7 @@ def read_attribute(holder: Any, name: str) -> Any:
             return attributes[name]
         if "_wrapped" in attributes:  # Django's settings and its other lazy objects keep the real object there.
             return read_attribute(attributes["_wrapped"], name)
+    # What is left is the class's attribute. A descriptor there, such as a cached_property, would have to be called.
     is_descriptor = _class_attribute(type(from_class), "__get__") is not MISSING
     return MISSING if is_descriptor else from_class
 
@@ -182,10 +192,11 @@ def read_item(holder: Any, key: Any) -> Any:
     if type(holder) is list:
         is_valid_index = type(key) is int and 0 <= key < len(holder)
         return holder[key] if is_valid_index else MISSING
-    if class_name(type(holder)) not in READABLE_MAPPINGS:
+    if class_name(type(holder)) not in SAFELY_READABLE_MAPPINGS:
         return MISSING
-    if key is ...:
-        # This is ``sites.ALL_KEYS``. The items are joined into one string, which differs if any of them changes.
+    means_all_keys = key is ...  # as for ``headers.update(extra)``, whose keys the source does not show
+    if means_all_keys:
+        # The items are joined into one string, which differs if any of them changes.
         plain_items = [(name, value) for name, value in holder.items() if is_plain(name) and is_plain(value)]
         return str(plain_items)
     return holder.get(key, MISSING) if type(key) is str else MISSING
@@ -219,11 +230,11 @@ def is_same(one: Any, other: Any) -> bool:
     return is_plain(one) and type(one) is type(other) and one == other
 
 
-def is_private(value: Any) -> bool:
+def is_private_to_run(value: Any) -> bool:
     """Return whether a run has an object's state to itself, as with a thread-local or an entry lent by a pool."""
     names = class_names(value)
-    is_per_thread = any(name.endswith(PRIVATE_SUFFIXES) for name in names)
-    return is_per_thread or is_bookkeeping(Scope.LENT, names)
+    is_per_thread = any(name.endswith(PER_THREAD_CLASS_SUFFIXES) for name in names)
+    return is_per_thread or is_bookkeeping(Scope.LENT_BY_POOL, names)
 
 
 def is_task(value: Any) -> bool:

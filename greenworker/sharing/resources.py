@@ -59,7 +59,7 @@ def is_connection(value: Any) -> bool:
 def is_stream(connection: Any) -> bool:
     """Return whether the messages of concurrent runs could get mixed up. Datagrams, as for StatsD, cannot."""
     if not issubclass(type(connection), socket.SocketType):
-        return True
+        return True  # Any other connection, such as a database driver's, counts as a stream.
     # This reads ``connection.type`` through the built-in class, so that no property of a subclass runs.
     socket_type = vars(socket.SocketType)["type"].__get__(connection)
     return bool(socket_type == socket.SOCK_STREAM)
@@ -77,6 +77,7 @@ def overwritten_path(file: Any) -> str | None:
             file = file.buffer
         else:
             file = file.raw
+    # A raw file's mode is always binary. It is "rb+" for both "r+" and "w+".
     if type(file) is not io.FileIO or file.mode not in ("wb", "xb", "rb+"):
         return None
     path = file.name  # This is a number if the file was opened from a descriptor.

@@ -1,5 +1,11 @@
 """Decides whether what runs do at the project's lines is a hazard.
 
+A *write* records that a run is about to change a shared place. A later write of that run *undoes* it by restoring the
+old value, or by resetting the place to a constant such as None. Otherwise the run has *left* its value there.
+
+A *state check* is a test such as ``if client is None`` or ``if time() > expiry``. A site that follows one is taken to
+be lazy set-up or a refresh.
+
 Rules:
 
 * An assignment counts only if it really changes the value. A tracer stops before the line, so that shows later: at
@@ -25,7 +31,7 @@ from greenworker.base.units import DAY
 from greenworker.sharing import objects
 from greenworker.sharing.hazards import FILLED, OVERLAPPING, OVERWRITTEN, RESTORED, TEMPORARY, Hazard, locate
 from greenworker.sharing.objects import MISSING, UNKNOWN, Reached, is_same, resolve
-from greenworker.sharing.sites import ASSIGN, EMPTY, FILL, SAVE, SWITCH, ParsedFunction, Site
+from greenworker.sharing.sites import ASSIGN, ASSIGN_IF_DIFFERENT, EMPTY, FILL, SAVE, ParsedFunction, Site
 from greenworker.sharing.source import ProjectCode, module_of
 
 # A place is identified by the id of its holder, and the attribute or key. The key None stands for a whole container.
@@ -40,14 +46,14 @@ class WatchedRun:
     number: int  # 1 for the first watched run of this task name in this process, and so on
     wait_marker: Callable[[], object]  # If two calls return different values, the run has waited in between.
     report: Callable[[Hazard], object]
-    arguments: object = field(default_factory=object)  # This is only compared with the arguments of other runs.
+    arguments: object = field(default_factory=object)  # Unless they are given, they differ from any other run's.
     started_at: float = field(default_factory=time.monotonic)
     is_conclusive: bool = True  # If not, a further run has to settle a suspicion.
     # In an examination, assigning an argument counts as a change, even if the place already has that value.
     is_examined: bool = False
     max_events: int = 200_000  # calls and lines to trace on Python 3.11; that many take a few tenths of a second
     writes: dict[Place, Write] = field(default_factory=dict)  # the run's first write to each place
-    sites: set[Site] = field(default_factory=set)  # the sites at which the run has met shared state
+    shared_sites: set[Site] = field(default_factory=set)  # the sites at which the run has met shared state
 
 
 @dataclass(slots=True, eq=False)
@@ -62,8 +68,8 @@ class Write:
     get_old: Callable[[], Any]  # returns what it held before the write
     wait_marker: object  # the run's marker at the time of the write
     is_global: bool  # If not, we only know that two runs have met the holder. A pool may have lent it to each in turn.
-    time: float = field(default_factory=time.monotonic)
-    rival: Write | None = None  # the write of another running task whose value this one replaces
+    made_at: float = field(default_factory=time.monotonic)
+    replaced_write_of_other_run: Write | None = None  # only if that run had not ended yet
     has_changed: bool = False  # The place has since been seen with another value than the old one.
     undone_by: Write | None = None  # the run's last write to the place, if that resets or restores it
 
@@ -101,20 +107,22 @@ class Rules:
     def __init__(self, project: ProjectCode, parse: Callable[[CodeType], ParsedFunction | None]) -> None:
         self.project = project
         self._parse = parse
-        self._latest_writes: dict[Place, Write] = {}  # only of the tasks that are still running
+        self._writes_of_running_tasks: dict[Place, Write] = {}  # the latest for each place
         self._met_objects: dict[Site, MetObjects] = {}
         self._left_values: dict[tuple[str, Site], LeftValue] = {}  # the latest for each task name and site
 
     def visit(self, run: WatchedRun, site: Site, frame: FrameType, function: ParsedFunction) -> bool:
         """Look at a change that ``frame`` is about to make. Return whether it concerns shared state."""
-        holder, key, read_current = _find_place(site, frame, function)
-        if holder.value is MISSING:
+        reached, key, read_current = _find_place(site, frame, function)
+        holder = reached.value  # ``client`` for ``client.key = key``
+        if holder is MISSING:
             return False
-        is_global = holder.is_shared or _is_global_of_caller(holder, frame)
-        if not is_global and not self._was_met_by_other_run(holder, site, run, frame):
+        is_global = reached.is_global or _is_global_of_caller(reached, frame)
+        is_shared = is_global or self._was_met_by_other_run(reached, site, run, frame)
+        if not is_shared:
             return False
         # Each run has its own attributes on a Celery task object, and its own objects behind a thread-local.
-        is_per_run = objects.is_task(holder.value) or any(map(objects.is_private, holder.chain))
+        is_per_run = objects.is_task(holder) or any(map(objects.is_private_to_run, reached.chain))
         if is_per_run or self.is_locked(frame):
             return False
 
@@ -128,18 +136,18 @@ class Rules:
             wait_marker=run.wait_marker(),
             is_global=is_global,
         )
-        if site.action == SAVE:
+        if site.action == SAVE:  # old_key = client.key
             _on_save(write)
-        elif site.action == SWITCH:
-            _on_switch(write)
+        elif site.action == ASSIGN_IF_DIFFERENT:  # if client.key != key: client.key = key
+            _on_assign_if_different(write)
         else:
-            place = (id(holder.value), key)
+            place = (id(holder), key)
             first_write = run.writes.setdefault(place, write)
             if site.action in (FILL, EMPTY):
                 _on_fill_or_empty(first_write, write)
             elif write is first_write:
                 self._on_first_assignment(place, write)
-            elif _confirm_change(first_write):
+            elif _confirm_change(first_write):  # If the first write has changed nothing, there is nothing to undo.
                 new_value = resolve(site.value, frame, function).value
                 _on_later_assignment(first_write, write, new_value)
         return True
@@ -156,37 +164,39 @@ class Rules:
         # A run that leaves ``rates = ...`` behind may be a refresh, whose temporary ``is_busy = True`` is harmless.
         run_leaves_a_value = any(write.undone_by is None for write in assignments.values())
         for place, write in assignments.items():
-            if self._latest_writes.get(place) is write:
-                self._latest_writes.pop(place, None)
+            is_still_latest_write = self._writes_of_running_tasks.get(place) is write
+            if is_still_latest_write:
+                self._writes_of_running_tasks.pop(place, None)
             if write.undone_by is None:
                 self._judge_left_value(place, write)
             else:
                 _judge_temporary_value(write, write.undone_by, run_leaves_a_value)
-            write.rival = None  # Otherwise each write would keep all earlier ones alive.
+            write.replaced_write_of_other_run = None  # Otherwise each write would keep all earlier ones alive.
 
     def _on_first_assignment(self, place: Place, write: Write) -> None:
         """Note whether the write replaces a value that another running task has put there."""
-        other = self._latest_writes.get(place)
+        other = self._writes_of_running_tasks.get(place)
         if other is not None and other.undone_by is None and _confirm_change(other):
-            write.rival = other
-        self._latest_writes[place] = write
+            write.replaced_write_of_other_run = other
+        self._writes_of_running_tasks[place] = write
 
     def _judge_left_value(self, place: Place, write: Write) -> None:
         """Report an assignment such as ``client.key = key`` once two runs in a row have left their value there."""
         run = write.run
         site = write.site
-        if site.is_guarded:  # It is lazy set-up or a refresh.
+        if site.follows_state_check:  # It is lazy set-up or a refresh.
             return
         # The few examined runs may all be for one customer. So there it is enough that the arguments decide the value.
-        could_differ = run.is_examined and site.is_input
-        if isinstance(site.value, ast.Constant) and not could_differ:
+        may_differ_by_customer = run.is_examined and site.depends_on_arguments
+        is_same_in_every_run = isinstance(site.value, ast.Constant) and not may_differ_by_customer
+        if is_same_in_every_run:
             return
 
         value = write.read_current()
-        value_hash = hash(value) if objects.is_plain(value) else 0
+        value_hash = hash(value) if objects.is_plain(value) else 0  # The value itself must not outlive the run.
         previous = self._left_values.get((run.task, site))
-        self._left_values[run.task, site] = LeftValue(run.number, write.time, place, value_hash)
-        if _is_time(value, site):
+        self._left_values[run.task, site] = LeftValue(run.number, write.made_at, place, value_hash)
+        if _is_time(value, site):  # It is bookkeeping.
             return
 
         changed_since_previous = False
@@ -197,10 +207,11 @@ class Rules:
             # A run that had started before the previous write may only have raced with it to set something up.
             follows_previous = run.number == previous.run_number + 1 and run.started_at > previous.assigned_at
         has_changed = _confirm_change(write) or changed_since_previous
-        may_change = could_differ and not objects.is_unset(value)
+        may_change = may_differ_by_customer and not objects.is_unset(value)
         if not has_changed and not may_change:
             return
-        if follows_previous and not objects.is_unset(write.old):
+        overwrites_previous = follows_previous and not objects.is_unset(write.old)
+        if overwrites_previous:
             write.report(OVERWRITTEN, is_firm=False)
         else:
             run.is_conclusive = False  # It may be lazy set-up. The next run will show that.
@@ -221,6 +232,7 @@ class Rules:
                 # Successive runs in one thread meet the same thread-local objects, but concurrent runs would not.
                 return chain_ids.isdisjoint(self._ids_kept_for_thread(frame))
 
+        # These objects are new at this site. Remember them, so that the next run can recognize them.
         references = []
         for value in holder.chain:
             with suppress(TypeError):  # Lists and dictionaries have no weak references.
@@ -242,7 +254,7 @@ class Rules:
             function = self._parse(caller.f_code)
             if function is None:
                 continue
-            for candidate in function.locks:
+            for candidate in function.possible_locks:
                 if caller.f_lineno in candidate.held_in_lines:
                     held = resolve(candidate.expression, caller, function)
                     if objects.is_lock(held.value):
@@ -251,9 +263,9 @@ class Rules:
 
 
 def _find_place(site: Site, frame: FrameType, function: ParsedFunction) -> tuple[Reached, Any, Callable[[], Any]]:
-    """Return the object that changes, the attribute or key in it, and a function that reads the value there.
+    """Return the holder of a site's place, the attribute or key in it, and a function that reads the value there.
 
-    The object is UNKNOWN if the place cannot be read safely.
+    The holder comes as a Reached, whose ``value`` is the object. It is UNKNOWN if the place cannot be read safely.
     """
     target = site.target
     if site.action in (FILL, EMPTY):  # The place is the whole container, so it has no key.
@@ -270,9 +282,9 @@ def _find_place(site: Site, frame: FrameType, function: ParsedFunction) -> tuple
         holder = resolve(target.value, frame, function)
         key = resolve(target.slice, frame, function).value
     else:  # A global variable is an item of its module's dictionary.
-        holder = Reached(frame.f_globals, is_shared=True)
-        key = site.expression
-    means_all_keys = key is ...  # See ``sites.ALL_KEYS``.
+        holder = Reached(frame.f_globals, is_global=True)
+        key = site.expression  # the variable's name
+    means_all_keys = key is ...  # as for ``headers.update(extra)``, whose keys the source does not show
     if not objects.is_plain(key) and not means_all_keys:
         holder = UNKNOWN
     return holder, key, partial(objects.read_item, holder.value, key)
@@ -294,26 +306,28 @@ def _on_save(write: Write) -> None:
         write.report(RESTORED, is_firm=write.is_global)
 
 
-def _on_switch(write: Write) -> None:
+def _on_assign_if_different(write: Write) -> None:
     """Report ``if client.key != key: client.key = key``, except in a first run, which may be setting things up."""
+    # No change has been seen at this point. Only an examination reports a place that other arguments would change.
     if write.run.is_examined and write.run.number > 1:
         write.report(OVERWRITTEN, is_firm=False)
 
 
 def _on_later_assignment(first: Write, later: Write, new_value: Any) -> None:
     """Note whether a run undoes its first write to a place, and report it if the run puts the old value back."""
-    assigns_old_value = new_value is first.old and new_value is not MISSING and not later.site.resets
+    # ``user = None`` is a reset and not a restore, even if the old value happens to be None too.
+    assigns_old_value = new_value is first.old and new_value is not MISSING and not later.site.resets_to_constant
     # The source only shows a restore within one function. Between ``__enter__`` and ``__exit__``, the value shows it.
     restores_in_other_function = assigns_old_value and later.code is not first.code
     is_same_statement = later.site is first.site  # as in a loop
-    if later.site.restores or restores_in_other_function:
+    if later.site.restores_saved_value or restores_in_other_function:
         # If the saved value was another running task's, then the original value is now lost.
-        first.report(RESTORED, is_firm=first.is_global, needs_restart=first.rival is not None)
+        first.report(RESTORED, is_firm=first.is_global, needs_restart=first.replaced_write_of_other_run is not None)
         first.undone_by = later
-    elif later.site.resets and not is_same_statement:
+    elif later.site.resets_to_constant and not is_same_statement:
         first.undone_by = later
     else:
-        first.undone_by = None
+        first.undone_by = None  # The run has set a value again, so an earlier reset no longer counts.
 
 
 def _on_fill_or_empty(first: Write, later: Write) -> None:
@@ -321,10 +335,12 @@ def _on_fill_or_empty(first: Write, later: Write) -> None:
     fills_and_empties = first.site.action != later.site.action
     if not fills_and_empties:
         return
-    is_list = type(first.old) is list
-    is_guarded = first.site.is_guarded or later.site.is_guarded
-    is_cache = is_guarded and not is_list  # as in ``if key not in cache: cache[key] = value``
-    is_pool = ast.unparse(first.site.value).endswith(".pop()")  # The run takes an element, and puts it back later.
+    container = first.old  # For these actions, the place's value is the container itself.
+    is_list = type(container) is list
+    follows_state_check = first.site.follows_state_check or later.site.follows_state_check
+    is_cache = follows_state_check and not is_list  # as in ``if key not in cache: cache[key] = value``
+    # The value of a site that empties is its call. After ``pool.pop()``, the run only puts an element back.
+    is_pool = ast.unparse(first.site.value).endswith(".pop()")
     if is_cache or is_pool:
         return
     has_waited = later.wait_marker != first.wait_marker
@@ -337,12 +353,13 @@ def _on_fill_or_empty(first: Write, later: Write) -> None:
 def _judge_temporary_value(write: Write, undoing: Write, run_leaves_a_value: bool) -> None:
     """Report ``current_user = user``, followed by a wait, and then by ``current_user = None``."""
     has_waited = undoing.wait_marker != write.wait_marker
-    if not undoing.site.resets or not has_waited:
+    is_restore = not undoing.site.resets_to_constant  # That was reported when it happened.
+    if is_restore or not has_waited:
         return
     # A flag such as ``is_refreshing = True`` may be meant for other tasks to read. The signs are that the function
     # checks it first, or that it is a fixed value in a run that leaves a result in another place.
-    accompanies_result = run_leaves_a_value and not write.site.varies
-    may_be_status_flag = write.site.is_guarded or accompanies_result
+    accompanies_result = run_leaves_a_value and not write.site.value_uses_locals
+    may_be_status_flag = write.site.follows_state_check or accompanies_result
     write.report(TEMPORARY, is_firm=write.is_global and not may_be_status_flag)
 
 
@@ -354,15 +371,18 @@ def _is_time(value: Any, site: Site) -> bool:
 
 
 def _confirm_change(write: Write) -> bool:
-    """Return whether a write has really changed its place. When that first shows, report a conflict with its rival."""
+    """Return whether a write has really changed its place.
+
+    When that first shows, and the write has replaced the data of another running task, report both runs.
+    """
     if write.has_changed:
         return True
     if is_same(write.read_current(), write.old):
         return False
     write.has_changed = True
-    if write.rival is not None and _is_conflict(write.rival, write):
+    if write.replaced_write_of_other_run is not None and _is_conflict(write.replaced_write_of_other_run, write):
         write.report(OVERLAPPING, is_firm=True)
-        write.rival.report(OVERLAPPING, is_firm=True)
+        write.replaced_write_of_other_run.report(OVERLAPPING, is_firm=True)
     return True
 
 
@@ -372,8 +392,9 @@ def _is_conflict(earlier: Write, later: Write) -> bool:
     Runs that refresh a value, or that race to create a client, overwrite each other without harm.
     """
     for write in (earlier, later):
-        is_data_of_run = write.site.varies and not write.site.is_guarded
+        is_data_of_run = write.site.value_uses_locals and not write.site.follows_state_check
         if not is_data_of_run:
             return False
-    may_have_raced = later.run.started_at <= earlier.time  # Both runs may have found the place empty.
+    may_have_raced = later.run.started_at <= earlier.made_at  # Both runs may have found the place empty.
+    # Runs with the same arguments probably write the same data.
     return not may_have_raced and later.run.arguments != earlier.run.arguments

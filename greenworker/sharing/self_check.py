@@ -102,14 +102,14 @@ def _sites() -> list[tuple[str, bool]]:
     function = load_sample(SAVING_FUNCTION)["sample"]
     parsed = ParsedFunction(function.__code__, FunctionSource(line=1, text=SAVING_FUNCTION))
     found = []
-    for sites_of_line in parsed.sites.values():
+    for sites_of_line in parsed.sites_by_line.values():
         for site in sites_of_line:
-            found.append((site.action, site.is_input))
+            found.append((site.action, site.depends_on_arguments))
     return found
 
 
 def _names_read() -> list[str]:
-    """Return the names that a history learns from the running frame of CALLING_FUNCTION."""
+    """Return the names that a history learns from CALLING_FUNCTION, whose callback can reach its running frame."""
     history = TaskHistory("sample")
 
     def add_caller(url: str) -> None:
@@ -136,7 +136,9 @@ def _local_variables() -> list[object]:
 
 SHARING_CHECKS = (
     ReaderCheck("overlooked statements", _overlooked_statements, expected=[]),
+    # The sample saves ``client.key``, assigns its argument, and restores the key.
     ReaderCheck("assignments", _sites, expected=[(SAVE, False), (ASSIGN, True), (ASSIGN, False)]),
+    # The sample sets ``client.key = "secret"`` and reads ``client.url``. An assigned attribute is left out.
     ReaderCheck("names", _names_read, expected=["secret", "url"]),
     ReaderCheck("local variables", _local_variables, expected=[1, 2, 3, None]),
 )

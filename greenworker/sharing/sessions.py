@@ -28,12 +28,12 @@ def _expression_for(session: Any, module_globals: dict[str, Any]) -> str | None:
         if value is session:
             return name
         is_class = type(value) is type
-        attributes = vars(value) if is_class else objects.attributes_of(value)
+        attributes = vars(value) if is_class else objects.attributes_of(value)  # The latter is empty for a class.
         for attribute, attribute_value in list(attributes.items()):
             if attribute_value is not session:
                 continue
             # Each run has its own attributes on a thread-local, and on a Celery task object.
-            is_per_run = objects.is_private(value) or objects.is_task(value)
+            is_per_run = objects.is_private_to_run(value) or objects.is_task(value)
             if not is_per_run:
                 return f"{name}.{attribute}"
     return None

@@ -1,6 +1,12 @@
 """Finds the sites of one function: the statements that may change shared state, and what its source says about each.
 
 The source does not show whether an object is shared. ``rules`` finds that out when the statement runs.
+
+A site has an action, a target and a value. ``client.key = key`` is an ASSIGN of the value ``key`` to the target
+``client.key``. ``old = client.key`` is a SAVE of the same target, and its value is the variable ``old``.
+``rows.append(row)`` is a FILL of the target ``rows``, and ``rows.clear()`` an EMPTY.
+
+An *alias* is a local variable that is assigned only once. ``aliases`` has the assigned expression by its name.
 """
 
 from __future__ import annotations
@@ -16,10 +22,10 @@ from greenworker.sharing.data_flow import DataFlow
 from greenworker.sharing.source import FunctionSource
 from greenworker.sharing.syntax import (
     LOOKUP_NODES,
-    NONE,
+    NONE_NODE,
     as_lookup,
     assignments,
-    decides_on,
+    controls_line,
     lines_of,
     parse,
     reads_clock,
@@ -33,10 +39,10 @@ ASSIGN = "assign"  # client.key = key
 SAVE = "save"  # old_key = client.key
 FILL = "fill"  # rows.append(row)
 EMPTY = "empty"  # rows.clear()
-SWITCH = "switch"  # the test in ``if client.key != key: client.key = key``
+ASSIGN_IF_DIFFERENT = "assign if different"  # the test in ``if client.key != key: client.key = key``
 
-FILLERS = frozenset({"append", "appendleft", "extend", "insert", "add", "update"})
-CHANGERS = FILLERS | {"clear", "pop", "setattr"}
+FILLING_METHODS = frozenset({"append", "appendleft", "extend", "insert", "add", "update"})
+CHANGING_CALLS = FILLING_METHODS | {"clear", "pop", "setattr"}
 STORE_NAMES = (
     "STORE_GLOBAL",
     "STORE_ATTR",
@@ -57,19 +63,19 @@ class Site:
 
     action: str
     target: ast.expr  # the place that is assigned or saved, or the container that is filled or emptied
-    value: ast.expr  # the new value, or for a SAVE the variable that keeps the old one
+    value: ast.expr  # the new value; for a SAVE the variable that keeps the old one; for an EMPTY the call, if any
     line: int
-    is_guarded: bool = False  # The function first checks the state, as in ``if client is None``.
-    varies: bool = False  # The value is computed from local variables.
-    is_input: bool = False  # The function's arguments decide on the value.
-    restores: bool = False  # The value is what a SAVE has kept.
+    follows_state_check: bool = False  # The function first checks the state, as in ``if client is None``.
+    value_uses_locals: bool = False  # So it may differ from run to run.
+    depends_on_arguments: bool = False  # The value is computed from the function's arguments, or chosen by them.
+    restores_saved_value: bool = False  # as in ``client.key = old_key``
 
     @property
     def expression(self) -> str:
         return ast.unparse(self.target)
 
     @property
-    def resets(self) -> bool:
+    def resets_to_constant(self) -> bool:
         """Whether the new value is a constant or an empty container, as in ``current_user = None``."""
         return isinstance(self.value, ast.Constant) or ast.unparse(self.value) in ("[]", "{}", "set()")
 
@@ -88,20 +94,20 @@ def may_change_state(code: CodeType) -> bool:
     opcodes = code.co_code[::2]  # Each instruction has two bytes: the opcode and its argument.
     if STORE_OPCODES.intersection(opcodes):
         return True
-    return bool(CHANGERS.intersection(code.co_names))
+    return bool(CHANGING_CALLS.intersection(code.co_names))
 
 
 class ParsedFunction(DataFlow):
-    """A function's ``sites`` by line, and the ``locks`` that it may hold."""
+    """A function's sites by line, and the locks that it may hold."""
 
     def __init__(self, code: CodeType, source: FunctionSource) -> None:
         statements = list(statements_in(parse(source)))
         super().__init__(code, statements)
-        self.locks = list(_possible_locks(statements, source))
-        self.sites: dict[int, list[Site]] = {}
+        self.possible_locks = list(_possible_locks(statements, source))
+        self.sites_by_line: dict[int, list[Site]] = {}
         used_variables: set[str] = set()
         for site in self._sites_to_watch(code, source, statements):
-            self.sites.setdefault(site.line, []).append(site)
+            self.sites_by_line.setdefault(site.line, []).append(site)
             used_variables |= variables_in(site.target)
         # This object lives as long as the process, so it drops the syntax trees that no site needs.
         self.aliases = {name: value for name, value in self.aliases.items() if name in used_variables}
@@ -118,11 +124,12 @@ class ParsedFunction(DataFlow):
                     sites.append(site)
 
         branches = [statement for statement in statements if isinstance(statement, ast.If)]
-        branches_on_input = [branch for branch in branches if self.is_input(branch.test)]
-        self._mark_guarded(sites, branches)
-        self._mark_origin_of_values(sites, branches_on_input)
-        sites += _switches(sites, branches_on_input)
-        sites += _early_saves(sites, branches_on_input)
+        branches_on_arguments = [branch for branch in branches if self.depends_on_arguments(branch.test)]
+        self._mark_state_checks(sites, branches)
+        self._mark_origin_of_values(sites, branches_on_arguments)
+        # The watched runs may all skip a branch that depends on the arguments. So these sites are at its ``if``.
+        sites += _assign_if_different_sites(sites, branches_on_arguments)
+        sites += _saves_moved_to_if(sites, branches_on_arguments)
 
         for site in sites:
             if site.expression in accepted_places:
@@ -141,10 +148,10 @@ class ParsedFunction(DataFlow):
                     if isinstance(self.aliases.get(name), LOOKUP_NODES):  # old_key = client.key
                         yield Site(SAVE, target=as_lookup(value), value=target, line=line)
                 case ast.Subscript(value=container, slice=ast.Slice()):  # del rows[:]
-                    yield Site(EMPTY, container, NONE, line)
+                    yield Site(EMPTY, container, NONE_NODE, line)
                 case ast.Subscript(value=container, slice=key) if self.uses_locals(key):
                     # ``cache[user_id] = user`` adds an entry for each key, instead of overwriting one place.
-                    yield Site(FILL, container, NONE, line)
+                    yield Site(FILL, container, NONE_NODE, line)
                 case ast.Name() | ast.Attribute() | ast.Subscript():  # client.key = key
                     yield Site(ASSIGN, target, value, line)
         if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call):
@@ -175,7 +182,8 @@ class ParsedFunction(DataFlow):
         if isinstance(operand, ast.BoolOp):
             operand = operand.values[0]
         reads_old_value = site.expression in self.places_read_by(operand)
-        may_restore = variable_name(operand) in self.locals  # as in ``client.key = old_key``
+        # ``client.key = old_key`` reads the old value too, through an alias. But a restore has to be watched.
+        may_restore = variable_name(operand) in self.locals
         if reads_old_value and not may_restore:
             return True
 
@@ -183,14 +191,14 @@ class ParsedFunction(DataFlow):
         value = self.aliases.get(variable_name(site.value), site.value)
         return reads_clock(value)
 
-    def _mark_guarded(self, sites: list[Site], branches: list[ast.If]) -> None:
-        """Set ``is_guarded`` on the sites that run only after a check of the state."""
+    def _mark_state_checks(self, sites: list[Site], branches: list[ast.If]) -> None:
+        """Mark the sites that run only after a check of the state, such as ``if client is None``."""
         changed_places = {site.expression for site in sites if site.action != SAVE}
         if not changed_places:
             return
         guards = [branch for branch in branches if self._checks_state(branch.test, changed_places)]
         for site in sites:
-            site.is_guarded = any(decides_on(guard, site.line) for guard in guards)
+            site.follows_state_check = any(controls_line(guard, site.line) for guard in guards)
 
     def _checks_state(self, test: ast.expr, changed_places: set[str]) -> bool:
         """Return whether a test is that of lazy set-up (``client is None``) or of a refresh (``time() > expiry``)."""
@@ -200,15 +208,15 @@ class ParsedFunction(DataFlow):
         reads_changed_place = bool(changed_places & self.places_read_by(test))
         return reads_changed_place or reads_clock(test)
 
-    def _mark_origin_of_values(self, sites: list[Site], branches_on_input: list[ast.If]) -> None:
-        """Set ``varies`` and ``is_input``."""
+    def _mark_origin_of_values(self, sites: list[Site], branches_on_arguments: list[ast.If]) -> None:
+        """Note on each site whether its value comes from local variables, and whether it depends on the arguments."""
         # The arguments may choose between constants: ``if is_test: client.url = SANDBOX``, ``else: client.url = LIVE``.
-        choices = [branch for branch in branches_on_input if branch.orelse]
+        choices = [branch for branch in branches_on_arguments if branch.orelse]
         for site in sites:
-            site.varies = self.uses_locals(site.value)
+            site.value_uses_locals = self.uses_locals(site.value)
             if site.action == ASSIGN:
-                is_chosen_by_input = any(decides_on(choice, site.line) for choice in choices)
-                site.is_input = self.is_input(site.value) or is_chosen_by_input
+                is_chosen_by_arguments = any(controls_line(choice, site.line) for choice in choices)
+                site.depends_on_arguments = self.depends_on_arguments(site.value) or is_chosen_by_arguments
 
 
 def _sites_in_call(call: ast.Call, line: int) -> Iterator[Site]:
@@ -224,7 +232,7 @@ def _sites_in_call(call: ast.Call, line: int) -> Iterator[Site]:
                     yield Site(ASSIGN, ast.Subscript(holder, key), value, line)
         # ``headers.update(extra, user=user)`` may both add entries and overwrite some.
         case ast.Attribute(value=holder, attr="update"), arguments:
-            yield Site(FILL, holder, NONE, line)
+            yield Site(FILL, holder, NONE_NODE, line)
             for argument in arguments:
                 yield Site(ASSIGN, ast.Subscript(holder, ALL_KEYS), argument, line)
             for keyword in call.keywords:
@@ -232,13 +240,13 @@ def _sites_in_call(call: ast.Call, line: int) -> Iterator[Site]:
                 yield Site(ASSIGN, item, keyword.value, line)
         # ``headers.pop("user")`` is treated as ``headers["user"] = None``.
         case ast.Attribute(value=holder, attr="pop"), [ast.Constant(value=str()) as key, *_]:
-            yield Site(ASSIGN, ast.Subscript(holder, key), NONE, line)
+            yield Site(ASSIGN, ast.Subscript(holder, key), NONE_NODE, line)
         # rows.clear() or rows.pop()
         case ast.Attribute(value=holder, attr="clear" | "pop"), []:
-            yield Site(EMPTY, holder, call, line)
+            yield Site(EMPTY, holder, call, line)  # ``rules`` needs the call to tell ``pop`` from ``clear``.
         # rows.append(row)
-        case ast.Attribute(value=holder, attr=method), _ if method in FILLERS:
-            yield Site(FILL, holder, NONE, line)
+        case ast.Attribute(value=holder, attr=method), _ if method in FILLING_METHODS:
+            yield Site(FILL, holder, NONE_NODE, line)
 
 
 def _possible_locks(statements: list[ast.stmt], source: FunctionSource) -> Iterator[PossibleLock]:
@@ -257,19 +265,19 @@ def _possible_locks(statements: list[ast.stmt], source: FunctionSource) -> Itera
                 yield PossibleLock(lock, range(statement.lineno, last_line + 1))
 
 
-def _switches(sites: list[Site], branches_on_input: list[ast.If]) -> list[Site]:
-    """Return a SWITCH site at the ``if`` of each ``if client.key != key: client.key = key``.
+def _assign_if_different_sites(sites: list[Site], branches_on_arguments: list[ast.If]) -> list[Site]:
+    """Return an ASSIGN_IF_DIFFERENT site at the ``if`` of each ``if client.key != key: client.key = key``.
 
     While all runs are for one customer, the assignment is skipped, and the watch would never stop there.
     """
-    switches = []
+    found = []
     for site in sites:
         if site.action != ASSIGN:
             continue
-        for branch in branches_on_input:
-            if decides_on(branch, site.line) and _compares_old_with_new(branch.test, site):
-                switches.append(Site(SWITCH, site.target, site.value, branch.lineno))
-    return switches
+        for branch in branches_on_arguments:
+            if controls_line(branch, site.line) and _compares_old_with_new(branch.test, site):
+                found.append(Site(ASSIGN_IF_DIFFERENT, site.target, site.value, branch.lineno))
+    return found
 
 
 def _compares_old_with_new(test: ast.expr, site: Site) -> bool:
@@ -280,7 +288,7 @@ def _compares_old_with_new(test: ast.expr, site: Site) -> bool:
     return any(ast.unparse(part) in comparisons for part in parts)
 
 
-def _early_saves(sites: list[Site], branches_on_input: list[ast.If]) -> list[Site]:
+def _saves_moved_to_if(sites: list[Site], branches_on_arguments: list[ast.If]) -> list[Site]:
     """Return a copy of each SAVE that opens a branch, moved up to the line of the ``if``.
 
     So the watch sees this save in every run, even if only a rare run has a language::
@@ -289,7 +297,7 @@ def _early_saves(sites: list[Site], branches_on_input: list[ast.If]) -> list[Sit
             old_language = settings.language
     """
     if_lines = {}  # by the line of the statement that opens the branch
-    for branch in branches_on_input:
+    for branch in branches_on_arguments:
         # Only calls, such as logging, may come first. After an assignment, the variables in the save could lead to
         # other objects than they do at the ``if``.
         other_than_calls = [statement for statement in branch.body if not isinstance(statement, ast.Expr)]
@@ -304,7 +312,7 @@ def _early_saves(sites: list[Site], branches_on_input: list[ast.If]) -> list[Sit
 
 
 def _mark_restoring_sites(save: Site, sites: list[Site], statements: list[ast.stmt]) -> bool:
-    """Set ``restores`` on the sites that put a saved value back. Return whether the function has all three steps.
+    """Mark the sites that put a saved value back. Return whether the function has all three steps.
 
     The steps are ``old = client.key``, then ``client.key = key``, and finally ``client.key = old``.
     """
@@ -319,9 +327,9 @@ def _mark_restoring_sites(save: Site, sites: list[Site], statements: list[ast.st
         conditions = _conditions_around(write, statements, save)
         further_conditions = conditions - _conditions_around(first_write, statements, save)
         if assigns_saved_value and not further_conditions:
-            write.restores = True
+            write.restores_saved_value = True
     saves_before_writing = save.line <= first_write.line
-    return saves_before_writing and any(write.restores for write in writes)
+    return saves_before_writing and any(write.restores_saved_value for write in writes)
 
 
 def _conditions_around(site: Site, statements: list[ast.stmt], save: Site) -> set[str]:

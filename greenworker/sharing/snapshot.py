@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 
 from greenworker.sharing import objects
 from greenworker.sharing.bookkeeping import Scope, is_bookkeeping
-from greenworker.sharing.changes import SCALAR_TYPE_IDS, Holder, Route, Seen, safe_key
+from greenworker.sharing.changes import SCALAR_TYPE_IDS, Holder, Route, SeenContents, safe_key
 from greenworker.sharing.contents import ATTRIBUTES, MAX_ITEMS, WRAPPED, ContentReader, Contents, is_large, readers_for
 from greenworker.sharing.source import package_of
 
-COST_OF_OBJECT = 10  # Reading even an empty object takes time, so it counts as this many values.
+COST_OF_OBJECT = 10  # Each object counts as this many values, besides those that it holds.
 
 
 @dataclass(slots=True)
@@ -42,14 +42,14 @@ class ClassLayout(NamedTuple):
 class Snapshot:
     """The shared objects as they were before one run."""
 
-    def __init__(self, project_modules: set[str], used_names: set[str]) -> None:
-        """``used_names`` are the names and strings that appear in the code that the task runs."""
+    def __init__(self, project_modules: set[str], names_in_code: set[str]) -> None:
+        """``names_in_code`` are the names and strings that appear in the code that the task runs."""
         self.holders: list[Holder] = []  # Those nearest to the roots come first.
-        self.free_locks: list[VisitedObject] = []  # the locks that nobody held before the run
+        self.locks_free_before_run: list[VisitedObject] = []
         self._visited: dict[int, VisitedObject] = {}  # by the id of the object
         self._project_modules = project_modules
         self._project_packages = {package_of(module) for module in project_modules}
-        self._used_names = used_names
+        self._names_in_code = names_in_code
         self._layouts: dict[int, ClassLayout] = {}  # by the id of the class
 
     def add(self, roots: dict[str, Any], max_depth: int, max_values: int) -> int:
@@ -67,24 +67,25 @@ class Snapshot:
             self._visited[id(target)] = visited
             layout = self._layout_of(target)
             if layout.is_mutex and not objects.is_held(target):
-                self.free_locks.append(visited)
+                self.locks_free_before_run.append(visited)  # If it is held at a wait, the run has probably taken it.
             if depth >= max_depth:
                 continue
 
             # The items of a bare list or dictionary belong to the object that has the container.
             owner_classes = layout.class_names if layout.has_attributes else route.owner_classes
             is_project_module = depth == 0 and route.key in self._project_modules
-            for reader in layout.readers:
+            for reader in layout.readers:  # An object may have several, such as one for attributes and one for items.
                 contents = _read_unless_large(reader, target)
                 if contents is None:
                     continue
                 keys, values = contents
-                values_noted += len(values) + COST_OF_OBJECT
+                values_noted += len(values) + COST_OF_OBJECT  # Reading even an empty object takes time.
                 if reader.form == WRAPPED:  # A tuple or a partial is only passed through, and adds no depth.
                     next_depth = depth
                 else:
                     next_depth = depth + 1
-                    self.holders.append(Holder(route, owner_classes, visited.get_object, reader, Seen.of(keys, values)))
+                    seen = SeenContents.of(keys, values)
+                    self.holders.append(Holder(route, owner_classes, visited.get_object, reader, seen))
                 for key, value in self._entries_to_follow(contents, reader.form, is_project_module):
                     next_route = Route(route, safe_key(key), reader.form, owner_classes)
                     queue.append((next_route, value, next_depth))
@@ -108,11 +109,11 @@ class Snapshot:
         keys, values = contents
         for key, value in zip(keys, values, strict=False):
             if form == ATTRIBUTES:
-                is_used = type(key) is str and key in self._used_names
+                is_used = type(key) is str and key in self._names_in_code
                 is_global_data = is_project_module and not callable(value)
                 if not is_used and not is_global_data:
                     continue
-            is_scalar = id(type(value)) in SCALAR_TYPE_IDS
+            is_scalar = id(type(value)) in SCALAR_TYPE_IDS  # A number, a string or a date leads nowhere.
             if not is_scalar and self._is_worth_a_visit(key, value):
                 yield key, value
 
@@ -132,7 +133,7 @@ class Snapshot:
             class_names = objects.class_names(target)
             own_class = objects.class_name(cls)
             readers: list[ContentReader] = []
-            if not self._is_safe_to_share(own_class, class_names):
+            if not self._is_safe_to_share(own_class, class_names):  # Without readers, the walk does not look inside.
                 readers.extend(readers_for(cls))
             self._layouts[id(cls)] = ClassLayout(
                 class_names=tuple(class_names),
@@ -150,7 +151,7 @@ class Snapshot:
         library_classes = [name for name in class_names if package_of(name) not in self._project_packages]
         if is_bookkeeping(Scope.CLASS, library_classes):
             return True
-        return any(name.endswith(objects.PRIVATE_SUFFIXES) for name in library_classes)
+        return any(name.endswith(objects.PER_THREAD_CLASS_SUFFIXES) for name in library_classes)
 
 
 def _read_unless_large(reader: ContentReader, target: Any) -> Contents | None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 NEVER_THE_PROJECT = frozenset({"greenworker", "celery", "kombu"})
 STANDARD_LIBRARY = str(Path(tokenize.__file__).parent)
 # With this comment, the user says that a line shares its value on purpose.
-ACCEPTED = re.compile(r"#\s*greenworker:\s*shared\b")
+ACCEPTING_COMMENT = re.compile(r"#\s*greenworker:\s*shared\b")
 TEST_MODULE = re.compile(r"(^|\.)(conftest|tests?|test_\w+|\w+_tests?)($|\.)")
 
 
@@ -26,7 +26,7 @@ class ProjectCode:
 
     def __init__(self, task_modules: Iterable[str]) -> None:
         self.task_modules = frozenset(task_modules)
-        self._packages = {package_of(module) for module in self.task_modules}
+        self._task_packages = {package_of(module) for module in self.task_modules}
 
     def owns(self, frame: FrameType) -> bool:
         return self.owns_module(module_of(frame), frame.f_code.co_filename)
@@ -39,9 +39,9 @@ class ProjectCode:
             return False
         # "-packages" matches both site-packages and Debian's dist-packages.
         is_installed = "-packages" in path or path.startswith(STANDARD_LIBRARY)
-        if is_installed and package not in self._packages:
+        if is_installed and package not in self._task_packages:
             return False
-        if module in self.task_modules:
+        if module in self.task_modules:  # even if it is named like a test
             return True
         return not TEST_MODULE.search(module)
 
@@ -70,13 +70,13 @@ class FunctionSource(NamedTuple):
     def accepted_lines(self) -> set[int]:
         """Return the numbers of the lines with the comment ``# greenworker: shared``."""
         lines = self.numbered_lines()
-        return {number for number, text in lines.items() if ACCEPTED.search(text)}
+        return {number for number, text in lines.items() if ACCEPTING_COMMENT.search(text)}
 
 
 def is_at_accepted_line(frame: FrameType) -> bool:
     """Return whether the line that a frame is running has the comment ``# greenworker: shared``."""
     text = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
-    return bool(ACCEPTED.search(text))
+    return bool(ACCEPTING_COMMENT.search(text))
 
 
 def package_of(dotted_name: str) -> str:
@@ -92,6 +92,7 @@ def module_of(frame: FrameType) -> str:
 
 def source_of(code: CodeType) -> FunctionSource | None:
     """Return the source of a function without its decorators, or None if it cannot be read."""
+    # ``co_firstlineno`` may be the line of a decorator, so we take the first matching ``def`` from there on.
     candidates = find_functions(code.co_filename, code.co_name, start=code.co_firstlineno)
     return next(candidates, None)
 
@@ -127,7 +128,7 @@ def find_module(module: str) -> str | None:
     # importlib's find_spec would import the parent packages, and so run the project's code.
     package, *submodules = module.split(".")
     package_folders = getattr(sys.modules.get(package), "__path__", None)
-    if not package_folders:
+    if not package_folders:  # The package has not been imported either, or it is a single file.
         package_folders = [Path(entry, package) for entry in sys.path]
     for folder in package_folders:
         stem = Path(folder, *submodules)

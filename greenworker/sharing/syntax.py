@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from greenworker.sharing.source import FunctionSource
 
-NONE = ast.Constant(None)
+NONE_NODE = ast.Constant(None)
 LOOKUP_NODES = (ast.Name, ast.Attribute, ast.Subscript)  # ``a``, ``a.b`` and ``a[b]``
 CLOCK_CALL = re.compile(r"\b(time|monotonic|perf_counter|now|utcnow|today)(_ns)?\(")
 FILE_NAME = "<watched function>"
@@ -23,12 +23,12 @@ def parse(source: FunctionSource) -> ast.AST:
     is_indented = source.text[0].isspace()
     if is_indented:
         # An indented method only parses inside a block. Dedenting it would fail on multi-line strings.
-        padding = "\n" * (source.line - 2) + "if True:\n"
+        padding = "\n" * (source.line - 2) + "if True:\n"  # The ``if`` takes the place of the last blank line.
     else:
         padding = "\n" * (source.line - 1)
     module = ast.parse(padding + source.text, FILE_NAME)
     outermost = module.body[0]
-    if isinstance(outermost, ast.If):
+    if isinstance(outermost, ast.If):  # our own "if True:"
         return outermost.body[0]
     return outermost
 
@@ -64,7 +64,7 @@ def assignments(node: ast.stmt) -> Iterator[tuple[ast.expr, ast.expr]]:
             yield target, value
         case ast.Delete(targets=targets):  # ``del a`` is treated as ``a = None``.
             for target in targets:
-                yield target, NONE
+                yield target, NONE_NODE
 
 
 def as_lookup(node: ast.expr) -> ast.expr:
@@ -94,7 +94,7 @@ def reads_clock(node: ast.expr) -> bool:
     return bool(CLOCK_CALL.search(ast.unparse(node)))
 
 
-def decides_on(branch: ast.If, line: int) -> bool:
+def controls_line(branch: ast.If, line: int) -> bool:
     """Return whether an ``if`` decides whether a line runs: it encloses the line, or may return before it."""
     if line in lines_of(branch):
         return True

@@ -28,13 +28,13 @@ class ThreadFollower:
     """Collects the functions that the threads of one run enter."""
 
     def __init__(self) -> None:
-        # These are stand-ins for frames, by the id of their code. Real frames would keep the run's objects alive.
-        self.functions: dict[int, SimpleNamespace] = {}
+        self.functions: dict[int, SimpleNamespace] = {}  # stand-ins for frames, by the id of their code
         self.calls_left = MAX_CALLS
 
     def on_new_thread(self, frame: FrameType, event: str, argument: Any) -> None:
         """Handle the first trace event of any new thread, and go on tracing it only if our run has started it."""
-        if FOLLOWER.get() is self:
+        is_started_by_our_run = FOLLOWER.get() is self  # In a child process, a thread inherits context variables.
+        if is_started_by_our_run:
             sys.settrace(self.on_call)
             self.on_call(frame, event, argument)
         else:
@@ -46,8 +46,9 @@ class ThreadFollower:
         if self.calls_left < 0:
             sys.settrace(None)
         elif id(frame.f_code) not in self.functions:
-            scope = {"__name__": module_of(frame)}
-            self.functions[id(frame.f_code)] = SimpleNamespace(f_code=frame.f_code, f_globals=scope)
+            # The real frame would keep the run's objects alive, so a stand-in keeps only its code and module name.
+            stand_in = SimpleNamespace(f_code=frame.f_code, f_globals={"__name__": module_of(frame)})
+            self.functions[id(frame.f_code)] = stand_in
 
     def run_job(self, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a job in an executor's thread, and trace that thread unless something already does."""

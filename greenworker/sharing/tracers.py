@@ -51,32 +51,32 @@ class Watch:
         self.runs: Counter[str] = Counter()  # by task name
         self.is_thorough = False  # whether to look at every run in full, whatever that costs
         self._current_run = current_run
-        self._tool: int | None = None  # our id in sys.monitoring
+        self._tool_id: int | None = None  # our id in sys.monitoring
         # These use the id of a code object as the key, because hashing the object itself is slow.
         self._functions: dict[int, ParsedFunction | None] = {}  # None for a function without source
-        self._spent: Counter[tuple[int, int]] = Counter()  # how much of LINE_BUDGET, by code and line
+        self._spent_budget: Counter[tuple[int, int]] = Counter()  # how much of LINE_BUDGET, by code and line
         self._disarmed: dict[int, CodeType] = {}  # the functions that have a disarmed line
         self._kept_alive: list[CodeType] = []  # so that Python does not reuse those ids
         self._has_warned = False
 
     def start_monitoring(self) -> bool:
         """Watch all threads from now on, and return whether that is possible. Idempotent."""
-        if self._tool is not None:
+        if self._tool_id is not None:
             return True
         if MONITORING is None:
             return False
         free_ids = [tool for tool in TOOL_IDS if MONITORING.get_tool(tool) is None]
         if not free_ids:
             return False
-        self._tool = free_ids[0]
-        MONITORING.use_tool_id(self._tool, "greenworker")
+        self._tool_id = free_ids[0]
+        MONITORING.use_tool_id(self._tool_id, "greenworker")
         events = MONITORING.events
         callbacks = {events.PY_START: self._on_start, events.LINE: self._on_line}
         for event, callback in callbacks.items():
-            MONITORING.register_callback(self._tool, event, callback)
+            MONITORING.register_callback(self._tool_id, event, callback)
             # Remove the callback at exit, before the interpreter takes apart the modules that it uses.
-            atexit.register(MONITORING.register_callback, self._tool, event, None)
-        MONITORING.set_events(self._tool, events.PY_START)  # ``_on_start`` turns on LINE for single functions.
+            atexit.register(MONITORING.register_callback, self._tool_id, event, None)
+        MONITORING.set_events(self._tool_id, events.PY_START)  # ``_on_start`` turns on LINE for single functions.
         return True
 
     def count_run(self, task: str) -> int:
@@ -89,20 +89,20 @@ class Watch:
         return number
 
     def _arm_all_lines(self) -> None:
-        self._spent.clear()
+        self._spent_budget.clear()
         disarmed = self._disarmed
         self._disarmed = {}
         for code in list(disarmed.values()):
             # Turning a function's events off and on brings back its disabled lines. ``restart_events`` would do that
             # too, but also for other tools, such as coverage.
-            MONITORING.set_local_events(self._tool, code, MONITORING.events.NO_EVENTS)
-            MONITORING.set_local_events(self._tool, code, MONITORING.events.LINE)
+            MONITORING.set_local_events(self._tool_id, code, MONITORING.events.NO_EVENTS)
+            MONITORING.set_local_events(self._tool_id, code, MONITORING.events.LINE)
 
     @contextmanager
     def watching(self, run: WatchedRun) -> Iterator[None]:
         """Watch a run that has its thread to itself, on any Python."""
         tracer = None
-        if not self.start_monitoring():
+        if not self.start_monitoring():  # With sys.monitoring, all threads are watched already.
             tracer = ThreadTracer(self, run)
         try:
             yield
@@ -126,28 +126,30 @@ class Watch:
         except OUR_BUGS as exc:
             self.on_bug(exc, frame.f_code.co_qualname)
             return False
-        return function is not None and bool(function.sites)
+        return function is not None and bool(function.sites_by_line)
 
     def visit(self, frame: FrameType, line: int) -> bool:
         """Look at a line that is about to run. Return whether it stays armed."""
         code_id = id(frame.f_code)
         function = self._functions.get(code_id)
-        if function is None or line not in function.sites:
+        if function is None or line not in function.sites_by_line:
             return False
-        if self._spent[code_id, line] >= LINE_BUDGET:
+        if self._spent_budget[code_id, line] >= LINE_BUDGET:
             return False
+        # A visit is useful if it is the run's first to meet shared state at a site. Others cost far more of the
+        # budget, so a line in a loop, or one that changes the run's own objects, is soon disarmed.
         cost = OTHER_VISIT_COST
         try:
             run = self._current_run()
             if run is not None:
-                for site in function.sites[line]:
+                for site in function.sites_by_line[line]:
                     is_shared = self.rules.visit(run, site, frame, function)
-                    if is_shared and site not in run.sites:
-                        run.sites.add(site)
+                    if is_shared and site not in run.shared_sites:
+                        run.shared_sites.add(site)
                         cost = USEFUL_VISIT_COST
         except OUR_BUGS as exc:
             self.on_bug(exc, f"{frame.f_code.co_filename}:{line}")
-        self._spent[code_id, line] += cost
+        self._spent_budget[code_id, line] += cost
         return True
 
     def _parse(self, code: CodeType) -> ParsedFunction | None:
@@ -166,7 +168,7 @@ class Watch:
         """Arm a function's lines at its first call. DISABLE tells sys.monitoring not to report its later calls."""
         watched_frame = sys._getframe(1)
         if self.has_sites(watched_frame):
-            MONITORING.set_local_events(self._tool, code, MONITORING.events.LINE)
+            MONITORING.set_local_events(self._tool_id, code, MONITORING.events.LINE)
         return MONITORING.DISABLE
 
     def _on_line(self, code: CodeType, line: int) -> Any:
@@ -175,7 +177,8 @@ class Watch:
         stays_armed = self.visit(watched_frame, line)
         if stays_armed:
             return None
-        is_line_of_site = (id(code), line) in self._spent  # Other lines never have to be armed again.
+        # Only the lines of sites spend any budget. Other lines never have to be armed again.
+        is_line_of_site = (id(code), line) in self._spent_budget
         if is_line_of_site:
             self._disarmed[id(code)] = code
         return MONITORING.DISABLE
@@ -206,7 +209,8 @@ class ThreadTracer:
         self._previous_tracer: Any = sys.gettrace()
         # If a watched task calls another one eagerly, the outer run's tracer serves both.
         owner_of_previous = getattr(self._previous_tracer, "__self__", None)
-        if type(owner_of_previous) is not ThreadTracer:
+        is_inside_watched_run = type(owner_of_previous) is ThreadTracer
+        if not is_inside_watched_run:
             sys.settrace(self._on_call)
 
     def stop(self) -> None:
@@ -223,8 +227,9 @@ class ThreadTracer:
 
         code = frame.f_code
         is_project = self._is_project_file.get(code.co_filename)  # None for a file that is new to us
+        # Most calls are in libraries, so this shortcut counts them without the cost of calling ``_count_event``.
+        # The last event must not take the shortcut, because only ``_count_event`` stops the tracing.
         if is_project is False and self._events_left > 1:
-            # Most calls are in libraries, so this shortcut counts them without the cost of calling ``_count_event``.
             self._events_left -= 1
             return other_line_tracer
         self._count_event()

@@ -46,7 +46,7 @@ else:
         struct_address = _pointer_at(id(frame) + STRUCT_OFFSET)  # In CPython, an object's id is its address.
         has_expected_layout = _pointer_at(struct_address + CODE_OFFSET) == id(code)
         if not has_expected_layout:
-            raise NameError(name)
+            raise NameError(name)  # Reading on could crash the process, so the variable counts as unreadable.
 
         # The array has the ordinary variables first, and then the cells, which hold the variables of closures.
         # An argument that is also a cell appears only once, in the first part.

@@ -12,14 +12,14 @@ from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
 
-from greenworker.sharing.sites import CHANGERS, ParsedFunction
-from greenworker.sharing.source import ACCEPTED, source_of
+from greenworker.sharing.sites import CHANGING_CALLS, ParsedFunction
+from greenworker.sharing.source import ACCEPTING_COMMENT, source_of
 from greenworker.sharing.syntax import assignments, lines_of, parse, reads_clock, statements_in, variable_name
 
 # An operation is the name of the method that a statement calls, or one of these two.
-ASSIGNMENT = ""
+ASSIGNMENT = ""  # It calls no method.
 BORROW = "borrow"  # item = pool.pop()
-CHANGING_OPERATIONS = CHANGERS | {ASSIGNMENT, BORROW, "remove", "discard", "popleft", "truncate", "write"}
+CHANGING_OPERATIONS = CHANGING_CALLS | {ASSIGNMENT, BORROW, "remove", "discard", "popleft", "truncate", "write"}
 
 # These calls always affect the whole process. The names are a quick test before the source is searched with the
 # pattern, whose start keeps it from matching in a comment.
@@ -30,16 +30,16 @@ PROCESS_WIDE_CALL = re.compile(
 
 
 class Writer(NamedTuple):
-    """A statement that changes what is called ``name``, or an item of it."""
+    """A statement that changes a place of a certain name, or an item of it."""
 
-    name: str  # in lower case, such as "key" for ``client.KEY = value``
+    lowercase_name: str  # such as "key" for ``client.KEY = value``
     code: CodeType
     line: int
     is_on_self: bool  # The place is an attribute of ``self``.
     is_accepted: bool  # The statement has the comment ``# greenworker: shared``.
     is_bookkeeping: bool  # The statement counts, or notes the time.
-    is_input: bool  # The value depends on the function's arguments.
-    operation: str
+    depends_on_arguments: bool  # So the value probably differs from run to run.
+    operation: str  # ASSIGNMENT, BORROW, or the name of a method, such as "clear"
 
 
 class PlaceName(NamedTuple):
@@ -73,13 +73,13 @@ def writers_in(code: CodeType, code_id: int) -> list[Writer]:
             place = _name_of(target, function)
             counts_or_times = _is_counter(statement, target, value, function) or reads_clock(value)
             writer = Writer(
-                name=place.name,
+                lowercase_name=place.name,
                 code=code,
                 line=statement.lineno,
                 is_on_self=place.is_on_self,
                 is_accepted=is_accepted,
                 is_bookkeeping=operation == ASSIGNMENT and counts_or_times,
-                is_input=function.is_input(value),
+                depends_on_arguments=function.depends_on_arguments(value),
                 operation=operation,
             )
             writers.append(writer)
@@ -95,7 +95,7 @@ def process_wide_calls(code: CodeType) -> Iterator[tuple[str, int]]:
         return
     for number, text in source.numbered_lines().items():
         call = PROCESS_WIDE_CALL.match(text)
-        if call and not ACCEPTED.search(text):
+        if call and not ACCEPTING_COMMENT.search(text):
             yield call["name"], number
 
 
@@ -121,13 +121,14 @@ def _operations_in(statement: ast.stmt, function: ParsedFunction) -> Iterator[tu
     if isinstance(statement, ast.AugAssign):
         assigned.append((statement.target, statement.value))
     for target, value in assigned:
-        if variable_name(target) not in function.own_locals:
+        is_local_variable = variable_name(target) in function.own_locals
+        if not is_local_variable:
             yield target, value, ASSIGNMENT
 
-    match getattr(statement, "value", None):
+    match getattr(statement, "value", None):  # the expression that the statement assigns, returns or just evaluates
         case ast.Call(func=ast.Attribute(value=holder, attr=method)) as call:  # holder.method(...)
             takes_any_item = method in ("pop", "popleft") and not call.args
-            if assigned and takes_any_item:
+            if assigned and takes_any_item:  # client = pool.pop()
                 yield holder, call, BORROW
             else:
                 yield holder, call, method
@@ -153,4 +154,4 @@ def _name_of(node: ast.AST, function: ParsedFunction) -> PlaceName:
                 name = alias.attr
             if name not in function.own_locals:
                 return PlaceName(name.lower())
-    return PlaceName("")
+    return PlaceName("")  # The expression has no name outside the function, as with a local variable.

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from greenworker.isolation.placement.task_code import named_globals, names_in, reachable_functions
 from greenworker.sharing import objects
-from greenworker.sharing.sites import CHANGERS, may_change_state
+from greenworker.sharing.sites import CHANGING_CALLS, may_change_state
 from greenworker.sharing.source import ProjectCode
 
 LOOKUPS = ("LOAD_ATTR", "LOAD_METHOD")
@@ -81,7 +81,7 @@ def _writes(function: FunctionType) -> Iterator[tuple[Target, str]]:
                 roots[start] = vars(value)[each.argval], f"{expression}.{each.argval}"
             elif _changes_items(each, value):
                 yield (id(value), ""), expression
-            elif each.opname == "STORE_ATTR" and not objects.is_private(value):
+            elif each.opname == "STORE_ATTR" and not objects.is_private_to_run(value):
                 yield (_identity(value), each.argval), f"{expression}.{each.argval}"
 
 
@@ -94,10 +94,10 @@ def _is_member_of_module(instruction: dis.Instruction, value: Any) -> bool:
 def _changes_items(instruction: dis.Instruction, value: Any) -> bool:
     """As in ``value[key] = item`` or ``value.append(item)``."""
     if instruction.opname in ("STORE_SUBSCR", "STORE_SLICE"):
-        return not objects.is_private(value)
+        return not objects.is_private_to_run(value)
     if instruction.opname not in LOOKUPS:
         return False
-    return instruction.argval in CHANGERS and issubclass(type(value), dict | list | set | deque)
+    return instruction.argval in CHANGING_CALLS and issubclass(type(value), dict | list | set | deque)
 
 
 def _identity(value: Any) -> int:
