@@ -2,6 +2,7 @@
 
 Each row has a scope, a regular expression for names of modules or classes, and a reason. The scope says how much is
 ignored: a whole package, the instances of a class, or only the attributes and items that match ``key``.
+That last scope is PLACE. SCRATCH also ignores all that is below the place, unless the project reads or writes it.
 
 Rule: a row covers no more than its reason does. A client's credentials, headers and cookies stay under examination.
 """

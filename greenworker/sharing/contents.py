@@ -120,6 +120,7 @@ def _read_descriptor(descriptor: Any, target: Any) -> Any:
 
 
 def _read_class(target: type) -> Contents:
+    # A class's ``__dict__`` is a read-only proxy. ``copy`` gives the real dict that ``_read_dict`` needs.
     return _read_dict(objects.class_dict_of(target).copy())
 
 
@@ -133,7 +134,10 @@ def _read_set(target: Any) -> Contents:
 
 
 def _by_position(values: Iterable[Any]) -> Contents:
-    """Give the values the keys 0, 1, 2 and so on. Callers zip keys and values, which drops the spare keys."""
+    """Give the values the keys 0, 1, 2 and so on.
+
+    MAX_ITEMS keys are enough, because callers skip an object with more values. Their ``zip`` drops the spare keys.
+    """
     return range(MAX_ITEMS), list(values)
 
 

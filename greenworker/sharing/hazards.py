@@ -64,7 +64,7 @@ class SourceLine(NamedTuple):
     module: str
     function: str
     function_line: int  # the line of its ``def``
-    checksum: int  # of the function's text, or 0 if there is no source
+    checksum: int  # of the function's text, to recognize it after a deploy; 0 if there is no source
 
 
 # This is for a change that no line of the project is known to have made.
@@ -75,7 +75,7 @@ class Hazard(NamedTuple):
     """A line that changes shared state."""
 
     task: str
-    kind: str
+    kind: str  # a key of KINDS, such as OVERWRITTEN
     expression: str  # what is shared, such as "client.api_key"
     is_firm: bool  # The change cannot be meant for other tasks, so this task may move to another process.
     needs_restart: bool  # A run may have saved and restored another run's value, which stays until the worker restarts.

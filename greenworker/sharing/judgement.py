@@ -45,8 +45,8 @@ def _is_harmless_whoever_writes(changes: list[Change]) -> bool:
     has_changed_once = len(changes) == 1
     is_attribute_of_task = place.form == ATTRIBUTES and TASK_CLASS in place.owner_classes
     if is_attribute_of_task:
-        # The worker keeps ``self.rows = []`` on a task apart for each run (isolation/repairs/task_attributes).
-        # It cannot do that for ``self.rows.clear()``.
+        # Assigning, as in ``self.rows = []``, is harmless: the worker gives each run its own attributes on a task
+        # (isolation/repairs/task_attributes). ``self.rows.clear()`` changes the container itself, which may be shared.
         return not first.is_of_whole_container
     if is_bookkeeping(Scope.PLACE, place.owner_names(), place.key):
         return True

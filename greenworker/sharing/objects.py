@@ -69,8 +69,8 @@ FROM_RUN = Reached(is_global=False)
 def resolve(node: ast.expr, frame: FrameType, function: ParsedFunction, *, follow_alias: bool = True) -> Reached:
     """Evaluate a constant, a variable, an attribute or an item in a frame. Any other expression is UNKNOWN.
 
-    With ``follow_alias``, a local variable is traced back by one assignment, as in ``headers = client.headers``. That
-    only shows whether the value is global, so it is turned off where nothing but the value is needed.
+    The result has the value, and ``is_global``: whether any run can reach it. With ``follow_alias``, the local
+    ``headers`` after ``headers = client.headers`` is global if ``client`` is. The value is the same either way.
     """
     match node:
         case ast.Constant(value=value):

@@ -75,6 +75,7 @@ class Write:
 
     @property
     def old(self) -> Any:
+        """The value before the write. It is held weakly if possible, and reads as a new ``object()`` once freed."""
         return self.get_old()
 
     def report(self, kind: str, *, is_firm: bool, needs_restart: bool = False) -> None:

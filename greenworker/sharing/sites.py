@@ -204,7 +204,9 @@ class ParsedFunction(DataFlow):
         """Return whether a test is that of lazy set-up (``client is None``) or of a refresh (``time() > expiry``)."""
         match test:
             case ast.Compare(ops=[ast.Eq() | ast.NotEq()], comparators=[ast.Name() | ast.Attribute()]):
-                return False  # ``if current != wanted`` only avoids a needless assignment.
+                # ``if client.key != key: client.key = key`` still sets each run's own value, so it is no state check.
+                # A comparison with a constant, such as ``client.key == ""``, may be one.
+                return False
         reads_changed_place = bool(changed_places & self.places_read_by(test))
         return reads_changed_place or reads_clock(test)
 

@@ -39,7 +39,7 @@ class Writer(NamedTuple):
     is_accepted: bool  # The statement has the comment ``# greenworker: shared``.
     is_bookkeeping: bool  # The statement counts, or notes the time.
     depends_on_arguments: bool  # So the value probably differs from run to run.
-    operation: str  # ASSIGNMENT, BORROW, or the name of a method, such as "clear"
+    operation: str  # ASSIGNMENT, BORROW for ``item = pool.pop()``, or the name of a method, such as "clear"
 
 
 class PlaceName(NamedTuple):

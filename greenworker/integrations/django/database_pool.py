@@ -162,6 +162,7 @@ class DatabasePool:
 
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
+        # ``_borrowers`` has the admitted tasks and the waiting ones. With a limit of 20, 23 of them give -3.
         return self._limit_with_backoff() - len(self._borrowers)
 
     def acquired_permits(self) -> int:

@@ -394,7 +394,8 @@ class PooledConnection(LimitedConnection):
             # If Django finds no session, it closes the connection afterwards, which the task does not expect.
             self.ensure_connection()
         with super().temporary_connection() as cursor:
-            if not self.trusts_sql and not caller_module.startswith(DJANGO_SETUP_MODULES):
+            is_called_by_django = caller_module.startswith(DJANGO_SETUP_MODULES)  # as to read the server's version
+            if not self.trusts_sql and not is_called_by_django:
                 self._touch(f"raw SQL in {_project_line(caller)}", by_sql=True)
             yield cursor
 

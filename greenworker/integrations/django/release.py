@@ -30,7 +30,7 @@ class DjangoUse:
         self.threads: WeakValueDictionary[int, set[None]] = WeakValueDictionary()  # a marker for each thread's id
 
     def note(self) -> None:
-        """Add the calling thread to ``threads``, until it exits."""
+        """Note that the calling thread has opened a connection or a cache, so that it is cleaned up after its task."""
         thread_id = threading.get_ident()
         if thread_id not in self.threads:
             # Only the thread-local keeps the marker alive, so the entry disappears with the thread. The marker is a

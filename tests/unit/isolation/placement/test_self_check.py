@@ -38,7 +38,7 @@ def test_a_renamed_instruction_is_noticed(monkeypatch, instruction, subject):
     assert f"Python {platform.python_version()}:" in failure
 
 
-@pytest.mark.parametrize("instruction", sites.STORE_NAMES)
+@pytest.mark.parametrize("instruction", [name for name in sites.STORE_NAMES if name in dis.opmap])
 def test_a_missing_opcode_is_noticed(monkeypatch, instruction):
     monkeypatch.setattr(sites, "STORE_OPCODES", sites.STORE_OPCODES - {dis.opmap[instruction]})
     assert "overlooked statements" in check_readers()
