@@ -140,7 +140,10 @@ def undo() -> None:
         native = repeated.get((id(owner), name), native)
         is_kept = name in KEPT_CLASSES + ALIASES or id(green) in kept
         if isinstance(owner, ModuleType) and callable(native) and callable(green) and not is_kept:
-            natives[id(green)] = green, native
+            # gevent has one class for ``Lock`` and ``allocate_lock``. Since Python 3.13, the native Lock is a class too.
+            has_native_class = id(green) in natives and isinstance(natives[id(green)][1], type)
+            if isinstance(native, type) or not has_native_class:
+                natives[id(green)] = green, native
             _attempt(_redirect, patch._replace(native=native), natives)
     # Going through all modules would copy most of the memory that is shared with the worker.
     holders = [each for each in _holders(natives) if type(each) is dict]
