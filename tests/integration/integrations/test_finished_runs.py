@@ -73,6 +73,8 @@ def test_a_hard_limit_stops_executemany_like_any_query(scene, server, size, sect
     (worker,) = scene.start("worker", environ={"KIND": "celery", "DATABASE": server.url()}, **sections)
     error = scene.call("operate", f"in_{size}_executemany", time_limit=1).get(timeout=30, propagate=False)
     assert type(error).__name__ == "TimeLimitExceeded"
-    assert scene.call("count").get(timeout=30) == 0
+    rows = scene.call("count").get(timeout=30)
+    may_commit = size == "autocommitted" and sections is not BEGIN_GREEN  # as in prefork, by where the signal lands
+    assert rows == 0 or may_commit
     assert "error ignored" not in worker.output
     speed.at_most(worker.output.count("its slot is replaced"), 0, "runs that were slow to stop")
