@@ -140,7 +140,7 @@ def undo() -> None:
         native = repeated.get((id(owner), name), native)
         is_kept = name in KEPT_CLASSES + ALIASES or id(green) in kept
         if isinstance(owner, ModuleType) and callable(native) and callable(green) and not is_kept:
-            # gevent has one class for ``Lock`` and ``allocate_lock``. Since Python 3.13, the native Lock is a class too.
+            # gevent has one class for ``Lock`` and ``allocate_lock``. Since Python 3.13, the native Lock is one too.
             has_native_class = id(green) in natives and isinstance(natives[id(green)][1], type)
             if isinstance(native, type) or not has_native_class:
                 natives[id(green)] = green, native
