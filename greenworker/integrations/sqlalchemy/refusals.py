@@ -2,9 +2,11 @@
 
 Each of those processes has its own pools, so together they keep more connections than prefork would. Rules:
 
-* When the server is short of connections, all of the worker's processes close their idle ones.
+* The connections follow the work. While green tasks use a server, the children close their unused pools' connections,
+  and the other way round. When the server is short of connections, all processes close their idle ones.
 * A refused task waits while another task of the worker works with a connection, and for a few seconds beyond that.
   After those, other clients have filled the server or all holders are waiting too, and it fails as in prefork.
+  Children do not wait for each other beyond those seconds, since prefork's do not either.
 * A process that has no connection comes first, or another's backlog would keep them all.
 """
 
@@ -13,11 +15,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from greenworker.base.clock import Timer
@@ -37,12 +40,18 @@ WARNING_INTERVAL = 600.0
 
 # The events whose last times the processes share, for each server
 SHORTAGE = "shortage"
-IN_USE = "in use"
+USED_GREEN = "used by a green task"
+USED_IN_CHILD = "used in a child"
 STARVED = "starved"  # a process without any connection is waiting
 REFUSAL = "refusal"
 FIRST_REFUSAL = "first refusal"  # of a series
 
 Waiting = Callable[[], AbstractContextManager[object]]
+
+
+class PoolUse(NamedTuple):
+    server: str
+    used_at: float  # monotonic
 
 
 class RefusalGuard:
@@ -53,10 +62,12 @@ class RefusalGuard:
 
     def __init__(self) -> None:
         self._is_started = False
+        self._own_use = USED_GREEN
+        self._other_use = USED_IN_CHILD
         self._is_checking = False
         self._checked_at = 0.0  # monotonic, like the next
         self._warned_at = -math.inf
-        self._pools: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # with their servers
+        self._pools: WeakKeyDictionary[Any, PoolUse] = WeakKeyDictionary()
         self._connections: WeakKeyDictionary[Any, tuple[str, CurrentRun]] = WeakKeyDictionary()
         self._refused: list[CurrentRun | None] = []
 
@@ -71,6 +82,8 @@ class RefusalGuard:
         def connect(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
             return self.connect(engine, partial(original, engine, *args, **kwargs), waiting)
 
+        self._own_use = USED_IN_CHILD
+        self._other_use = USED_GREEN
         self.start(times, lambda: timer)
         install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect))
 
@@ -80,19 +93,25 @@ class RefusalGuard:
 
     def connect(self, engine: Any, connect: Callable[[], Any], waiting: Waiting) -> Any:
         """Return what ``connect`` returns. Each wait happens within ``waiting()``."""
-        if not self._is_started or engine.name == "sqlite" or asyncio._get_running_loop() is not None:
+        is_async = getattr(engine.dialect, "is_async", False)
+        would_block_loop = not is_async and asyncio._get_running_loop() is not None
+        if not self._is_started or engine.name == "sqlite" or would_block_loop:
             return connect()
         server = _server_of(engine)
         run = current_run()
-        self._pools[engine.pool] = server
+        if is_async:  # only its own loop could close its idle connections
+            waiting = nullcontext  # the task's other coroutines go on, and so do its time limits
+        else:
+            self._pools[engine.pool] = PoolUse(server, time.monotonic())
         if not self._is_checking:
             self._is_checking = True
             self._checked_at = time.monotonic()
             self._get_timer().call_later(CHECK_INTERVAL, self._check)
         if self._times.since(STARVED, server) < GIVE_WAY_DELAY and (server, run) not in self._holders():
             with waiting():
-                close_idle(engine.pool, idle_connections(engine.pool))
-                time.sleep(GIVE_WAY_DELAY)
+                if not is_async:
+                    close_idle(engine.pool, idle_connections(engine.pool))
+                _sleep(GIVE_WAY_DELAY)
         try:
             connection = connect()
         except Exception as exc:
@@ -101,7 +120,7 @@ class RefusalGuard:
             self._warn(engine)
             with waiting():
                 connection = self._retry(server, run, connect)
-        self._times.mark(IN_USE, server)
+        self._times.mark(self._own_use, server)
         if run is not None:
             self._connections[connection] = server, run
         return connection
@@ -113,7 +132,7 @@ class RefusalGuard:
             while True:
                 if server not in self._servers_in_use():
                     self._times.mark(STARVED, server)
-                time.sleep(RETRY_DELAY)
+                _sleep(RETRY_DELAY)
                 try:
                     return connect()
                 except Exception as exc:
@@ -131,7 +150,8 @@ class RefusalGuard:
             times.mark(FIRST_REFUSAL, server)
         times.mark(REFUSAL, server)
         times.mark(SHORTAGE, server)
-        return min(times.since(FIRST_REFUSAL, server), times.since(IN_USE, server)) < RELEASE_TIMEOUT
+        hopeful_events = FIRST_REFUSAL, USED_GREEN, self._other_use
+        return any(times.since(event, server) < RELEASE_TIMEOUT for event in hopeful_events)
 
     def _warn(self, engine: Any) -> None:
         if time.monotonic() >= self._warned_at + WARNING_INTERVAL:
@@ -160,10 +180,25 @@ class RefusalGuard:
         elapsed = now - self._checked_at
         self._checked_at = now
         for server in self._servers_in_use():
-            self._times.mark(IN_USE, server)
-        for pool, server in _items(self._pools):
-            if self._times.since(SHORTAGE, server) <= elapsed:
+            self._times.mark(self._own_use, server)
+        for pool, (server, used_at) in _items(self._pools):
+            unused_for = now - used_at
+            is_unused = unused_for > CHECK_INTERVAL and _checked_out(pool) == 0
+            has_work_moved = is_unused and self._times.since(self._other_use, server) < unused_for
+            if has_work_moved or self._times.since(SHORTAGE, server) <= elapsed:
                 close_idle(pool, idle_connections(pool))
+
+
+def _sleep(seconds: float) -> None:
+    """An async engine calls us in a greenlet of SQLAlchemy's, from which a coroutine can be awaited."""
+    if asyncio._get_running_loop() is None:
+        time.sleep(seconds)
+    else:
+        sys.modules["sqlalchemy.util"].await_only(asyncio.sleep(seconds))
+
+
+def _checked_out(pool: Any) -> int:
+    return int(pool.checkedout()) if hasattr(pool, "checkedout") else 0
 
 
 def _server_of(engine: Any) -> str:

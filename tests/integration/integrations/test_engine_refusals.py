@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conftest import skip_or_fail
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 
@@ -86,3 +87,26 @@ def test_tasks_fail_soon_if_no_connection_can_become_free(scene, server, flags):
     assert all("too many connections" in str(scene.outcome(each)) for each in reversed(backlog))
     server.execute("ALTER ROLE shop CONNECTION LIMIT 1")
     assert "too many connections" in str(scene.outcome(scene.call("nested_query").id))
+
+
+def test_going_green_leaves_no_more_connections_than_prefork_has(scene, server):
+    workers = start(scene, server, free=50, flags="-c 4")
+    run_until_green(scene, workers, 40)
+    run_backlog(scene, 30)
+    assert len(server.execute("SELECT 1 FROM pg_stat_activity WHERE usename = 'shop'")) <= 4
+
+
+@pytest.mark.parametrize("flags", ["", "--thread-safe"], ids=["auto", "green"])
+def test_an_async_engine_loses_no_task_beside_a_pooled_one(scene, server, flags):
+    start(scene, server, free=4, flags=flags)
+    backlog = [scene.call(task, 0.3).id for _ in range(50) for task in ("query", "async_query")]
+    assert [outcome for outcome in map(scene.outcome, backlog) if not isinstance(outcome, int)] == []
+
+
+def test_a_child_does_not_wait_for_the_long_run_of_another_child(scene, server):
+    start(scene, server, free=1)
+    long_run = scene.call("query", 600)
+    wait_until(lambda: server.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+    assert "too many connections" in str(scene.outcome(scene.call("rare_query", 0).id))
+    assert not long_run.ready()
+    server.execute("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")

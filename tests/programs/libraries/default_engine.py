@@ -1,15 +1,18 @@
-"""A Celery project with one engine, whose pool is of the class POOL. The worker sees CORES cores."""
+"""A Celery project with an async engine, and another whose pool is of the class POOL. The worker sees CORES cores."""
 
+import asyncio
 import os
 from pathlib import Path
 
 from celery import Celery
 from sqlalchemy import create_engine, pool, text
+from sqlalchemy.ext.asyncio import create_async_engine
 
 os.sched_getaffinity = lambda pid: set(range(int(os.environ["CORES"])))
 
 app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 engine = create_engine(os.environ["DATABASE"], poolclass=getattr(pool, os.environ["POOL"]))
+async_engine = create_async_engine(engine.url.set(drivername="postgresql+asyncpg"), poolclass=pool.NullPool)
 
 
 def query(seconds):
@@ -26,3 +29,14 @@ app.task(name="tests.rare_query", time_limit=3)(query)
 def nested_query():
     with engine.connect():
         return query(0)
+
+
+async def query_async(seconds):
+    async with async_engine.connect() as connection:
+        await connection.execute(text("SELECT pg_sleep(:seconds)"), {"seconds": seconds})
+    return os.getpid()
+
+
+@app.task(name="tests.async_query")
+def async_query(seconds):
+    return asyncio.run(query_async(seconds))
