@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from os.path import commonprefix
 
 from greenworker.base.patterns import matching, pattern_for
 from greenworker.diagnosis.costs import BUSY_RUNS
@@ -182,8 +181,8 @@ def _compare(task: Losses) -> list[Finding]:
 
 def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
     """The names share a limit if a pattern matches only them."""
-    suffix = commonprefix([name[::-1] for name in group])[::-1]  # noqa: RUF071 - these are not paths
-    pattern = f"{pattern_for(commonprefix(group))}*{pattern_for(suffix)}"  # noqa: RUF071
+    suffix = _common_prefix([name[::-1] for name in group])[::-1]
+    pattern = f"{pattern_for(_common_prefix(group))}*{pattern_for(suffix)}"
     if matching(names, pattern) == group:
         return {f"limit {pattern}": {"shared": "yes", **max_running(1)}}
     return {section_for("limit", name): max_running(1) for name in group}
@@ -191,3 +190,10 @@ def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
 
 def _finding(text: str, fix: str, sections: Sections) -> Finding:
     return Finding(WARNING, "losses", text, f"{fix}:\n{format_sections(sections)}", sections=sections)
+
+
+def _common_prefix(names: Sequence[str]) -> str:
+    prefix = names[0]
+    while not all(name.startswith(prefix) for name in names):
+        prefix = prefix[:-1]
+    return prefix
