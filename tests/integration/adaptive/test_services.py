@@ -16,6 +16,7 @@ import pytest
 from benchmarks.services import SPENT, Service
 from greenworker.base.resources import cpu_count
 from greenworker.base.tree_memory import TreeMemory
+from greenworker.diagnosis.model import MIN_BURSTS
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_versions import install
 from tests.support.monitoring import browser
@@ -254,7 +255,11 @@ def test_a_call_that_asyncio_cancels_earns_no_concurrency(shared):
 @pytest.mark.timeout(240)  # three commands and a browser, one after the other
 def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, request):
     with Service(capacity=3 * cpu_count()).running(free_port()) as host:
-        lost = shared.run("green.alert", host, count=40 * cpu_count()).count(False)
+        lost = 0
+        for _ in range(20):  # after only one burst of refusals, doctor advises no limit
+            lost += shared.run("green.alert", host, count=40 * cpu_count()).count(False)
+            if shared.inspect("vitals")["swallowed"].get(host, {}).get("bursts", 0) >= MIN_BURSTS:
+                break
     assert re.search(rf"{host} +green.alert ", shared.command("inspect", "services").stdout)
     (finding,) = (
         each for each in json.loads(shared.command("doctor", "--json").stdout)["findings"] if each["subject"] == host

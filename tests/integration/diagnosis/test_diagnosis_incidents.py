@@ -79,6 +79,7 @@ def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
 def test_a_long_backlog_is_a_warning_with_its_tasks_and_bottleneck(shop):
     shop.scene.fill("shop.slow", count=1_000)
     try:
+        wait_until(lambda: (node := vitals(shop))["busy"] >= node["slots"])  # until then, its limit is the bottleneck
         code, found = diagnose(shop, "behind")
         assert (code, found["level"]) == (0, "warning")
         assert "the oldest for" in found["text"] and "100% shop.slow. The bottleneck is the number of" in found["text"]

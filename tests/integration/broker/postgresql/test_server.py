@@ -148,7 +148,7 @@ def test_worker_leaves_a_server_that_has_become_read_only(own_server, open_scene
         assert scene.run("add", 1, 1) == 2
         own_server.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         own_server.execute("SELECT pg_reload_conf()")
-        worker.wait_for_line("read-only transaction")
+        worker.wait_for_line("read-only transaction|has restarted or failed over")  # by which call notices it first
         assert scene.run("add", 1, 2) == 3
         assert worker.stop() == 0
 
