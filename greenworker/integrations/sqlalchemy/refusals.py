@@ -2,8 +2,10 @@
 
 Each of those processes has its own pools, so together they keep more connections than prefork would. Rules:
 
-* The connections follow the work. While green tasks use a server, the children close their unused pools' connections,
-  and the other way round. When the server is short of connections, all processes close their idle ones.
+* A child closes its idle connections once the task name that last used them has connected from a green thread. When
+  the server is short of connections, all processes close their idle ones.
+* But a child keeps them while their run lasts. After a commit, the task counts on getting its session back, with its
+  advisory locks and its search path.
 * A refused task waits while another task of the worker works with a connection, and for a few seconds beyond that.
   After those, other clients have filled the server or all holders are waiting too, and it fails as in prefork.
   Children do not wait for each other beyond those seconds, since prefork's do not either.
@@ -18,14 +20,16 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import ReferenceType, WeakKeyDictionary, ref
 
 from greenworker.base.clock import Timer
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.observations import report_swallowed
 from greenworker.base.shared_times import SharedTimes
+from greenworker.green.task_runs import reported_wait
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.django.database_pool import RETRY_DELAY, WAIT_TIMEOUT, warn_from_thread
 from greenworker.integrations.django.limited_connections import TOO_MANY_CONNECTIONS
@@ -50,8 +54,17 @@ Waiting = Callable[[], AbstractContextManager[object]]
 
 
 class PoolUse(NamedTuple):
+    """The last checkout from a pool."""
+
     server: str
     used_at: float  # monotonic
+    task: str
+    child_run: ReferenceType[CurrentRun] | None
+
+    @property
+    def is_still_needed(self) -> bool:
+        run = None if self.child_run is None else self.child_run()
+        return run is not None and not run.ended
 
 
 class RefusalGuard:
@@ -62,8 +75,7 @@ class RefusalGuard:
 
     def __init__(self) -> None:
         self._is_started = False
-        self._own_use = USED_GREEN
-        self._other_use = USED_IN_CHILD
+        self._is_child = False
         self._is_checking = False
         self._checked_at = 0.0  # monotonic, like the next
         self._warned_at = -math.inf
@@ -82,8 +94,7 @@ class RefusalGuard:
         def connect(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
             return self.connect(engine, partial(original, engine, *args, **kwargs), waiting)
 
-        self._own_use = USED_IN_CHILD
-        self._other_use = USED_GREEN
+        self._is_child = True
         self.start(times, lambda: timer)
         install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect))
 
@@ -99,17 +110,19 @@ class RefusalGuard:
             return connect()
         server = _server_of(engine)
         run = current_run()
-        if is_async:  # only its own loop could close its idle connections
-            waiting = nullcontext  # the task's other coroutines go on, and so do its time limits
+        last_use = self._pools.get(engine.pool)
+        may_close_idle = last_use is not None and not last_use.is_still_needed
+        if is_async:  # its pool is not noted, because only its own loop could close the connections
+            waiting = reported_wait  # the task's other coroutines go on, and so do its time limits
         else:
-            self._pools[engine.pool] = PoolUse(server, time.monotonic())
+            self._note_use(engine.pool, server, run)
         if not self._is_checking:
             self._is_checking = True
             self._checked_at = time.monotonic()
             self._get_timer().call_later(CHECK_INTERVAL, self._check)
         if self._times.since(STARVED, server) < GIVE_WAY_DELAY and (server, run) not in self._holders():
             with waiting():
-                if not is_async:
+                if may_close_idle:
                     close_idle(engine.pool, idle_connections(engine.pool))
                 _sleep(GIVE_WAY_DELAY)
         try:
@@ -118,12 +131,26 @@ class RefusalGuard:
             if not self._should_retry(server, exc):
                 raise
             self._warn(engine)
+            if is_async:  # ``growth`` does not limit these, so the task's concurrency has to fall, as after a failure
+                report_swallowed(is_retry=False)
             with waiting():
                 connection = self._retry(server, run, connect)
-        self._times.mark(self._own_use, server)
+        self._mark_in_use(server)
         if run is not None:
             self._connections[connection] = server, run
         return connection
+
+    def _note_use(self, pool: Any, server: str, run: CurrentRun | None) -> None:
+        task = "" if run is None else run.subject.task.name
+        child_run = None
+        if not self._is_child:
+            self._times.mark(USED_GREEN, f"{server} {task}")
+        elif run is not None:
+            child_run = ref(run)
+        self._pools[pool] = PoolUse(server, time.monotonic(), task, child_run)
+
+    def _mark_in_use(self, server: str) -> None:
+        self._times.mark(USED_IN_CHILD if self._is_child else USED_GREEN, server)
 
     def _retry(self, server: str, run: CurrentRun | None, connect: Callable[[], Any]) -> Any:
         deadline = time.monotonic() + WAIT_TIMEOUT
@@ -150,7 +177,9 @@ class RefusalGuard:
             times.mark(FIRST_REFUSAL, server)
         times.mark(REFUSAL, server)
         times.mark(SHORTAGE, server)
-        hopeful_events = FIRST_REFUSAL, USED_GREEN, self._other_use
+        hopeful_events = [FIRST_REFUSAL, USED_GREEN]
+        if not self._is_child:
+            hopeful_events.append(USED_IN_CHILD)
         return any(times.since(event, server) < RELEASE_TIMEOUT for event in hopeful_events)
 
     def _warn(self, engine: Any) -> None:
@@ -180,12 +209,13 @@ class RefusalGuard:
         elapsed = now - self._checked_at
         self._checked_at = now
         for server in self._servers_in_use():
-            self._times.mark(self._own_use, server)
-        for pool, (server, used_at) in _items(self._pools):
-            unused_for = now - used_at
-            is_unused = unused_for > CHECK_INTERVAL and _checked_out(pool) == 0
-            has_work_moved = is_unused and self._times.since(self._other_use, server) < unused_for
-            if has_work_moved or self._times.since(SHORTAGE, server) <= elapsed:
+            self._mark_in_use(server)
+        for pool, use in _items(self._pools):
+            if use.is_still_needed:
+                continue
+            since_green_use = self._times.since(USED_GREEN, f"{use.server} {use.task}")
+            has_gone_green = self._is_child and since_green_use < now - use.used_at
+            if has_gone_green or self._times.since(SHORTAGE, use.server) <= elapsed:
                 close_idle(pool, idle_connections(pool))
 
 
@@ -195,10 +225,6 @@ def _sleep(seconds: float) -> None:
         time.sleep(seconds)
     else:
         sys.modules["sqlalchemy.util"].await_only(asyncio.sleep(seconds))
-
-
-def _checked_out(pool: Any) -> int:
-    return int(pool.checkedout()) if hasattr(pool, "checkedout") else 0
 
 
 def _server_of(engine: Any) -> str:

@@ -110,3 +110,14 @@ def test_a_child_does_not_wait_for_the_long_run_of_another_child(scene, server):
     assert "too many connections" in str(scene.outcome(scene.call("rare_query", 0).id))
     assert not long_run.ready()
     server.execute("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
+
+
+@pytest.mark.parametrize("free", [50, 2])
+def test_a_running_task_keeps_the_connection_of_its_child(scene, server, free):
+    workers = start(scene, server, free=free, flags="-c 4" if free > 2 else "")
+    run_until_green(scene, workers, 30)
+    result = scene.call("keep_state")
+    wait_until(lambda: server.execute("SELECT 1 FROM pg_stat_activity WHERE application_name = 'kept'"))
+    run_backlog(scene, 25)
+    (scene.folder / "go on").touch()
+    assert scene.outcome(result.id) == "kept"

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 from pathlib import Path
 
 from celery import Celery
@@ -40,3 +41,14 @@ async def query_async(seconds):
 @app.task(name="tests.async_query")
 def async_query(seconds):
     return asyncio.run(query_async(seconds))
+
+
+@app.task(name="tests.keep_state")
+def keep_state():
+    """Rely on getting the same connection again, as a Session does after a commit."""
+    with engine.begin() as connection:
+        connection.execute(text("SET application_name = 'kept'"))
+    while not Path("go on").exists():
+        time.sleep(0.05)
+    with engine.connect() as connection:
+        return connection.scalar(text("SHOW application_name"))
