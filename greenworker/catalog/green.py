@@ -160,6 +160,17 @@ ROWS = (
         tested=GEVENT,
     ),
     Row(
+        name="socket_waits",
+        kind=Kind.BUILT_IN,
+        change="Sockets wait with a bare timer.",
+        reason="gevent makes a `Timeout` for each wait.",
+        loss="Each wait takes 16 more calls",
+        code="green/socket_waits.py",
+        tested=GEVENT,
+        patches={"gevent.socket:socket": "_wait"},
+        unchecked_names={"gevent.socket:socket": "_wait"},
+    ),
+    Row(
         name="poll",
         kind=Kind.BUILT_IN,
         change="Two waits on one poll object raise an error, and a poll in a coroutine does not yield.",

@@ -225,10 +225,12 @@ def _patch_gevent() -> list[PatchFinding]:
         with cached_entry_points():
             monkey.patch_all()
     guard.require("gevent")
-    from greenworker.green.tls import patch_tls  # it must not be imported before patching
+    from greenworker.green.socket_waits import wait_with_bare_timers  # these must not be imported before patching
+    from greenworker.green.tls import patch_tls
 
     patch_tls()
     _refuse_concurrent_polls()
+    wait_with_bare_timers()
     patch_when_imported("gevent.resolver.thread", _patch_resolver)
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
     members = {"__module__": "threading", "__repr__": object.__repr__}  # the standard one needs the standard fields

@@ -134,7 +134,7 @@ class Holder:
             return
         keys, values = self.reader.read(target)
         is_unchanged = list(map(id, values)) == self.seen.value_ids
-        if is_unchanged or len(values) > MAX_ITEMS:  # ``is_large`` cannot measure every kind of object in advance.
+        if is_unchanged or len(values) > MAX_ITEMS:  # ``is_large`` cannot measure every kind of object beforehand.
             return
         old = self.seen.as_dict()
         self.seen = SeenContents.of(keys, values)
