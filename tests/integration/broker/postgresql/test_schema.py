@@ -58,6 +58,12 @@ def test_many_create_or_upgrade_the_schema_at_once(request, fixture, caplog):
         list(threads.map(publish, separately(url, 8), [[1]] * 8))
     assert (waiting_on(url, "mail"), query(url, "SELECT version FROM version"), revision_at(url)) == (8, [(1,)], 2)
     assert "stays at revision" not in caplog.text
+
+
+@pytest.mark.parametrize("fixture", ["postgresql_url", "old_url"])
+def test_every_table_gets_a_replica_identity(request, fixture):
+    url = request.getfixturevalue(fixture)
+    publish(url, [1])
     lacking_identity = """SELECT relname FROM pg_class WHERE relnamespace = current_schema::regnamespace
         AND relkind = 'r' AND relreplident <> 'f' AND oid NOT IN (SELECT indrelid FROM pg_index WHERE indisprimary)"""
     assert query(url, lacking_identity) == []
