@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 
 from greenworker.errors import PatchError
-from greenworker.green.patching import PatchFinding, blocking_drivers, check, patch
+from greenworker.green.patching import PatchFinding, check, patch
 from tests.support.greenproc import GREEN_POOLS, run_patched, run_python
 from tests.support.programs import load_program
 
@@ -75,10 +74,7 @@ def test_blocking_c_drivers_are_reported_with_alternative(pool: str, tmp_path: P
 
 @pytest.mark.parametrize("pool", ["threads", "solo"])
 def test_pools_without_green_threads_patch_nothing(pool: str) -> None:
-    assert patch(pool) == ()
-    assert blocking_drivers(pool) == ()
-    assert "gevent" not in sys.modules
-    assert "eventlet" not in sys.modules
+    assert run_python(load_program("catalog/unpatched_pool"), pool).strip() == "[]"
 
 
 def test_unknown_pool_error_lists_known_pools() -> None:
