@@ -159,8 +159,9 @@ def a_job_that_waits_for_its_ack_counts():
 
 
 def _spin_until(done):
+    """Keep the loop from being idle. The steps are short, because gevent runs 50 of them before it fires a timer."""
     while not done:
-        until = time.thread_time() + 0.001
+        until = time.thread_time() + 0.0001
         while time.thread_time() < until:
             pass
         time.sleep(0)
