@@ -1,9 +1,13 @@
 """Verdicts across restarts and deploys of a prefork project, whose workers have no flags and keep no files."""
 
 import itertools
+import threading
+from collections import Counter
+from contextlib import contextmanager
 
 import pytest
 
+from greenworker import __version__
 from tests.support.execution.billing import CHANGING_LINE, SOURCE, billing, burst, run_until, verdict
 from tests.support.execution.isolation import isolation_of
 from tests.support.polling import wait_until
@@ -109,6 +113,64 @@ def test_verdict_of_0_9_stays_green_across_the_upgrade_only(scene, tmp_path):
         assert scene.run("notify", 1) == worker.pid
     with billing(scene, source=UNSAFE):
         assert verdict(scene, "notify")["cause"] == "changed"
+
+
+NOTE_STARTS = """
+@signals.task_prerun.connect
+def note_start(task_id, task, **kwargs):
+    note(event="start", id=task_id, task=task.name, pid=os.getpid())
+"""
+
+
+@contextmanager
+def traffic(scene):
+    """Send a safe and an unsafe task five times a second each, and yield the growing lists of their ids."""
+    safe, unsafe = [], []
+    stopped = threading.Event()
+
+    def send():
+        while not stopped.wait(0.2):
+            safe.extend(scene.send("notify", len(safe)))
+            unsafe.extend(scene.send("bill", len(unsafe)))
+
+    sender = threading.Thread(target=send)
+    sender.start()
+    try:
+        yield safe, unsafe
+    finally:
+        stopped.set()
+        sender.join(90)
+
+
+@full
+@pytest.mark.every_environment
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq", "postgresql"])
+def test_upgrade_from_0_9_and_rollback_under_traffic_keep_verdicts_and_tasks(open_scene, broker, tmp_path):
+    scene = open_scene(broker, results="redis")
+    folders = released("0.9.0", tmp_path), scene.folder, REPOSITORY
+    environs = {"0.9.0": {"PYTHONPATH": ":".join(map(str, folders))}, __version__: {}}
+    source = SOURCE + NOTE_STARTS
+    with traffic(scene) as (safe, unsafe):
+        with billing(scene, source=source, environ=environs["0.9.0"]) as worker:
+            run_until(scene, "notify", "examined")
+            run_until(scene, "bill", "shares")
+            assert worker.stop() == 0
+        for version in __version__, "0.9.0":
+            earlier = len(scene.journal.lines())
+            with billing(scene, source=source, environ=environs[version]) as worker:
+                burst(scene, "notify")
+                burst(scene, "bill")
+                assert worker.stop() == 0
+            assert f"greenworker {version}" in worker.output
+            assert "Traceback" not in worker.output
+            starts = [line for line in scene.journal.lines()[earlier:] if line["event"] == "start"]
+            safe_pids = [line["pid"] for line in starts if line["task"] == "tests.notify"]
+            assert worker.pid in safe_pids[:4]  # without the verdict, at least five would be examined first
+            assert worker.pid not in [line["pid"] for line in starts if line["task"] == "tests.bill"]
+    with billing(scene, source=source):
+        assert [scene.outcome(each) for each in unsafe] == [f"key {number}" for number in range(len(unsafe))]
+        assert {type(scene.outcome(each)) for each in safe} == {int}
+    assert set(Counter(scene.ids("start")).values()) == {1}
 
 
 IN_THREAD = """
