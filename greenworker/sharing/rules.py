@@ -1,5 +1,7 @@
 """Decides whether what runs do at the project's lines is a hazard.
 
+A *site* is a statement of the project that may change something, such as ``client.key = key``.
+
 A *write* records that a run is about to change a shared place. A later write of that run *undoes* it by restoring the
 old value, or by resetting the place to a constant such as None. Otherwise the run has *left* its value there.
 
@@ -87,12 +89,15 @@ class Write:
 
 
 class LeftValue(NamedTuple):
-    """What a run has assigned at a site, and left there when it ended."""
+    """What a run has assigned at a site, and left there when it ended.
+
+    The next run's value is compared with it. If the two differ, the place probably holds each run's own data.
+    """
 
     run_number: int
     assigned_at: float
     place: Place
-    value_hash: int  # 0 unless the value is plain
+    value_hash: int  # A hash keeps no secret alive. It is 0 except for strings, numbers and the like.
 
 
 class MetObjects(NamedTuple):
@@ -339,9 +344,10 @@ def _on_fill_or_empty(first: Write, later: Write) -> None:
     container = first.old  # For these actions, the place's value is the container itself.
     is_list = type(container) is list
     follows_state_check = first.site.follows_state_check or later.site.follows_state_check
-    is_cache = follows_state_check and not is_list  # as in ``if key not in cache: cache[key] = value``
-    # The value of a site that empties is its call. After ``pool.pop()``, the run only puts an element back.
-    is_pool = ast.unparse(first.site.value).endswith(".pop()")
+    # ``if key not in cache: cache[key] = value`` fills a cache. A list has no keys by which to find a value again, so
+    # ``if row not in rows: rows.append(row)`` is still a buffer.
+    is_cache = follows_state_check and not is_list
+    is_pool = first.site.is_pop  # After ``pool.pop()``, the run only puts an element back.
     if is_cache or is_pool:
         return
     has_waited = later.wait_marker != first.wait_marker
@@ -357,8 +363,8 @@ def _judge_temporary_value(write: Write, undoing: Write, run_leaves_a_value: boo
     is_restore = not undoing.site.resets_to_constant  # That was reported when it happened.
     if is_restore or not has_waited:
         return
-    # A flag such as ``is_refreshing = True`` may be meant for other tasks to read. The signs are that the function
-    # checks it first, or that it is a fixed value in a run that leaves a result in another place.
+    # A flag may be meant for other tasks to read. One sign is that the function checks it first. Another is a fixed
+    # value around a result that stays, as in ``is_busy = True; rates = fetch(); is_busy = False``.
     accompanies_result = run_leaves_a_value and not write.site.value_uses_locals
     may_be_status_flag = write.site.follows_state_check or accompanies_result
     write.report(TEMPORARY, is_firm=write.is_global and not may_be_status_flag)

@@ -75,6 +75,11 @@ class Site:
         return ast.unparse(self.target)
 
     @property
+    def is_pop(self) -> bool:
+        """Whether the statement takes the last element of a container, as in ``connection = pool.pop()``."""
+        return ast.unparse(self.value).endswith(".pop()")
+
+    @property
     def resets_to_constant(self) -> bool:
         """Whether the new value is a constant or an empty container, as in ``current_user = None``."""
         return isinstance(self.value, ast.Constant) or ast.unparse(self.value) in ("[]", "{}", "set()")

@@ -290,7 +290,7 @@ class PooledConnection(LimitedConnection):
         was_in_ensure_connection = self._in_ensure_connection
         self._in_ensure_connection = False  # Receivers must get the driver's real connection, and not a StatusView.
         try:
-            super()._get_session(server)
+            super()._get_session(server)  # This calls Django's ``connect``, which sends ``connection_created``.
         finally:
             self._in_ensure_connection = was_in_ensure_connection
 
