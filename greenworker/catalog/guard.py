@@ -46,7 +46,7 @@ def is_usable(name: str) -> bool:
     row = ROWS[name]
     missing = first_missing(row.private_names)
     if missing:
-        _warn(f"Cannot adapt {describe_versions(row.tested)}, which lacks {missing}. {row.loss}")
+        warn_once(f"Cannot adapt {describe_versions(row.tested)}, which lacks {missing}. {row.loss}")
     return not missing
 
 
@@ -57,7 +57,7 @@ def warn_of_fallbacks() -> None:
         missing = first_missing(imported)
         if missing:
             tested = PYTHON if _package_of(missing) in sys.stdlib_module_names else row.tested
-            _warn(f"Cannot adapt all of {describe_versions(tested)}, which lacks {missing}. At worst: {row.loss}")
+            warn_once(f"Cannot adapt all of {describe_versions(tested)}, which lacks {missing}. At worst: {row.loss}")
 
 
 def first_missing(names: Names) -> str:
@@ -112,19 +112,19 @@ def refusal(tested: Versions, missing: str) -> VersionError:
     installed = _installed_version(package)
     if not installed:
         return VersionError(f"expected {tested}, but it is not installed ({missing}): pip install {package}")
+    found = f"expected {tested}, got {installed}, which"
     if tested is PYTHON:
         remedy = "use an earlier Python"
     elif parse_version(installed) == parse_version(tested.newest):  # a patch release has changed it
+        found = f"unlike the tested releases of {tested}, {installed}"
         remedy = f"pip install '{package}<{installed}'"
     else:
         remedy = f"pip install '{package}=={tested.newest}.*'"
-    return VersionError(
-        f"expected {tested}, got {installed}, which lacks what greenworker needs ({missing}): "
-        f"upgrade greenworker, or {remedy}"
-    )
+    return VersionError(f"{found} lacks what greenworker needs ({missing}): upgrade greenworker, or {remedy}")
 
 
-def _warn(text: str) -> None:
+def warn_once(text: str) -> None:
+    """Log a warning about a package's version, and keep it for ``doctor``."""
     if text not in logged_warnings:
         logged_warnings.append(text)
         logging = importlib.import_module("logging")  # lazy: its locks must be created after patching

@@ -182,8 +182,13 @@ class ProducerProxy:
             options = {**options, "retry": True}  # kombu does not reconnect without it
 
         def publish() -> Any:
-            with self.__getattr__("connection")._reraise_as_library_errors():  # as Celery's send_task does
+            connection = self.__getattr__("connection")
+            try:
                 return self.__getattr__("publish")(body, **options)
+            except OperationalError:
+                raise
+            except (*connection.recoverable_connection_errors, *connection.recoverable_channel_errors) as exc:
+                raise OperationalError(str(exc)) from exc  # as Celery's send_task does
 
         return outages.retry(publish, lambda exc: isinstance(exc, OperationalError), timeout)
 

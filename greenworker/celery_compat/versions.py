@@ -43,3 +43,12 @@ def reason_for_fallback() -> str:
         return f"Celery {celery.__version__} is newer than the tested versions ({SUPPORTED})"
     missing = guard.first_missing(guard.ROWS["celery_fast_path"].private_names)
     return missing and f"Celery {celery.__version__} (tested: {SUPPORTED}) lacks {missing}"
+
+
+def warn_of_fallback() -> None:
+    """Say once what is lost if all tasks use Celery's own tracer."""
+    if reason := reason_for_fallback():
+        guard.warn_once(
+            f"{reason}, so tasks use Celery's own tracer and result backend. That is slower, and results neither share "
+            "connections nor wait out an outage of the backend. Upgrade greenworker, or use a tested version of Celery"
+        )

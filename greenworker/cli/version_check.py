@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 
 from greenworker.catalog import guard
 from greenworker.catalog.brokers import REQUIRED_BY_DRIVER
+from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.catalog.rows import Kind
 from greenworker.green.patching import GREEN_POOLS
+from greenworker.integrations.registry import registry
 from greenworker.settings import Settings
 from greenworker.settings.urls import broker_of
 
@@ -24,3 +28,16 @@ def check_private_names(settings: Settings) -> None:
         for name in required:
             guard.require(name)
     guard.warn_of_fallbacks()
+    if settings.celery_pool is not None:
+        from greenworker.celery_compat.versions import warn_of_fallback  # lazy: Celery is optional
+
+        warn_of_fallback()
+
+
+def check_integrations(settings: Settings) -> None:
+    """Warn of each imported library whose integration would decline. A worker does that as it installs them."""
+    for name, row in INTEGRATIONS.items():
+        suits_pool = row.kind is not Kind.GREEN or settings.worker.pool in GREEN_POOLS
+        is_off = name in settings.worker.disabled_integrations or registry.is_off(name)
+        if row.module in sys.modules and suits_pool and not is_off:
+            guard.is_usable(name)

@@ -41,6 +41,7 @@ def test_every_private_name_in_the_source_has_a_row():
     "source",
     [
         "connection._secret",
+        "class Ours:\n _secret = 1\nconnection._secret",
         "getattr(connection, '_secret', None)",
         "from kombu import _secret",
         "import kombu._secret",

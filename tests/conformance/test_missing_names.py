@@ -23,6 +23,8 @@ FULL = {
     "asyncio-_write_to_self",
     "kombu_redis_consumers-_q_for_pri",
     "http-_close_conn",
+    "django-_set_autocommit",
+    "celery_fast_path-_signal_internal_error",
 }
 NEEDS_OTHER_SERVER = {"kombu_sqs"}
 
@@ -92,8 +94,12 @@ def test_hidden_name(row, name, is_optional, *, installed, tmp_path, redis_url, 
             for task in "proj.in_worker", "proj.in_child":
                 assert client.send_task(task, [f"http://{host}/"], queue=queue).get(timeout=60) == 200
             assert client.control.ping(limit=1, timeout=30)
-            if row.name == "django_threads":
+            if row.name in ("django_threads", "celery_fast_path"):
                 assert f"{name}_gone" in run(tmp_path, environ, "doctor", "--json").stdout
+            if row.name in ("django", "celery_fast_path"):
+                checked = run(tmp_path, environ, "check-config", "--import")
+                assert checked.stderr.count(f"{name}_gone") == 1
+                assert checked.stdout.startswith("Valid, but")
             assert worker.stop() == 0
 
     assert "Traceback" not in worker.output, worker.output

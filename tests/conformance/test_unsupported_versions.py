@@ -66,7 +66,7 @@ def test_tasks_use_celerys_own_tracer_and_backend(
         pytest.param(
             [],
             "import celery.worker.strategy\ndel celery.worker.strategy.hybrid_to_proto2\n",
-            "which lacks what greenworker needs (cannot import name 'hybrid_to_proto2'",
+            " lacks what greenworker needs (cannot import name 'hybrid_to_proto2'",
             id="import",
         ),
         pytest.param(

@@ -17,7 +17,6 @@ from greenworker.celery_compat.config.settings import (
     WITHOUT_EFFECT,
     pool_name,
 )
-from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.service.early_signals import term_means_quit
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN
@@ -47,11 +46,6 @@ def is_read_by_celery(name: str) -> bool:
 
 def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
     """Yield the notes that an operator should see when a worker starts with these merged settings."""
-    if reason := reason_for_fallback():
-        yield (
-            f"{reason}, so tasks use Celery's own tracer and result backend. That is slower, and results neither share "
-            "connections nor wait out an outage of the backend. Upgrade greenworker, or use a tested version of Celery"
-        )
     if settings.origin("task", "acks_late") == CELERY_DEFAULT and _some_ack_early(celery):
         yield (
             "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "

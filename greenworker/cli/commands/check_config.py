@@ -6,6 +6,7 @@ import argparse
 
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
+from greenworker.catalog import guard
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn
@@ -18,7 +19,7 @@ from greenworker.cli.project import (
     project_steps,
 )
 from greenworker.cli.section_warnings import section_warnings
-from greenworker.cli.version_check import check_private_names
+from greenworker.cli.version_check import check_integrations, check_private_names
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
@@ -66,8 +67,9 @@ def run(namespace: argparse.Namespace) -> int:
     if app is not None:
         for worker_settings in settings.by_worker.values() or [settings]:
             check_private_names(worker_settings)
+            check_integrations(worker_settings)
         warnings += [*default_queue_warnings(app), *section_warnings(app), *socketio_warnings()]
-    print(_summary(settings, len(warnings)))
+    print(_summary(settings, len(warnings) + len(guard.logged_warnings)))
     if app is not None:
         print("\n".join([f"  tasks    {app.tasks.own_count()}", *project_lines(app, settings)]))
     elif settings.covered_queues:

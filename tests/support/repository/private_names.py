@@ -1,7 +1,7 @@
 """Finds the private names of other packages in greenworker's source.
 
-Without types, this is a heuristic: a name counts as foreign if its file does not define it. So it misses
-``other._lock`` in a file that also has a ``self._lock`` of its own.
+Without types, this is a heuristic. A private attribute of anything but ``self`` counts as foreign, unless it is listed
+here as ours. Other names count if their file does not define them.
 """
 
 import ast
@@ -25,6 +25,10 @@ C_MODULES = {"_queue", "_signal", "_socket", "_ssl", "_threading_local"}
 # Strings that only look like attributes
 NOT_ATTRIBUTES = {"_bytes", "_factory", "_mysql_connector", "_target", "_until"}
 OURS = {"_definition", "_owner"}  # assigned through ``vars``
+OF_OUR_OBJECTS = {
+    *("awaited._is_in_slot", "Connection._last_served", "other._close_idle", "other._engine", "result._read"),
+    *("self._owner._lease", "task._app", "template._modules"),
+}
 # The second has a table of its own, whose rows do nothing if their names have gone.
 TABLES = ("catalog/", "sharing/bookkeeping.py")
 
@@ -50,7 +54,7 @@ def foreign_names(texts):
         defined = set(_definitions(nodes))
         defined_anywhere |= defined
         called_anywhere.update(_own_references(nodes))
-        of_others = set(_uses_of_others(nodes)) - defined
+        of_others = (set(_other_names(nodes)) - defined) | set(_attributes_of_others(nodes))
         of_self = {node.attr for node in nodes if _is_attribute_of_self(node)}
         functions = {node.name for node in nodes if isinstance(node, ast.FunctionDef) and not node.decorator_list}
         candidates[path] = of_others, of_self, functions
@@ -90,7 +94,16 @@ def _own_references(nodes):
             yield node.attr
 
 
-def _uses_of_others(nodes):
+def _attributes_of_others(nodes):
+    for node in nodes:
+        if not isinstance(node, ast.Attribute) or not node.attr.startswith("_"):
+            continue
+        is_ours = _is_attribute_of_self(node) or ast.unparse(node) in OF_OUR_OBJECTS
+        if not is_ours and not _is_attribute_of_super(node):
+            yield node.attr
+
+
+def _other_names(nodes):
     in_f_strings = {id(part) for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values}
     for node in nodes:
         if isinstance(node, ast.Attribute) and not _is_attribute_of_self(node):
