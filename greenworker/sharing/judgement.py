@@ -122,14 +122,18 @@ def _is_harmless(history: TaskHistory, changes: list[Change], writers: list[Writ
 
 
 def _is_output_of_run(history: TaskHistory, change: Change) -> bool:
-    """Return whether a run captures its output in a way that the worker keeps apart for each run."""
+    """Return whether a run captures its output in a way that the worker keeps apart for each run.
+
+    There are two such ways: redirecting stdout or stderr, and adding a log handler that the run removes again.
+    ``isolation/repairs/run_output`` makes both apply only to the run itself.
+    """
     place = change.route
     if place.key in ("stdout", "stderr"):
         return f"redirect_{place.key}" in history.names_in_code  # contextlib's redirect_stdout or redirect_stderr
     # In newer Pythons, ``removeHandler`` replaces the logger's list with a copy. That explains a new list, unless the
     # project uses ``logger.handlers`` or ``basicConfig`` itself.
-    is_other_object = type(change.old) is ObjectId  # After a change within the list, ``old`` would be its elements.
-    is_new_handler_list = _is_handler_list(place) and is_other_object
+    was_replaced = type(change.old) is ObjectId  # After a change within the list, ``old`` would be its elements.
+    is_new_handler_list = _is_handler_list(place) and was_replaced
     return is_new_handler_list and history.lowercase_project_names.isdisjoint(["handlers", "basicconfig"])
 
 

@@ -124,6 +124,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
                 continue  # Waiting has released the permit.
             self._permit.server_by_holder[self] = server
             try:
+                # If the pool's permits are running out, start asking the server whether its limit may rise.
                 self.headroom.watch_if_nearly_full()
                 self._get_session(server)
                 pool.note_served(database)
