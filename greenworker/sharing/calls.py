@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from types import CodeType, FrameType
 from typing import Any
 
+from greenworker.sharing.returned_connections import SQLALCHEMY_METHODS
 from greenworker.sharing.variables import read_variable
 
 MAX_REPORTS_PER_NAME = 2_000  # A loop may read or write without end.
@@ -36,7 +37,7 @@ CACHE_METHODS = frozenset(
     {"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.incr", "LocMemCache.delete"}
 )
 FOLLOWED_IN_C = BLOCKING_FUNCTIONS | CONNECTION_METHODS | IO_METHODS | PROCESS_WIDE_SETTERS | RESETTING_METHODS
-FOLLOWED_IN_PYTHON = CONNECTION_METHODS | CACHE_METHODS
+FOLLOWED_IN_PYTHON = CONNECTION_METHODS | CACHE_METHODS | SQLALCHEMY_METHODS
 
 
 @contextmanager

@@ -34,12 +34,14 @@ from greenworker.sharing.hazards import (
     LOCK,
     NO_LINE,
     PROCESS,
+    SAME_CONNECTION,
     Hazard,
     locate,
     locate_frame,
 )
 from greenworker.sharing.history import TaskHistory
 from greenworker.sharing.judgement import judge
+from greenworker.sharing.returned_connections import SQLALCHEMY_METHODS, ReturnedConnections
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import Snapshot
 from greenworker.sharing.source import is_at_accepted_line, module_of, package_of
@@ -82,6 +84,7 @@ class Comparison:
         self._compared_waits: set[tuple[int, ...]] = set()  # each as the line numbers of the project's stack
         self._is_connection_class: dict[int, bool] = {}  # by the id of the class
         self._written_cache_keys: set[object] = set()  # in Django's local-memory cache
+        self._returned_connections = ReturnedConnections()
         # These three are by the hash of the place.
         self._changes: dict[int, list[Change]] = defaultdict(list)
         self._changed_under_lock: set[int] = set()
@@ -142,6 +145,10 @@ class Comparison:
         if name in CACHE_METHODS:
             self._on_cache_call(frame, target)
             return
+        if name in SQLALCHEMY_METHODS:
+            if self._returned_connections.relies_on_state(frame, name):
+                self._note_use(frame, SAME_CONNECTION, "execute()")
+            return
         if name == "umask" and resources.only_reads_umask(frame):  # Reading it takes two calls that set it.
             return
         route = self._snapshot.route_to(target)  # Only a shared object, which is older than the run, has a route.
@@ -175,7 +182,7 @@ class Comparison:
             is_repeated = place in touched_by_earlier_runs
             if hazard.kind == FILE and not is_repeated:  # Most files have a new name in each run.
                 continue
-            once_is_enough = hazard.kind in (CONNECTION, CACHE_LOCK)  # These cannot be lazy set-up.
+            once_is_enough = hazard.kind in (CONNECTION, CACHE_LOCK, SAME_CONNECTION)  # These cannot be lazy set-up.
             yield Suspicion(hazard, is_confirmed=is_repeated or once_is_enough)
 
         for place, changes in self._changes.items():

@@ -24,6 +24,7 @@ FILE = "file"
 PROCESS = "process"
 LOCK = "lock"
 CACHE_LOCK = "cache lock"
+SAME_CONNECTION = "same connection"
 
 
 class Wording(NamedTuple):
@@ -50,6 +51,10 @@ KINDS = {
     CACHE_LOCK: Wording(
         "uses Django's local-memory cache as a lock, with {}",
         "let the runs wait for each other with max_running instead",
+    ),
+    SAME_CONNECTION: Wording(
+        "leaves a lock or a setting in a pooled connection, and counts on getting the same one for {}",
+        "keep one connection for the whole run, with engine.connect() and Session(bind=connection)",
     ),
     FILE: Wording("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
     PROCESS: Wording("changes a state of the process with {}", "use an object or an argument that only this run has"),

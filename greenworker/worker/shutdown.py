@@ -220,7 +220,7 @@ class Shutdown:
             return
         abandoned = self._running.abandon(acked=acked)
         if abandoned:
-            logger.warning("%d task(s) did not stop; requeuing their messages anyway", abandoned)
+            logger.warning("%d task(s) did not stop; requeuing their messages anyway, unless they are acked", abandoned)
         if acked and not self._ledger.wait_empty(SETTLE_TIMEOUT):
             left = len(self._ledger) + len(self._ledger.batches)
             finished = [each for each in self._ledger.at(Stage.FINISHED) if not isinstance(each.stopping, Requeued)]

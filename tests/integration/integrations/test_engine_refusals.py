@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conftest import skip_or_fail
+from tests.support.execution.isolation import isolation_of
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
@@ -121,3 +122,10 @@ def test_a_running_task_keeps_the_connection_of_its_child(scene, server, free):
     run_backlog(scene, 25)
     (scene.folder / "go on").touch()
     assert scene.outcome(result.id) == "kept"
+
+
+def test_a_task_that_keeps_a_lock_across_commits_stays_in_children(scene, server):
+    start(scene, server, free=50, flags="-c 4")
+    backlog = scene.send_each("lock_across_commits", [[key] for key in range(120)])
+    assert [scene.outcome(each) for each in backlog] == [True] * 120
+    assert isolation_of(scene)["verdicts"]["tests.lock_across_commits"]["cause"] == "shares"
