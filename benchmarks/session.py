@@ -92,7 +92,11 @@ class Session:
 
     def pss_bytes(self) -> int:
         """Memory of all its processes, in which a page that several share counts once (proportional set size)."""
-        return sum(int(_read(pid, "smaps_rollup").partition("\nPss:")[2].split()[0]) for pid in self.pids()) * 1024
+        kibibytes = 0
+        for pid in self.pids():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended since it was listed
+                kibibytes += int(_read(pid, "smaps_rollup").partition("\nPss:")[2].split()[0])
+        return kibibytes * 1024
 
     def wait(self, condition: Callable[[], bool], timeout: float) -> bool:
         """Wait until ``condition()`` is true; returns whether it became so. Raises RuntimeError if the command ends."""
