@@ -18,8 +18,8 @@ from greenworker.integrations.calls.observer import (
 )
 
 # Loggers whose errors say nothing about the run. Celery goes on after a signal's receiver has failed, and some projects
-# have one that always does.
-IGNORED_LOGGERS = ("greenworker.", "celery.utils.dispatch.")
+# have one that always does. ``warnings.warn`` is about the code, even if it stands in an ``except`` block.
+IGNORED_LOGGERS = ("greenworker.", "celery.utils.dispatch.", "py.warnings")
 
 
 def _filter_record(original: Method, log: logging.Logger, /, record: logging.LogRecord) -> Any:

@@ -5,6 +5,7 @@ tests/integration/adaptive/test_services.py has the real libraries.
 
 import logging
 import sys
+import warnings
 from contextvars import copy_context
 from types import SimpleNamespace
 
@@ -102,4 +103,25 @@ def test_a_surplus_connection_of_urllib3_is_no_failure_of_the_task(monkeypatch, 
 
     copy_context().run(task)
     assert "Connection pool is full" in caplog.text
+    assert seen == []
+
+
+def test_a_python_warning_in_an_except_block_is_no_caught_error(monkeypatch, caplog):
+    seen = []
+    monkeypatch.setattr(logging.Logger, "filter", hooks._wrap(logging.Logger.filter, logs._filter_record))
+
+    def task():
+        CURRENT.set(SimpleNamespace(run=SimpleNamespace(ended=False, observe=seen.append)))
+        try:
+            raise KeyError("version")
+        except KeyError:
+            warnings.warn("Using the default version", stacklevel=1)
+
+    with warnings.catch_warnings(action="always"):
+        logging.captureWarnings(True)  # as the worker does
+        try:
+            copy_context().run(task)
+        finally:
+            logging.captureWarnings(False)
+    assert "Using the default version" in caplog.text
     assert seen == []
