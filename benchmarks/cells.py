@@ -488,7 +488,9 @@ CELLS = {
         2_000,
         time_limit=25,
     ),
-    "outage-later": hazard_cell("The same, after 5 s at full speed", (), Service(hangs=(5, 25)), 4_000, time_limit=26),
+    "outage-later": hazard_cell(
+        "A service that hangs for 20 s, after 5 s at full speed", (), Service(hangs=(5, 25)), 4_000, time_limit=26
+    ),
     "quota": hazard_cell(
         "300 calls a minute; three retries on 429",
         (loses(0),),

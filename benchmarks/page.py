@@ -82,15 +82,30 @@ cores with the workers.
 
 The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for each call, and greenworker
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
-A project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 narrow
-the lead.
+With a current OpenSSL, the lead is much smaller, as `scripts/bench django-https-conda` shows. A project that shares one
+client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 also narrow the lead.
 {cores}{named}{kept}{overload}{hazards}{live}{slow_calls}{deploys}{streams}{postgresql}
-## Overhead, latency and memory
+## Overhead
 
-One process with a concurrency of 1,000, unless the row says otherwise. Lower is better, except for tasks/s.
-In `mixed`, a slow machine saturates prefork; on a fast one, the delays are about equal.
+Lower figures are better here.
 
 {table}
+
+## Other costs
+
+These benchmarks show further cases in which greenworker does worse. Run one with `scripts/bench NAME` if it resembles
+your work.
+
+- **`child-noop`:** An empty task in a child process takes more CPU time than in prefork.
+- **`invoice`, `report`:** A backlog of short tasks that query or compute drains a little more slowly than in prefork.
+- **`streams-requests`, `streams-async`:** Reading many streamed answers takes more CPU time than in Celery's
+  threads, arq or Taskiq. Each chunk wakes the process, and passes through gevent's event loop.
+- **`django-raw-wait`:** Without `-c`, tasks that run raw SQL and then wait are slower than in a large prefork pool.
+  Each [keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections), and the worker has only 20.
+- **`notify-workers`:** Several workers on one small service cause more refused calls, because each finds the limit for
+  itself.
+- **`order-redis`:** With several processes, tasks start further out of order than in prefork.
+- **`fleet`:** A worker runs more Redis commands than Celery does, for each task and while it is idle.
 
 ## Method
 
@@ -99,11 +114,11 @@ In `mixed`, a slow machine saturates prefork; on a fast one, the delays are abou
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
 - The rounds of a CPU-bound row often differ by a quarter, and sometimes by a factor of three.
-- Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
-  shown. greenworker acks late; some of the others ack early, which is less work.
+- In the benchmarks of overhead, a worker is one process with a concurrency of 1,000, unless the title says otherwise.
+  Each gets the fastest flags in its documentation. greenworker acks late; some others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
-  and the Django projects. The counts of Redis commands include those inside scripts.
-- Rows that leave the CPUs mostly idle were measured several at a time.
+  and the Django projects.
+- Rows that measure memory, or that leave the CPUs mostly idle, were measured several at a time.
 
 {places}
 """
@@ -113,7 +128,7 @@ CORES = """
 The worker [imports the project once](../how-to/several-workers.md#using-all-cores-of-one-machine) and forks its
 processes. They share less memory as they run, so it is measured again after 20,000 ORM updates.
 Each of the eight has a child process, in which its tasks begin. That makes twice as many processes as in prefork,
-until the tasks have gone green and the children have exited. With "tasks in children", they never do.
+until the tasks have gone green and the children have exited.
 
 {table}
 """
@@ -141,20 +156,19 @@ slower than 32 processes. The last column is the same task without raw SQL. Task
 OVERLOAD = """
 ## Tasks written for prefork
 
-Another Django project drains a backlog of tasks that may fail or slow down when too many run at once. Both workers run
-without flags, so with early acks, and Celery with one child per core. The figures include the time
-that greenworker needs to adapt.
+The project of [Services with limits](#services-with-limits) drains a backlog of tasks that may fail or slow down when
+too many run at once. Both workers run without flags, so with early acks, and Celery with one child per core.
+The figures include the time that greenworker needs to adapt.
 
 {table}
 """
 HAZARDS = """
 ## Services with limits
 
-These tasks of that project catch their errors, so a refused call is lost work that looks like a success. A call
-takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags,
-and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog or, in most rows, after 15 s.
-Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate. In `upload`,
-that takes about 12 of the round's 45 s.
+Another Django project has tasks that catch their errors, so a refused call is lost work that looks like a success.
+A call takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags,
+and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog, or after 15 s unless the
+row needs longer. Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate.
 
 {table}
 """
@@ -168,10 +182,9 @@ which most of this traffic exceeds.
 
 {table}
 
-The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end. In `live-deploy`,
-a worker that has learned nothing needs about a minute to catch up, whereas Celery's gevent pool starts at its
-full `-c`. After the restart, the worker goes on with the concurrency that it had reached.
-`scripts/bench live-blip-early` has its outage while the worker may still be catching up with its start.
+The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end, whereas Celery's
+gevent pool starts at its full `-c`. In `live-blip-early`, the outage comes while the worker is still catching up with
+its start, so the waits are much longer.
 """
 SLOW_CALLS = """
 ## Calls to a language model
@@ -184,7 +197,7 @@ seconds count from its command. The memory is that of all its processes (PSS).
 
 A worker that finds out by itself starts with two calls, and adds one for each call that succeeds, so slow calls make it
 grow slowly. `--min-concurrency` alone runs the calls in child processes until the task has been examined. The SDK's
-client opens at most 1,000 connections by default, so the project raises that limit.
+client opens at most 1,000 connections by default, so the project raises that limit for `scripts/bench slow-calls-2000`.
 """
 DEPLOYS = """
 ## Starts and deploys

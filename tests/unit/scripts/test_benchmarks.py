@@ -133,30 +133,30 @@ def test_page_names_the_rows_from_another_machine() -> None:
     machine = "a server, Debian"
     cells = {name: Measured("2026-01-02", machine, "", cell.contenders) for name, cell in record.read().items()}
     assert page.files(cells)[page.PAGE]().endswith("\nThe benchmarks ran on a server, Debian, 2026-01-02.\n")
-    cells["django-https"].machine = cells["mixed"].machine = "a laptop, Debian"
-    cells["mixed"].date = "2026-01-01"
+    cells["django-https"].machine = cells["django-memory"].machine = "a laptop, Debian"
+    cells["django-memory"].date = "2026-01-01"
     assert page.files(cells)[page.PAGE]().endswith(
         "\nThe benchmarks ran on a server, Debian, 2026-01-02.\n"
-        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `django-https`, `mixed`.\n"
+        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `django-https`, `django-memory`.\n"
     )
 
 
 def test_each_table_names_the_versions_of_its_rows() -> None:
     cells = record.read()
-    versions = {"mixed": "0.9.0", "deploys": "0.9.0+abc"}
+    versions = {"mail": "0.9.0", "deploys": "0.9.0+abc"}
     for name, cell in cells.items():
         for rounds in cell.contenders.values():
             rounds.version = f"greenworker {versions.get(name, '0.10.0')}"
     text = page.files(cells)[page.PAGE]()
     assert text.count("|\n\nMeasured on ") == text.count("\n|---|")
-    assert "Measured on version 0.10.0, but `mixed` on version 0.9.0.\n" in text
+    assert "Measured on version 0.10.0, but `mail` on version 0.9.0.\n" in text
     assert "Measured on a development version after 0.9.0.\nAt the first start" in text
 
 
 def test_each_table_says_what_the_worker_had_learned() -> None:
     recorded = record.read()
-    cells = {name: recorded[name] for name in (*page.DRAWN, "live-blip", "mixed", "project")}
-    cells["live-blip-early"] = cells["live-blip"]
+    cells = {name: recorded[name] for name in (*page.DRAWN, "live-blip", "live-blip-early", "django-memory")}
+    cells["mixed"] = curve({DEFAULT: dict.fromkeys(CELLS["mixed"].shown, 1.0)})
     lines = page.files(cells)[page.PAGE]().splitlines()
     assert [line for line in lines if line.startswith("The worker had learned")] == [
         "The worker had learned nothing.",
