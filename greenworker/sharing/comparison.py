@@ -315,6 +315,8 @@ class Comparison:
             line = locate_frame(callers[0])
         elif kind == CACHE_LOCK:
             line = NO_LINE  # A library's decorator or base class has taken the lock for the task.
+        elif kind == SAME_CONNECTION:
+            line = NO_LINE  # An async engine runs its statements in a greenlet, whose stack lacks the task's frames.
         else:
             return  # The call is outside the task's own code, as when the worker stores the result.
         self._uses[place] = Hazard.at(line, self._history.task, kind, expression)

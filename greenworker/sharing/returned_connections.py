@@ -37,7 +37,10 @@ class ReturnedConnections:
         self._is_returned = False
 
     def relies_on_state(self, frame: FrameType, method: str) -> bool:
-        """Note a call of one of SQLALCHEMY_METHODS. Return True for a statement that follows such a return."""
+        """Note a call of one of SQLALCHEMY_METHODS.
+
+        Return True for a statement that runs after the connection with the state has gone back to the pool.
+        """
         if method == CLOSE_METHOD:
             if id(read_variable(frame, "self", None)) == self._connection_id:
                 self._is_returned = True
@@ -46,7 +49,7 @@ class ReturnedConnections:
         if type(statement) is not str:
             return False
         if LEAVES_STATE.search(statement):
-            # That makes an earlier return harmless: a listener of ``after_begin`` may set up each transaction anew.
+            # That makes an earlier return harmless: a listener of ``after_begin`` may set up every transaction.
             context = read_variable(frame, "context", None)
             self._connection_id = id(objects.attributes_of(context).get("root_connection"))
             self._is_returned = False

@@ -1,13 +1,16 @@
 """Tasks that use a pool of SQLAlchemy. Each task's docstring has the place that it must report, if any."""
 
+import asyncio
 import os
 
 from celery import Celery
-from sqlalchemy import create_engine, event, func, select, text
+from sqlalchemy import NullPool, create_engine, event, func, select, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 app = Celery(fixups=())
 engine = create_engine(os.environ["POSTGRESQL"].replace("postgresql:", "postgresql+psycopg:"))
+async_engine = create_async_engine(engine.url, poolclass=NullPool)  # each run has its own event loop
 Session = sessionmaker(engine)
 TenantSession = sessionmaker(engine)
 
@@ -63,3 +66,26 @@ def state_of_one_transaction(n):
 @app.task
 def schema_for_each_transaction(n):
     work(TenantSession)
+
+
+@app.task
+def temporary_table(n):
+    """execute()"""
+    with Session() as session:
+        session.execute(text("CREATE TEMP TABLE IF NOT EXISTS batch_of_run (id int)"))
+        session.commit()
+        session.execute(text("DROP TABLE IF EXISTS batch_of_run"))
+        session.commit()
+
+
+@app.task
+def lock_of_an_async_session(n):
+    """execute()"""
+
+    async def lock_and_unlock():
+        async with AsyncSession(async_engine) as session:
+            await session.execute(select(func.pg_advisory_lock(n)))
+            await session.commit()
+            await session.execute(select(func.pg_advisory_unlock(n)))
+
+    asyncio.run(lock_and_unlock())
