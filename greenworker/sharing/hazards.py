@@ -121,7 +121,7 @@ class Hazard(NamedTuple):
     @property
     def cure(self) -> str:
         cure = f"{KINDS[self.kind].cure}. Otherwise this task needs isolation = process"
-        if self.kind == SESSION:  # sharing it is never safe
+        if self.kind in (SESSION, SAME_CONNECTION):  # sharing it is never safe
             return cure
         if self.kind == LOCK:
             return f"{cure}. But if it holds the lock only briefly, add {self.expression} to [worker] shared_places"

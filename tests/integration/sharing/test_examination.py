@@ -74,6 +74,7 @@ def test_locks_in_the_local_memory_cache(tmp_path: Path) -> None:
 def test_state_that_is_left_in_a_pooled_connection(tmp_path: Path, postgresql_url: str) -> None:
     found = check_tasks(tmp_path, "returned_connections", POSTGRESQL=postgresql_url.partition("?")[0])
     assert "counts on getting the same one for execute(), at " in found["lock_across_commits"].text
+    assert "greenworker: shared" not in found["lock_across_commits"].cure
 
 
 def test_examination_bears_other_runs_threads_and_time_limits(tmp_path: Path) -> None:
