@@ -78,7 +78,8 @@ That memory includes two children, which exit once they have been idle for a min
 ![The rate and the memory of each worker, for webhooks over HTTP and over HTTPS](performance.svg)
 
 "Times Celery's best" is for one process, and for `--processes auto`. The web server and the databases share the two
-cores with the workers.
+cores with the workers. One process is limited by its core, so the ratio falls on a slower machine: on one where
+Celery's best was a quarter slower, it was 0.7 over plain HTTP.
 
 The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for each call, and greenworker
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
