@@ -57,7 +57,8 @@ def warn_of_fallbacks() -> None:
         missing = first_missing(imported)
         if missing:
             tested = PYTHON if _package_of(missing) in sys.stdlib_module_names else row.tested
-            warn_once(f"Cannot adapt all of {describe_versions(tested)}, which lacks {missing}. At worst: {row.loss}")
+            versions = describe_versions(tested)
+            warn_once(f"Cannot adapt all of {versions}, which lacks {missing}. This is what may happen: {row.loss}")
 
 
 def first_missing(names: Names) -> str:
