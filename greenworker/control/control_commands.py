@@ -412,6 +412,6 @@ def election(
 ) -> None:
     """Elect one node to perform an action.
 
-    The nodes elect one of them, which then performs ``action``. See docs/how-to/several-workers.md.
+    The nodes elect one of them, which then performs ``action``. See docs/reference/processes.md.
     """
     node.cluster.elect(id, topic, action)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -48,8 +49,9 @@ def _integrations() -> Iterator[str]:
 
 def _integration_reasons() -> Iterator[str]:
     yield from ("| Name and tested versions | Why | Without it |", "|---|---|---|")
-    for row in integrations.ROWS:
-        yield f"| `{row.name}`, {row.tested} | {_reason(row)} | {row.loss}. |"
+    for (reason, loss), rows in groupby(integrations.ROWS, lambda row: (_reason(row), row.loss)):
+        names = "<br>".join(f"`{row.name}`, {row.tested}" for row in rows)
+        yield f"| {names} | {reason} | {loss}. |"
 
 
 def _patches(rows: tuple[Row, ...]) -> Iterator[str]:

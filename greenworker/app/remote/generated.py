@@ -420,7 +420,7 @@ class ControlMethods:
     ) -> Replies:
         """Elect one node to perform an action.
 
-        The nodes elect one of them, which then performs ``action``. See docs/how-to/several-workers.md.
+        The nodes elect one of them, which then performs ``action``. See docs/reference/processes.md.
         """
         return self.broadcast("election", {"id": id, "topic": topic, "action": action}, destination, **options)
 
