@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 MAX_CPU_TIME = 1.0  # seconds; for the most calls that ``sharing/examination`` follows, at 2 microseconds each
+MAX_OVERHEAD = 20.0  # seconds; a starved child can take minutes to get that CPU time, and a limit must still stop it
 
 
 class Overhead:
@@ -33,7 +34,7 @@ class Overhead:
             share = min(1.0, self._cpu_left / used)
             self._cpu_left -= share * used
             self._seconds += share * (used + wait - wait_before)
-        return self._seconds
+        return min(self._seconds, MAX_OVERHEAD)
 
     def _read(self) -> tuple[float, float]:
         """Return the seconds for which it has used a CPU, and waited for one."""
