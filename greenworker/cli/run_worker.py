@@ -305,6 +305,7 @@ def _run(
         *library_warnings,
         *structlog_warnings(),
         *_service_warnings(app, identity),
+        *_unmatched_sections(app, identity),
     ):
         logger.warning("%s", text)
     report_loaded(invocation, settings.log.file)
@@ -320,6 +321,15 @@ def _service_warnings(app: App, identity: WorkerIdentity | None) -> Iterable[Set
     if identity is None:
         return app.settings.warnings
     return default_queue_warnings(app) if identity.index == 0 else ()
+
+
+def _unmatched_sections(app: App, identity: WorkerIdentity | None) -> Iterable[str]:
+    is_first_process = identity is None or identity.index == 0
+    if not (is_first_process and (app.settings.tasks or app.settings.limits)):
+        return ()
+    from greenworker.cli.section_warnings import unmatched_sections  # imported lazily: most workers have no sections
+
+    return unmatched_sections(app)
 
 
 def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:

@@ -20,7 +20,7 @@ INHERITED = ("fair",)  # the keys that a more specific section does not hide
 
 def section_warnings(app: App) -> Iterator[str]:
     """Yield a warning for each section that matches no task, or that hides keys of another section."""
-    for kind, sections in (("task", app.settings.tasks), ("limit", app.settings.limits)):
+    for kind, sections in _by_kind(app):
         yield from _unmatched(app, kind, sections)
         yield from _hiding(app, kind, sections)
     for name, entry in app.settings.periodic.items():
@@ -34,6 +34,16 @@ def section_warnings(app: App) -> Iterator[str]:
         for pattern, route in app.settings.routes.items():
             if route.queue not in (None, *app.settings.worker.queues):
                 yield f"{_located(app, f'route {pattern}', route)} queue: {route.queue} is not in the QUEUES of TASKS"
+
+
+def unmatched_sections(app: App) -> Iterator[str]:
+    """Yield a warning for each section that matches no task. A misspelled one may have been meant to protect a task."""
+    for kind, sections in _by_kind(app):
+        yield from _unmatched(app, kind, sections)
+
+
+def _by_kind(app: App) -> tuple[tuple[str, Mapping[str, Any]], ...]:
+    return ("task", app.settings.tasks), ("limit", app.settings.limits)
 
 
 def _wrong_arguments(app: App, name: str, task: Any) -> Iterator[str]:

@@ -28,6 +28,7 @@ from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import verdict_table
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
+from greenworker.cli.section_warnings import unmatched_sections
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.costs import BUSY_RUNS, computes, explain, runs_per_core
 from greenworker.diagnosis.errors import check_room
@@ -241,6 +242,8 @@ def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> 
 def _check_settings(app: App, facts: Facts) -> list[Finding]:
     """Report the warnings about this command's settings, and about those that the workers run with."""
     warnings: list[tuple[str, str]] = [*app.settings.warnings, *default_queue_warnings(app)]
+    if app.tasks.own_count():  # without -A, it knows no task names
+        warnings += [(text, "correct the section's name, or remove it") for text in unmatched_sections(app)]
     for node in facts.values():
         warnings += [(text, fix) for text, fix in node.get("settings_warnings", ())]  # 0.7.0 has none
     return [Finding(WARNING, "settings", text, fix) for text, fix in dict.fromkeys(warnings)]
