@@ -121,6 +121,8 @@ class Hazard(NamedTuple):
     @property
     def cure(self) -> str:
         cure = f"{KINDS[self.kind].cure}. Otherwise this task needs isolation = process"
+        if self.kind in (SESSION, CONNECTION):
+            cure += ". Children cannot share a connection that was opened at import, so open it in worker_process_init"
         if self.kind in (SESSION, SAME_CONNECTION):  # sharing it is never safe
             return cure
         if self.kind == LOCK:
