@@ -194,7 +194,8 @@ class ConcurrencyPolicy:
             del run.open_calls[seen.number]
             service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
         run.has_server_error |= seen.is_error
-        run.has_customer_error = seen.is_client_error or (seen.is_error and task not in service.users)
+        has_failed = seen.is_error or bool(seen.refusal)
+        run.has_customer_error = seen.is_client_error or (has_failed and task not in service.users)
         if service in run.last_refused:
             run.last_refused[service] = bool(seen.refusal)
             if seen.refusal and not seen.is_error:

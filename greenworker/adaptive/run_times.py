@@ -85,7 +85,7 @@ class RunTimes:
     def explain(self) -> str:
         """Say why more runs at once do not pay."""
         if self.serial_streak >= SERIAL_STREAK:
-            return "its runs end no faster than one at a time would, as if they waited for a lock"
+            return "its runs end no faster than one at a time would, as behind a lock or under steady, light traffic"
         return f"more at once make its runs slower: even the quickest take {self.quickest:.2f} s"
 
     @property

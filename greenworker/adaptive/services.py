@@ -75,6 +75,7 @@ class Service:
         self._recent_calls = self._recent_refusals = self._recent_seconds = 0.0
         self._recent_since = -math.inf  # when the calls began, or resumed after a pause
         self._accepted_at_refusal = 0.0  # calls in the minute before the last refusal
+        self._share_at_refusal = 0.0  # of the calls in that minute that were refused
         self._slowest_answer = 0.0  # seconds, lately
         self._refusing_since = math.inf  # without an answer in between
         self._in_a_row = 0  # refusals since then
@@ -152,6 +153,7 @@ class Service:
         self._refused_at = now
         self._fewest_refused = min(self._fewest_refused, open_at_start)
         self._accepted_at_refusal = self._recent_calls - self._recent_refusals
+        self._share_at_refusal = self._recent_refusals / self._recent_calls
 
     def count_swallowed(self, task: str, now: float, *, is_user: bool = True) -> None:
         if (swallowed := self.callers.get(task)) is not None:
@@ -210,6 +212,7 @@ class Service:
             "is_one_of_many": not (self.users and any(each.is_user for each in recent.values())) and refuses_all,
             "refusal": self.last_refusal,
             "at_once": at_once,
+            "is_occasional": self._share_at_refusal <= MAX_USUAL and not self.ceiling.learned,
             "per_minute": self._accepted_at_refusal if is_quota else None,
         }
 

@@ -66,6 +66,8 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
     elif setup["is_fixed"]:
         seen = f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well"
         seen += f", so {baseline} is no longer an upper limit"
+        if setup["is_prefork"]:
+            seen += ". Tasks with isolation = process may get more children, unless you set children"
         if not setup["is_prefork"]:
             seen += ". Its green tasks are not examined, so check first that they keep no run's data in a global"
         yield Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
@@ -79,14 +81,14 @@ def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
 
 def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
     for name, seen in known_to_share(facts).items():
-        advice = "If other tasks read what it stores there, give them the same isolation"
+        advice = "If other tasks read what it stores there, keep them in child processes too"
+        advice += ". The doctor's report says what to change in the code"
         yield Proposal(section_for("task", name), {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
     may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
     for name, task in tasks.items():
         losses = Losses(name, facts)
-        if may_go_green and _suits_auto(name, task, facts) and losses.share("all") < NOTABLE_SHARE:
-            seen = "It computes little, and no shared state was found in the runs that were examined"
-            yield Proposal(section_for("task", name), {"isolation": AUTO}, seen)
+        if may_go_green and _suits_auto(name, task, facts):
+            yield _to_auto(losses)
         limits = [
             node["tasks"][name]["met_limit"] for node in facts.values() if node["tasks"].get(name, {}).get("tally")
         ]
@@ -95,6 +97,14 @@ def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
             yield Proposal(section_for("limit", name), max_running(count), f"It has met a limit: {limits[0]['reason']}")
         if task["per_core"] and task.get("login_limit"):
             yield _more_logins(name, task["login_limit"])
+
+
+def _to_auto(task: Losses) -> Proposal:
+    seen = "It computes little, and no shared state was found in the runs that were examined"
+    doubt = ""
+    if task.share("all") >= NOTABLE_SHARE:
+        doubt = f"{task.share('all'):.0%} of its runs have gone wrong: first check that more at once cannot add to that"
+    return Proposal(section_for("task", task.name), {"isolation": AUTO}, seen, doubt)
 
 
 def _more_logins(name: str, limit: Row) -> Proposal:

@@ -136,7 +136,9 @@ def _met_limit(node: Node, stats: TaskStats) -> dict[str, Any] | None:
     limit, cause, reason = node.scheduler.statistics.policy.explain(task, time.monotonic())
     if task.limit.takes_turns:  # then the baseline is too many as well
         limit = min(limit, TAKING_TURNS)
-    has_failed = stats.tally.describe()["bad"]["above"] > 0  # without that, "slower" may be a passing state
+    # Without failures, "slower" may be a passing state. Refusals do not count, because they have set no ceiling.
+    tally = stats.tally.describe()
+    has_failed = tally["bad"]["above"] > 0 and tally["bad"]["all"] > tally["refused"]
     return {"limit": limit, "reason": reason} if cause == "slower" and has_failed else None
 
 

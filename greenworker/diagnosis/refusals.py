@@ -22,6 +22,7 @@ from greenworker.diagnosis.model import (
 HEADROOM = 0.8  # of what the service has accepted
 MAX_TASKS = 5  # for which a section is printed
 RETRY = "have the task retry a refused call"
+OCCASIONAL = "Most calls are accepted, so look for one broken customer first. If the load is to blame, try"
 NEEDS_STORE = "# This also needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
 
 
@@ -102,4 +103,6 @@ def _fix(found: Deployment, tasks: Sequence[str], rows: Sequence[Row]) -> tuple[
     text = format_sections(sections)
     if per_minute < 1:  # without a store, workers divide a rate among them
         text = _with_store(found, text)
+        if all(row.get("is_occasional") for row in rows):  # a limit might only slow down all other customers
+            return f". {OCCASIONAL}:\n{text}", {}
     return f", or stay within what the service has accepted:\n{text}", sections

@@ -143,7 +143,9 @@ def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
     worker = start(shop, *arguments)
     with Service(seconds=0).running(free_port()) as healthy, closed_port() as broken:
         run_all(shop, worker, "deliver", [*[(healthy,)] * 4, (broken,), *[(healthy,)] * 3] * 25)
-    findings = {each["kind"]: each for each in doctor(shop)["findings"] if each["subject"] in {broken, healthy}}
+    report = doctor(shop)
+    assert report["tasks"]["shop.deliver"]["tally"]["bad"]["all"] == 0, "the runs have failed for one customer"
+    findings = {each["kind"]: each for each in report["findings"] if each["subject"] in {broken, healthy}}
     assert findings["refused_calls"]["text"].startswith(f"25 run(s) of shop.deliver succeeded although {broken}")
     assert "[limit" not in findings["refused_calls"]["fix"]
     assert findings["service_down"]["fix"].endswith("per argument NAME")

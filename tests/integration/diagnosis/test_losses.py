@@ -143,6 +143,24 @@ def test_one_outage_gets_no_limit(shop, task):
     assert not [name for name in written(shop) if name.startswith("limit")]
 
 
+def test_refusals_that_do_not_depend_on_the_load_get_no_limit(shop):
+    service = Service(seconds=0.5, flaky_share=0.1)  # as with one broken customer on a shared host
+    with service.running() as host:
+        start(shop, "-c", "4", "--isolation", "process")
+        run_all(shop, *[("deliver", host)] * 120)
+    report = doctor(shop, "--write", "next.ini")
+    assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
+    assert not [name for name in written(shop) if name.startswith("limit")]
+    assert "# [task shop.deliver]" in (shop.scene.folder / "next.ini").read_text(), "it says why it sets no isolation"
+
+
+def test_a_misspelled_section_is_reported(shop):
+    worker = start(shop, **{"task shop.delivr": {"isolation": "process"}})
+    warning = "[task shop.delivr] matches no task, so it has no effect; did you mean shop.deliver?"
+    wait_until(lambda: warning in worker.output)
+    assert warning in warnings(doctor(shop, "-C", "worker.ini"), "settings")
+
+
 def test_a_gevent_project_hears_of_sharing_and_keeps_its_cache_in_the_worker(shop):
     worker = start(shop, "-c", "4", "-P", "gevent", **{"task shop.*": {"time_limit": "1m"}})
     run_all(shop, *[("reads",)] * 4)

@@ -185,6 +185,14 @@ def test_a_few_scattered_refusals_under_load_do_not_rule_out_a_limit(refusals, a
     assert service.swallowed(0.0)["at_once"] == advised
 
 
+@pytest.mark.parametrize(("accepted", "is_occasional"), [(9, True), (1, False)])
+def test_a_small_share_of_refusals_is_occasional(accepted, is_occasional):
+    service = Service("api:443", FLOOR, FLOOR, print)
+    for refusal in [*[""] * accepted, "HTTP 503"] * 5:
+        service.count_end(0.0, 0.01, refusal, 4)
+    assert service.swallowed(0.0)["is_occasional"] is is_occasional
+
+
 def test_retry_after_is_bounded_and_pauses_all_names_of_the_service():
     server = Server(refuses=window_quota(True, period=86_400))
     backlog = Backlog(task=server.call, other=server.call, elsewhere=waits_long).run(60)
