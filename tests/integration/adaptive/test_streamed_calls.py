@@ -181,7 +181,8 @@ def test_no_hook_runs_for_each_chunk(readers, client):
         return readers.send("green.count_hooks", client, f"http://{readers.host}/{chunks}").get(60)
 
     count(1)  # this may import the client
-    assert 0 < count(60) <= count(30)
+    # A hook would add two events for each chunk. A few more or less come from how often connecting has to wait.
+    assert 0 < count(60) < count(30) + 30
 
 
 @pytest.mark.parametrize("place", PLACES)
