@@ -216,7 +216,10 @@ def _local_classes() -> tuple[type, ...]:
 
 
 def _is_projects(name: str, members: dict[str, Any], packages: Collection[str]) -> bool:
-    return name.partition(".")[0] in packages or "-packages/" not in str(members.get("__file__") or "-packages/")
+    package = name.partition(".")[0]
+    if package == "django":  # Outside site-packages, as after ``pip install --target``, it would look like the project.
+        return False
+    return package in packages or "-packages/" not in str(members.get("__file__") or "-packages/")
 
 
 def _find_locals(names: Iterable[str], packages: Collection[str]) -> Iterator[tuple[str, Any, bool]]:
