@@ -27,8 +27,8 @@ from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import verdict_table
-from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.cli.section_warnings import unmatched_sections
+from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.costs import BUSY_RUNS, computes, explain, runs_per_core
 from greenworker.diagnosis.errors import check_room

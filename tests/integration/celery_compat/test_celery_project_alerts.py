@@ -52,4 +52,5 @@ def test_errors_reach_a_handler_on_celerys_logger(open_scene: OpenScene) -> None
         proxy.refuse()
         proxy.cut()
         worker.wait_for_line("^ALERT Cannot connect")
+        proxy.refuse(False)  # the shutdown waits for a dead letter that the cut has left unconfirmed
     assert worker.output.count("(unknown)") == 2  # the alert, and the line in the log
