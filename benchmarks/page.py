@@ -115,10 +115,8 @@ your work.
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
 - The rounds of a CPU-bound row often differ by a quarter, and sometimes by a factor of three.
-- In the benchmarks of overhead, a worker is one process with a concurrency of 1,000, unless the title says otherwise.
-  Each gets the fastest flags in its documentation. greenworker acks late; some others ack early, which is less work.
-- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed`
-  and the Django projects.
+- CPU time is the worker's, without the broker. They run on separate cores, except where a worker has several processes
+  or a Django project.
 - Rows that measure memory, or that leave the CPUs mostly idle, were measured several at a time.
 
 {places}
@@ -393,8 +391,10 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
 
     Most show one. Where there is CPU time, it is that: tasks a second are bounded by the broker, too.
     """
-    yield "| Benchmark | Figure | greenworker | Celery | Dramatiq | `scripts/bench` |"
-    yield "|---|---|---:|---:|---:|---|"
+    contenders = [who for cell in measured.values() for who in cell.medians()]
+    peers = [peer for peer in PEERS if any(who.startswith(peer) for who in contenders)]
+    yield f"| {' | '.join(['Benchmark', 'Figure', 'greenworker', *map(str.title, peers), '`scripts/bench`'])} |"
+    yield f"|---|---|---:|{'---:|' * len(peers)}---|"
     for name, cell in measured.items():
         medians = cell.medians()
         if not medians:
@@ -406,7 +406,7 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         title = _title(name, cell)
         label = f"`{name}`"
         for unit in CELLS[name].shown or [usual]:
-            of_peers = [[medians[other][unit] for other in others if other.startswith(peer)] for peer in PEERS]
+            of_peers = [[medians[other][unit] for other in others if other.startswith(peer)] for peer in peers]
             figures = [number(medians[ours][unit]), *(number(min(each)) if each else "" for each in of_peers)]
             yield f"| {title} | {'at ' if by_size else ''}{unit} | {' | '.join(figures)} | {label} |"
             title = label = ""
