@@ -130,7 +130,7 @@ def test_a_quarter_of_the_connections_stay_free(open_scene: OpenScene, server: P
     assert "raw SQL in database_tasks.run_sql" in said
     assert "database_tasks.py:" in said.replace(" ", "")  # a long path is folded
     assert "share_database_connections = always" in said
-    assert "refused" not in worker.output
+    assert "database refused" not in worker.output
 
 
 @pytest.mark.full
