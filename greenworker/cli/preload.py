@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 # Imported on demand elsewhere, because a single process may do without them
 LAZY_MODULES = (
+    "greenworker.isolation.placement.self_check",
     "greenworker.isolation.placement.state_watch",
     "greenworker.scheduling.gates.child",
     "greenworker.worker.child",
