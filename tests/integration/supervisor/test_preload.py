@@ -214,7 +214,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
     for event in "worker_init", "worker_ready", "cleared", "worker_shutdown", "atexit":
         assert project.pids(event) == [template_of(worker)], event
     assert len(project.pids("greeted")) == 1
-    assert len(project.pids("late")) == (0 if mode in ("default", "children") else 5)
+    assert len(project.pids("late")) == (0 if mode == "children" else 5)
     assert not list(project.scene.folder.glob("certificate-*"))
     assert "Traceback" not in worker.output
 
