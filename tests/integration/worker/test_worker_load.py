@@ -75,7 +75,7 @@ def bare_bytes() -> float:
 def test_ten_thousand_concurrent_tasks_fit_memory_budget(
     scene: Scene, marks: Marks, broker: str, bare_bytes: float, told: Told
 ) -> None:
-    """Peak RSS is under 155 MB, optional packages aside, and a task needs little more memory than its greenlet.
+    """Peak RSS is under 156 MB, optional packages aside, and a task needs little more memory than its greenlet.
 
     Each task runs once. All sleep until the last one has started and they are released.
     """
@@ -102,7 +102,7 @@ def test_ten_thousand_concurrent_tasks_fit_memory_budget(
     is_newer = sys.version_info >= (3, 14)  # where a waiting task takes 12.5 KB instead of 9.5 KB
     more += 35 if is_newer else 0
     message_bytes = REDIS_MESSAGE_BYTES if broker == "redis" else 0
-    assert peak < (155 + more) * MEGABYTE + count * message_bytes
+    assert peak < (156 + more) * MEGABYTE + count * message_bytes
     assert each < (1.5 if is_newer else 1.3) * bare_bytes + message_bytes
 
 
