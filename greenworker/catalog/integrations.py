@@ -99,8 +99,8 @@ ROWS = (
         },
         optional_names={
             "sqlalchemy.pool:QueuePool()": "_dec_overflow _max_overflow _pool",
-            "sqlalchemy.util.queue:AsyncAdaptedQueue": "_queue",
-            "sqlalchemy.event.attr:_ListenerCollection": "_exec_w_sync_once",
+            "sqlalchemy.util.queue:AsyncAdaptedQueue": "_queue>=1.4",
+            "sqlalchemy.event.attr:_ListenerCollection": "_exec_w_sync_once>=1.4",
             "asyncio:Queue": "_get_loop _wakeup_next",
         },
     ),

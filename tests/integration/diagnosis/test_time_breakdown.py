@@ -168,7 +168,8 @@ def test_calls_are_timed_in_the_threads_pool(shop, port, isolation):
 @pytest.mark.parametrize("version", ["1.3", "1.4"])
 def test_queries_of_old_sqlalchemy_are_counted(shop, version):
     packages = install(f"sqlalchemy-{version}", ["--no-deps", f"sqlalchemy=={version}.*"])
-    (shop.scene.folder / "sqlalchemy").symlink_to(packages / "sqlalchemy")
+    for each in packages / "sqlalchemy", *packages.glob("*.dist-info"):
+        (shop.scene.folder / each.name).symlink_to(each)
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/counted_queries"))
     worker = shop.start(worker={"concurrency": 100}, **BEGIN_GREEN)
     row = measure(shop, {"four": 30})["four"]
