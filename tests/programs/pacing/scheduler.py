@@ -20,6 +20,10 @@ from tests.support.patched import POOL
 from tests.support.polling import wait_until
 from tests.support.pool.pool_scenes import Gate
 
+# Seconds of CPU time between yields. gevent runs 50 steps before it fires a timer, so its steps are short. On eventlet,
+# an iteration of the loop that takes less than IDLE_ITERATION counts as idle, so its steps must be longer than that.
+SPIN_STEP = {"gevent": 0.0001, "eventlet": 0.001}[POOL]
+
 
 class Task:
     run = stopping = line = None
@@ -159,9 +163,9 @@ def a_job_that_waits_for_its_ack_counts():
 
 
 def _spin_until(done):
-    """Keep the loop from being idle. The steps are short, because gevent runs 50 of them before it fires a timer."""
+    """Keep the loop from being idle."""
     while not done:
-        until = time.thread_time() + 0.0001
+        until = time.thread_time() + SPIN_STEP
         while time.thread_time() < until:
             pass
         time.sleep(0)
