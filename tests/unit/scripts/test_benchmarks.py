@@ -102,9 +102,10 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
         path,
     )
     texts = {name: text() for name, text in page.files(record.read(path)).items()}
-    assert "| CPU µs a task | 90.9 | 500 |  | `amqp-noop` |" in texts[page.PAGE]
-    assert "| at 10,000 | 8.9 | 23.8 |  | `memory` |" in texts[page.PAGE]
-    assert "\n|  | MB (PSS) | 111 | 888 |  |  |" in texts[page.PAGE]
+    assert "| greenworker | Celery | `scripts/bench` |" in texts[page.PAGE], "Dramatiq failed, so it has no column"
+    assert "| CPU µs a task | 90.9 | 500 | `amqp-noop` |" in texts[page.PAGE]
+    assert "| at 10,000 | 8.9 | 23.8 | `memory` |" in texts[page.PAGE]
+    assert "\n|  | MB (PSS) | 111 | 888 |  |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
     assert {OURS, "11,000", "123"} <= {text.text for text in drawn}
 
