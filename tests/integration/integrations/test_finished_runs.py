@@ -76,5 +76,6 @@ def test_a_hard_limit_stops_executemany_like_any_query(scene, server, size, sect
     rows = scene.call("count").get(timeout=30)
     may_commit = size == "autocommitted" and sections is not BEGIN_GREEN  # as in prefork, by where the signal lands
     assert rows == 0 or may_commit
-    assert "error ignored" not in worker.output
+    if sections is BEGIN_GREEN:  # in a child, psycopg may warn if the signal interrupts it, and the child is replaced
+        assert "error ignored" not in worker.output
     speed.at_most(worker.output.count("its slot is replaced"), 0, "runs that were slow to stop")
