@@ -358,6 +358,16 @@ ROWS = (
         },
     ),
     Row(
+        name="asyncio_tls",
+        kind=Kind.BUILT_IN,
+        change="The read buffer of a TLS connection starts at 16 kB, and grows for large responses.",
+        reason="asyncio fills 256 kB for each connection.",
+        loss="Each asynchronous HTTPS call takes 240 kB more",
+        code="green/aio/tls_buffers.py",
+        patches={"asyncio.sslproto:SSLProtocol": "buffer_updated"},
+        private_names={"asyncio.sslproto:SSLProtocol": "buffer_updated max_size"},
+    ),
+    Row(
         name="wrapt",
         kind=Kind.BUILT_IN,
         change="In children, wrapped methods of green classes accept native instances.",

@@ -38,6 +38,7 @@ from greenworker.base.current import CURRENT, for_current_task
 from greenworker.green import unpatching
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.aio.polling import patch_polling
+from greenworker.green.aio.tls_buffers import grow_tls_buffers_on_demand
 from greenworker.green.aio.turns import Turns
 from greenworker.green.base import Backend
 from greenworker.green.hub_process import HUB_PROCESS
@@ -304,6 +305,7 @@ def patch_asyncio(backend: Backend) -> None:
     _wait_for_children_by_waitpid()
     _patch_runner()
     patch_polling(backend)
+    grow_tls_buffers_on_demand()
     if sys.version_info < (3, 14):
         _track_tasks_per_loop()
 
