@@ -4,17 +4,25 @@ from greenworker.catalog.rows import Kind, Row, Versions
 
 ASGIREF = Versions("asgiref", "3.6", "3.14")
 DJANGO = Versions("django", "4.1", "6.1")
+HTTPX = Versions("httpx", "0.23", "0.29")
+HTTPX2 = Versions("httpx2", "2.0", "2.18")
 REDIS = Versions("redis", "4.3", "8.2")
 
 # Reasons that several rows have
 CAUGHT = "Tasks catch their errors, so their outcomes do not show an overload."
 FEW_LOGINS = "SSH servers drop logins beyond a few at once."
+LIMITED_CLIENT = "A client has 100 connections, however many tasks share it."
+OWN_CONNECTION = "A call without a shared client opens a connection of its own."
+POLLS_UNDER_LOCK = "It polls each idle connection while it holds its pool's lock, and a green poll yields."
 STARTS_EARLY = "Its launcher imports sockets and starts threads before the worker can patch."
 TIME_BREAKDOWN = "The history shows where a task's time goes."
 WAITS_IN_C = "It waits in C, where monkey-patching has no effect."
 
 # Losses that several rows have
 BLOCKS = "Its waits block all tasks: give those that use it isolation = process"
+NO_REUSE = "reuse_connections has no effect on its calls: share one client between tasks"
+POOL_TIMEOUTS = "Tasks that share a client can fail with PoolTimeout: give it limits with a higher max_connections"
+SLOW_CLIENT = "A shared client takes more CPU time"
 UNOBSERVED = "Refusals that tasks catch do not lower their concurrency: set max_running if the service has a limit"
 UNLIMITED_LOGINS = "Nothing limits how many tasks log in to an SSH server at once: set max_running"
 UNTIMED = "The time of its queries counts as other time"
@@ -300,6 +308,114 @@ ROWS = (
         patches={"urllib3.connectionpool:ConnectionPool": "QueueCls"},
     ),
     Row(
+        name="httpx_limit",
+        module="httpx",
+        kind=Kind.GREEN,
+        installer="http_speedups:lift_default_limit",
+        change="A `Client` without `limits` opens as many connections as it needs.",
+        reason=LIMITED_CLIENT,
+        loss=POOL_TIMEOUTS,
+        code="integrations/http_speedups.py",
+        tested=HTTPX,
+        patches={"httpx:HTTPTransport": "__init__"},
+        private_names={"httpx": "_config", "httpx._config": "DEFAULT_LIMITS"},
+    ),
+    Row(
+        name="httpcore",
+        module="httpcore",
+        kind=Kind.GREEN,
+        installer="http_speedups:poll_without_yielding",
+        change="A client of httpx checks its idle connections without yielding.",
+        reason=POLLS_UNDER_LOCK,
+        loss=SLOW_CLIENT,
+        code="integrations/http_speedups.py",
+        tested=HTTPX,
+        patches={"httpcore._utils": "select"},
+        private_names={"httpcore": "_utils", "httpcore._utils": "select"},
+    ),
+    Row(
+        name="httpx2_limit",
+        module="httpx2",
+        kind=Kind.GREEN,
+        installer="http_speedups:lift_httpx2_default_limit",
+        change="A `Client` without `limits` opens as many connections as it needs.",
+        reason=LIMITED_CLIENT,
+        loss=POOL_TIMEOUTS,
+        code="integrations/http_speedups.py",
+        tested=HTTPX2,
+        patches={"httpx2:HTTPTransport": "__init__"},
+        private_names={"httpx2": "_config", "httpx2._config": "DEFAULT_LIMITS"},
+    ),
+    Row(
+        name="httpcore2",
+        module="httpcore2",
+        kind=Kind.GREEN,
+        installer="http_speedups:poll_httpcore2_without_yielding",
+        change="A client of httpx2 checks its idle connections without yielding.",
+        reason=POLLS_UNDER_LOCK,
+        loss=SLOW_CLIENT,
+        code="integrations/http_speedups.py",
+        tested=HTTPX2,
+        patches={"httpcore2._utils": "select"},
+        private_names={"httpcore2": "_utils", "httpcore2._utils": "select"},
+    ),
+    Row(
+        name="requests_reuse",
+        module="requests",
+        kind=Kind.REUSE,
+        installer="reuse.requests:install",
+        change="With `reuse_connections`, the default adapters share their idle connections.",
+        reason=OWN_CONNECTION,
+        loss=NO_REUSE,
+        code="integrations/reuse/requests.py",
+        tested=Versions("requests", "2.28", "2.34"),
+        in_children=True,
+        patches={"requests:Session": "__init__"},
+        private_names={
+            "urllib3:HTTPConnectionPool": "_new_conn _put_conn",
+            "urllib3:PoolManager": "_new_pool",
+            "http.client:HTTPConnection()": "_HTTPConnection__response",
+        },
+    ),
+    Row(
+        name="httpx_reuse",
+        module="httpx",
+        kind=Kind.REUSE,
+        installer="reuse.httpx:install",
+        change="With `reuse_connections`, the default transports share their idle connections.",
+        reason=OWN_CONNECTION,
+        loss=NO_REUSE,
+        code="integrations/reuse/httpx.py",
+        tested=HTTPX,
+        in_children=True,
+        patches={"httpx._client": "HTTPTransport"},
+        private_names={
+            "httpx": "_client _config",
+            "httpx._client": "HTTPTransport",
+            "httpx._config": "DEFAULT_LIMITS",
+            "httpx:HTTPTransport()": "_pool",
+        },
+    ),
+    Row(
+        name="httpx2_reuse",
+        module="httpx2",
+        kind=Kind.REUSE,
+        installer="reuse.httpx:install_httpx2",
+        change="With `reuse_connections`, the default transports share their idle connections.",
+        reason=OWN_CONNECTION,
+        loss=NO_REUSE,
+        code="integrations/reuse/httpx.py",
+        tested=HTTPX2,
+        in_children=True,
+        patches={"httpx2._client": "HTTPTransport"},
+        private_names={
+            "httpx2": "_client _config",
+            "httpx2._client": "HTTPTransport",
+            "httpx2._config": "DEFAULT_LIMITS",
+            "httpx2:HTTPTransport()": "_pool",
+        },
+    ),
+    Row(
         name="http",
         module="http.client",
         kind=Kind.OBSERVER,
@@ -341,7 +457,7 @@ ROWS = (
         reason=CAUGHT,
         loss=UNOBSERVED,
         code="integrations/calls/httpx.py",
-        tested=Versions("httpx", "0.23", "0.29"),
+        tested=HTTPX,
         in_children=True,
         patches={
             "httpx:AsyncHTTPTransport": "handle_async_request",
@@ -360,7 +476,7 @@ ROWS = (
         reason=CAUGHT,
         loss=UNOBSERVED,
         code="integrations/calls/httpx.py",
-        tested=Versions("httpx2", "2.0", "2.18"),
+        tested=HTTPX2,
         in_children=True,
         patches={
             "httpx2:AsyncHTTPTransport": "handle_async_request",

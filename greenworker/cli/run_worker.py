@@ -346,6 +346,8 @@ def _load(settings: Settings, extra: ExtraArguments) -> App:
     """Load ``[worker] app`` and import ``[worker] include``. Raise SettingsError or AppError on failure."""
     if settings.worker.lazy_ca_certificates and settings.worker.pool in GREEN_POOLS:
         registry.install("certificates", get_backend(settings.worker.pool))
+    if settings.worker.reuse_connections:
+        registry.reuse_connections(settings.worker.pool)
     replace_build_tracer()
     app = load_project(app_name(settings), extra)
     import_included(settings)

@@ -1,4 +1,4 @@
-"""Removes two costs that each ``requests.post`` has, apart from the call itself."""
+"""Removes costs and limits of requests and httpx that matter only when one process makes many calls at once."""
 
 from __future__ import annotations
 
@@ -7,7 +7,13 @@ import os
 import queue
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from greenworker.green.base import Backend
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
+
+if TYPE_CHECKING:
+    from greenworker.integrations.drivers.threads import DriverThreads
 
 Proxies = Callable[[], dict[str, str]]
 
@@ -70,3 +76,46 @@ def use_connection_stack(threads: object) -> None:
     pool_class = sys.modules["urllib3.connectionpool"].ConnectionPool
     if pool_class.QueueCls is queue.LifoQueue:
         pool_class.QueueCls = ConnectionStack
+
+
+class NativePolling:
+    """The part of the module ``select`` that checks an idle connection. A green poll yields even without a timeout."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.poll = backend.original("select", "poll")
+        self.POLLIN = backend.original("select", "POLLIN")
+
+    def is_readable(self, sock: Any) -> bool:
+        poll = self.poll()
+        poll.register(sock.fileno(), self.POLLIN)
+        return bool(poll.poll(0))
+
+
+def poll_without_yielding(threads: DriverThreads, package: str = "httpcore") -> None:
+    """Keep httpcore from yielding for each idle connection, while all other calls wait for its pool's lock."""
+    vars(sys.modules[f"{package}._utils"])["select"] = NativePolling(threads.backend)
+
+
+def poll_httpcore2_without_yielding(threads: DriverThreads) -> None:
+    poll_without_yielding(threads, "httpcore2")
+
+
+def lift_default_limit(threads: object, package: str = "httpx") -> None:
+    """Let a Client without ``limits`` open a connection for each task, as its copies in prefork's children would.
+
+    An AsyncClient keeps its limit, which is all that holds back one task's ``asyncio.gather`` of thousands of calls.
+    """
+    httpx: Any = sys.modules[package]
+    default = httpx._config.DEFAULT_LIMITS
+    lifted = httpx.Limits(**{**vars(default), "max_connections": None})
+
+    def init(original: Method, transport: Any, /, *args: Any, **kwargs: Any) -> None:
+        if not args and kwargs.get("limits", default) is default:
+            kwargs["limits"] = lifted
+        original(transport, *args, **kwargs)
+
+    install_hooks(package, MethodHook("HTTPTransport", "__init__", init))
+
+
+def lift_httpx2_default_limit(threads: object) -> None:
+    lift_default_limit(threads, "httpx2")

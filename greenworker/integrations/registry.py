@@ -55,6 +55,11 @@ class Registry:
         for row in self._rows(Kind.GREEN):
             patch_when_imported(row.module, partial(self._adapt, row.name, pool))
 
+    def reuse_connections(self, pool: str) -> None:
+        """Let each HTTP library share its idle connections once it is imported. Call before loading the project."""
+        for row in self._rows(Kind.REUSE):
+            call_when_imported(row.module, partial(self.install, row.name, get_backend(pool)))
+
     def observe_calls(self) -> None:
         """Install the hooks of each client once it is imported. Idempotent."""
         if not self.is_observing:

@@ -283,6 +283,12 @@ class WorkerSettings:
         "Have TLS contexts read only the CA certificates that they need, from a private directory in TMPDIR, instead "
         "of parsing the whole bundle. Applies to the gevent and eventlet pools, and their child processes.",
     )
+    reuse_connections: bool = setting(
+        False,
+        Boolean(),
+        "Let calls such as requests.post and httpx.post take over a connection that another call has used within the "
+        "last second, instead of opening one. See docs/how-to/http-clients.md.",
+    )
     disabled_integrations: tuple[str, ...] = setting(
         (),
         _INTEGRATIONS,

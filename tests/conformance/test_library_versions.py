@@ -21,7 +21,14 @@ HABITS = "integration/celery_compat/test_prefork_habits.py"
 LOOPS = "unit/green/aio/test_event_loops.py"
 SESSIONS = "integration/integrations/test_database_sessions.py"
 SHARED = "integration/integrations/test_shared_connection.py"
+REUSE = "integration/integrations/test_connection_reuse.py"
 PARTS = "integration/diagnosis/test_time_breakdown.py::test_parts_of_100_tasks_at_once[gevent]"
+SHARING = [
+    f"{REUSE}::test_calls_share_a_connection_and_nothing_else",
+    f"{REUSE}::test_a_connection_is_not_shared_across_verification_settings",
+    f"{REUSE}::test_an_unfinished_call_closes_its_connection",
+    "integration/integrations/test_shared_http_clients.py",
+]
 TESTS = {
     "aiohttp": [
         f"{CALLS}[aiohttp]",
@@ -41,8 +48,8 @@ TESTS = {
         "integration/celery_compat/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
     ],
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
-    "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]", f"{STREAMS}[httpx]", f"{STREAMS}[async_httpx]"],
-    "httpx2": [f"{CALLS}[httpx2]", f"{STREAMS}[httpx2]"],
+    "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]", f"{STREAMS}[httpx]", f"{STREAMS}[async_httpx]", *SHARING],
+    "httpx2": [f"{CALLS}[httpx2]", f"{STREAMS}[httpx2]", *SHARING],
     "paramiko": [f"{LOGINS}[paramiko]"],
     "psycopg[binary]": [
         f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]",
@@ -54,6 +61,7 @@ TESTS = {
     ],
     "pycurl": ["integration/integrations/test_pycurl.py"],
     "redis": [POOLS],
+    "requests": SHARING,
     "sqlalchemy": [
         PARTS,
         POOLS,
@@ -67,6 +75,7 @@ TESTS = {
         f"{STREAMS}[requests]",
         f"{REFUSALS}[requests-green]",
         f"{DRIVERS}::test_requests_behaves_as_without_its_speedups[gevent]",
+        *SHARING,
     ],
     "uvloop": [f"{LOOPS}::test_uvloop_run_yields_to_other_green_threads[gevent]"],
 }

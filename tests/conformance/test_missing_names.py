@@ -76,10 +76,12 @@ def test_hidden_name(row, name, is_optional, *, installed, tmp_path, redis_url, 
     elif row.name == "eventlet":
         arguments = ["-P", "eventlet"]
     queue = uuid4().hex
-    environ = {"BROKER": broker, "BACKEND": redis_url, "QUEUE": queue, "IMPORTS": " ".join(modules)}
+    environ = {"BROKER": broker, "BACKEND": redis_url, "QUEUE": queue, "IMPORTS": " ".join([*modules, row.module])}
     environ |= {"HIDDEN_IN": row.name, "HIDDEN_NAME": name}
     files = {"proj.py": load_program("catalog/everyday"), "sitecustomize.py": load_program("catalog/hide_name")}
     ini = {"task proj.in_worker": {"isolation": "green"}}
+    if row.kind is Kind.REUSE:
+        ini["worker"] = {"reuse_connections": "yes"}
     worker = Worker(tmp_path, app="proj", files=files, ini=ini, environ=environ, arguments=arguments)
 
     if row.kind is Kind.REQUIRED and not is_optional:

@@ -1,0 +1,130 @@
+"""The idle HTTP connections of this process, and the rules that hold for every client library.
+
+Rules:
+
+* A connection is here only between two calls, and whoever removes it from ``_entries`` has it alone.
+* No request is repeated. So a connection is offered only for IDLE_TIMEOUT, before servers begin to close it.
+* The containers need no lock, because each step is one operation in C. A time limit may raise between any two.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from greenworker.base.current import current_run
+from greenworker.base.threads import LoopThread
+from greenworker.green.backends import is_patched
+
+IDLE_TIMEOUT = 1.0  # seconds; gunicorn closes an idle connection after 2, and uvicorn, Apache and Node.js after 5
+SWEEP_INTERVAL = 0.25  # seconds
+MAX_IDLE = 500  # about what one core releases within IDLE_TIMEOUT
+# These schemes log the connection in, so that its later requests need no credentials.
+CONNECTION_LOGIN = re.compile(r"\s*(NTLM|Negotiate|Kerberos|CredSSP)\b", re.IGNORECASE)
+
+
+@dataclass(eq=False, slots=True)
+class Entry:
+    """An idle connection. ``dispose`` gets it if no call has taken it by the ``deadline``."""
+
+    key: Hashable
+    connection: Any
+    dispose: Callable[[Any], object]
+    deadline: float
+
+
+class IdleConnections:
+    """Connections by a key that has everything which decides where they lead, and whom they trust."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)  # two processes would read each other's responses
+
+    def _reset(self) -> None:
+        self._entries: OrderedDict[Entry, bool] = OrderedDict()  # the oldest first
+        self._stacks: dict[Hashable, list[Entry]] = {}  # only an index: an entry that it lacks just expires
+        self._sweeper = LoopThread("idle-connections", self._sweep)
+
+    def take(self, key: Hashable) -> Any:
+        """Return the connection that was released last, or None. Its server may have closed it."""
+        try:
+            entry = self._stacks[key][-1]
+        except (KeyError, IndexError):
+            return None
+        if time.monotonic() < entry.deadline and self._remove(entry):
+            return entry.connection
+        return None
+
+    def put(self, key: Hashable, connection: Any, dispose: Callable[[Any], object]) -> None:
+        """Offer a connection whose response has been read to its end."""
+        entry = Entry(key, connection, dispose, time.monotonic() + IDLE_TIMEOUT)
+        self._entries[entry] = True
+        self._stacks.setdefault(key, []).append(entry)
+        if len(self._entries) > MAX_IDLE:
+            self._expire(list(self._entries)[0])  # noqa: RUF015 - another thread may change it under an iterator
+        with suppress(RuntimeError):  # there can be no more threads. The response is good, and the next call retries
+            self._sweeper.start()
+
+    def _remove(self, entry: Entry) -> bool:
+        """Return False if another thread has removed it first."""
+        stack = self._stacks.get(entry.key, [])
+        with suppress(ValueError):
+            stack.remove(entry)
+        if not stack:
+            self._stacks.pop(entry.key, None)
+        return self._entries.pop(entry, False)
+
+    def _expire(self, entry: Entry) -> None:
+        if self._remove(entry):
+            entry.dispose(entry.connection)
+
+    def _sweep(self) -> None:
+        while self._entries:
+            time.sleep(SWEEP_INTERVAL)
+            now = time.monotonic()
+            for entry in list(self._entries):
+                if entry.deadline <= now:
+                    self._expire(entry)
+
+
+def may_share() -> bool:
+    """Return whether the caller works for a task, in a thread that can use the sockets of the others.
+
+    A call at import would leave a socket and a thread in a process that is about to fork.
+    """
+    if current_run() is None:
+        return False
+    return not is_patched() or threading.get_native_id() == os.getpid()
+
+
+def is_connection_login(authorization: str | bytes) -> bool:
+    """Return whether this value of the header ``Authorization`` logs the connection in."""
+    text = authorization.decode("latin-1") if isinstance(authorization, bytes) else authorization
+    return CONNECTION_LOGIN.match(text) is not None
+
+
+def socket_functions() -> Hashable:
+    """Return what opens connections at present. Tasks replace these to use a SOCKS proxy, or to pin an address."""
+    return socket.socket, socket.getaddrinfo, socket.create_connection
+
+
+def file_version(path: str | None) -> Hashable:
+    """Return a value that changes with a CA file. A task may write each customer's certificate to the same path."""
+    if not path:
+        return None
+    try:
+        status = os.stat(path)  # noqa: PTH116 - making a Path takes longer than the system call
+    except OSError:  # the library reports that when it loads the file
+        return path
+    return path, status.st_ino, status.st_size, status.st_ctime_ns
+
+
+idle_connections = IdleConnections()
