@@ -24,7 +24,9 @@ from greenworker.base.current import current_run
 from greenworker.base.threads import LoopThread
 from greenworker.green.backends import is_patched
 
-IDLE_TIMEOUT = 1.0  # seconds; gunicorn closes an idle connection after 2, and uvicorn, Apache and Node.js after 5
+# Seconds. gunicorn closes an idle connection after 2, and uvicorn after 5. Some servers are tuned down to 1, and with
+# a full second here, one call in forty to such a server failed.
+IDLE_TIMEOUT = 0.75
 SWEEP_INTERVAL = 0.25  # seconds
 MAX_IDLE = 500  # about what one core releases within IDLE_TIMEOUT
 # These schemes log the connection in, so that its later requests need no credentials.
