@@ -262,7 +262,7 @@ ROWS = (
         code="integrations/trio.py isolation/placement/candidates.py",
         tested=Versions("trio", "0.27", "0.35"),
         patches={"trio._core._io_epoll": "select"},
-        optional_names={"trio._core": "_io_epoll _run"},
+        optional_names={"trio._core": "_entry_queue _io_epoll"},
     ),
     Row(
         name="certificates",

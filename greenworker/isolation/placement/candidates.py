@@ -27,8 +27,9 @@ MIN_LOAD, MAX_LOAD = 0.25, 0.5
 MIN_WARM_RUNS = 2  # before the doctor is told that short runs compute; first runs also import
 EXAMINER_TIMEOUT = 60.0  # seconds; if a task keeps it that much longer than expected, another child starts over
 EXAMINER_WAIT = 5.0  # seconds around the expected end of its run
-# Libraries that cannot run in a monkey-patched process, by a module that each use of them enters
-UNPATCHED_ONLY = {"trio._core._run": "trio", "grpc.aio._channel": "grpc.aio"}
+# Libraries that cannot run in a monkey-patched process, by a module that each use of them enters. Their import must
+# not enter it: httpx imports trio during its first call, if that is installed.
+UNPATCHED_ONLY = {"trio._core._entry_queue": "trio", "grpc.aio._channel": "grpc.aio"}
 
 
 class Candidates:

@@ -251,6 +251,12 @@ def test_name_that_uses_trio_is_barred_without_losing_a_task(own_scene):
 
 
 @full
+def test_name_that_only_imports_trio_goes_green(own_scene):
+    with billing(own_scene):
+        assert set(run_until(own_scene, "import_trio", "examined")) == {"trio"}
+
+
+@full
 def test_name_whose_green_runs_all_fail_is_barred_for_later_workers_too(own_scene):
     with billing(own_scene):
         results = run_until(own_scene, "need_main_thread", "needs_process")

@@ -126,6 +126,14 @@ def use_trio(customer):
 
 
 @task
+def import_trio(customer):
+    import trio  # as httpx does during its first call
+
+    time.sleep(0.05)
+    return trio.__name__
+
+
+@task
 def need_main_thread(customer):
     time.sleep(0.05)
     if os.getpid() == WORKER:
