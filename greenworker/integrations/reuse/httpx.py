@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Hashable, Iterator
+from importlib import import_module
 from typing import Any, ClassVar, Self
 
 from greenworker.green.task_runs import reported_wait
@@ -86,6 +87,7 @@ class SharingTransport:
     stream_class: ClassVar[type[ReleasingStream]]
 
     def __init__(self, options: dict[str, Any]) -> None:
+        import_module(self.httpx.__name__.replace("httpx", "httpcore"))  # as httpx does, instead of in a task
         self._options = options
         self._outside_tasks: Any = None  # the transport for calls that cannot share, such as a check at startup
         verify = options["verify"]
