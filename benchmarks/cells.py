@@ -12,6 +12,7 @@ from benchmarks import (
     deploys,
     django_tasks,
     fairness,
+    fan_out,
     fleet,
     hazards,
     live,
@@ -26,7 +27,8 @@ from benchmarks import (
     streams,
     waiting,
 )
-from benchmarks.contenders import CONTENDERS
+from benchmarks.contenders import CONTENDERS, FAN_OUT_SLOTS, REUSING, fan_out_contenders
+from benchmarks.hosts import A_SEVENTH_BROKEN
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.services import SPENT, Service
@@ -353,6 +355,22 @@ def slow_calls_cell(count: int, others: Sequence[str], *goals: Goal) -> Cell:
     )
 
 
+def fan_out_cell(name: str, title: str, *goals: Goal, warmup: float, **options: Any) -> Cell:
+    """``options`` are those of ``fan_out.steady``."""
+    measure = partial(fan_out.steady, warmup=warmup, **options)
+    contenders = list(fan_out_contenders(name))
+    return Cell(title, measure, contenders, goals, tls=True, learned_from=f"{warmup:g} s of deliveries")
+
+
+def reuse_goal(cell: str, client: str, other_client: str, least: float) -> Goal:
+    """The rate of ``client`` with ``reuse_connections``, over that of ``other_client`` without."""
+    slots = FAN_OUT_SLOTS[cell]
+    reusing = f"{REUSING} ({client}, {slots[client][REUSING]})"
+    other = f"{OURS} ({other_client}, {slots[other_client][OURS]})"
+    text = f"times the rate of {other_client}, for {client} with reuse_connections"
+    return Goal(text, ratio(reusing, other, fan_out.RATE), least=least)
+
+
 def deploy_goal(start: deploys.Start, unit: str, most: float) -> Goal:
     return Goal(f"{unit} ({start.title})", read(NO_DISK, start.figure(unit)), most=most)
 
@@ -381,6 +399,25 @@ FEW_REFUSED = (Goal("% of the calls refused", percent_lost, most=1),)
 WITHIN_BUDGET = (Goal(hazards.PEAK, read(NO_FLAGS, hazards.PEAK), most=1.1 * hazards.BUDGET_MB),)
 
 CELLS = {
+    "fan-out": fan_out_cell(
+        "fan-out",
+        "HTTPS deliveries from one core to 100 hosts",
+        reuse_goal("fan-out", "requests.post", "requests.Session", least=0.85),
+        reuse_goal("fan-out", "httpx.post", "requests.Session", least=0.85),
+        reuse_goal("fan-out", "httpx.Client", "requests.Session", least=0.85),
+        warmup=fan_out.WARMUP_SECONDS,
+    ),
+    "fan-out-hosts": fan_out_cell(
+        "fan-out-hosts",
+        "The same to 1,000 hosts, of which a seventh fail or hang",
+        reuse_goal("fan-out-hosts", "requests.post", "requests.post", least=0.9),
+        warmup=fan_out.MANY_HOSTS_WARMUP_SECONDS,
+        hosts=1_000,
+        kinds=A_SEVENTH_BROKEN,
+    ),
+    "fan-out-5000": Cell(
+        "5,000 HTTPS calls at once", fan_out.all_at_once, list(fan_out_contenders("fan-out-5000")), once=True, tls=True
+    ),
     "django-https": django_cell(
         "Webhook: read a row, `requests.post` over HTTPS, write the row",
         "deliver",

@@ -35,6 +35,7 @@ class Contender:
     ``processes``: how many its command says; then it may use all processors, also those of the brokers.
     ``all_processors``: it may use them although its command says no such number.
     ``is_baseline``: it runs a cell's simpler task, which shows the most that the others could reach.
+    ``client`` and ``slots``: the HTTP client of its task (work_fan_out.py) and its concurrency, in ``fan-out``.
     """
 
     environment: str
@@ -47,6 +48,8 @@ class Contender:
     processes: int = 0
     all_processors: bool = False
     is_baseline: bool = False
+    client: str = ""
+    slots: int = 0
 
     def with_events(self) -> Contender:
         """The same with task events, if it has flags for them."""
@@ -83,7 +86,56 @@ ASSISTANT_FLAGS = {
     "--min-concurrency N": "--min-concurrency {slots}",
     "--thread-safe -c N": "--thread-safe -c {slots}",
 }
+FAN_OUT = "-A benchmarks.apps.celery_fan_out worker -c {slots} -l WARNING"
+_DELIVERING = replace(_LEAN_SHOP, command=f"greenworker {FAN_OUT} --thread-safe", takes_celerys=True)
+REUSING = "greenworker with `reuse_connections`"
+FAN_OUT_WORKERS = {
+    "greenworker": _DELIVERING,
+    REUSING: replace(_DELIVERING, command=f"{_DELIVERING.command} --worker-reuse-connections yes"),
+    "celery": Contender("celery-django", f"celery {FAN_OUT} -P gevent {ALONE}", takes_celerys=True, package="celery"),
+    "dramatiq": Contender("dramatiq", f"{DRAMATIQ} benchmarks.apps.dramatiq_fan_out", app="dramatiq_fan_out"),
+    "taskiq": Contender(
+        "taskiq", f"{TASKIQ.replace('apps.taskiq', 'apps.taskiq_fan_out')} --log-level WARNING", app="taskiq_fan_out"
+    ),
+}
+# Benchmark -> HTTP client -> worker -> concurrency. Each was chosen by short runs: it keeps the core busy, and a
+# larger one only opens more connections.
+FAN_OUT_SLOTS = {
+    "fan-out": {
+        "requests.post": {"greenworker": 100, REUSING: 400, "celery": 20},
+        "httpx.post": {"greenworker": 100, REUSING: 400},
+        "httpx.Client": {"greenworker": 200, REUSING: 200},
+        "requests.Session": {"greenworker": 400, "celery": 300, "dramatiq": 300},
+        "urllib3.PoolManager": {"greenworker": 600, "celery": 300, "dramatiq": 600},
+        "aiohttp": {"taskiq": 700},
+    },
+    "fan-out-hosts": {
+        "requests.post": {"greenworker": 150, REUSING: 150, "celery": 30},
+        "urllib3.PoolManager": {"greenworker": 700, "celery": 400},
+        "aiohttp": {"taskiq": 900},
+    },
+    "fan-out-5000": {
+        "urllib3.PoolManager": {"greenworker": 5_000, "celery": 5_000},
+        "aiohttp": {"greenworker": 5_000, "taskiq": 5_000},
+    },
+}
+
+
+def fan_out_contenders(cell: str) -> dict[str, Contender]:
+    """The contenders of a cell in FAN_OUT_SLOTS, by their names."""
+    contenders = {}
+    for client, workers in FAN_OUT_SLOTS[cell].items():
+        for worker, slots in workers.items():
+            contender = FAN_OUT_WORKERS[worker]
+            command = contender.command.format(slots=slots)
+            contenders[f"{worker} ({client}, {slots})"] = replace(
+                contender, command=command, client=client, slots=slots
+            )
+    return contenders
+
+
 CONTENDERS = {
+    **{name: each for cell in FAN_OUT_SLOTS for name, each in fan_out_contenders(cell).items()},
     "greenworker (Django)": _SHOP,
     "greenworker (Django, all cores)": replace(_SHOP, command=f"{_SHOP.command} --processes auto"),
     "greenworker (Django, 32)": replace(_SHOP, command=f"{_SHOP.command} -c 32"),

@@ -26,20 +26,20 @@ CONDA = "+conda"
 FOLDER = REPOSITORY / ".bench"
 DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
 # Not the extra "redis", which may refuse the version in .venv
-FOR_COMMITS = ("packaging", "redis", "django-tasks", *DJANGO)
+FOR_COMMITS = ("packaging", "redis", "django-tasks", "aiohttp", *DJANGO)
 WITH_OPENAI = f"{OWN}-openai"  # Celery runs there too, so that both workers load the same packages
 REQUIREMENTS = {
     "arq": ("arq", "httpx"),
     "celery": ("celery[redis]", "gevent"),
     "celery-django": ("celery[redis]", "gevent", "psycopg-pool", *DJANGO),
     "django-tasks-db": ("django-tasks-db[compat]", "psycopg[binary]"),
-    "dramatiq": ("dramatiq[gevent,rabbitmq,redis]",),
+    "dramatiq": ("dramatiq[gevent,rabbitmq,redis]", "requests"),
     "huey": ("huey", "gevent", "redis"),
     "pgqueuer": ("pgqueuer[asyncpg]", "uvloop"),
     "procrastinate": ("procrastinate", "psycopg[binary]"),
     "rq": ("rq",),
     "saq": ("saq[redis,hiredis]", "typing_extensions"),
-    "taskiq": ("taskiq", "taskiq-aio-pika", "taskiq-redis", "uvloop", "httpx"),
+    "taskiq": ("taskiq", "taskiq-aio-pika", "taskiq-redis", "uvloop", "httpx", "aiohttp"),
 }
 INSTALL_TIMEOUT = 600.0
 _VERSION = "import sys; from importlib.metadata import version; print(version(sys.argv[1]))"

@@ -8,7 +8,7 @@ from html import escape
 
 from packaging.version import Version
 
-from benchmarks import deploys, live, postgresql, record, slow_calls, streams
+from benchmarks import deploys, fan_out, live, postgresql, record, slow_calls, streams
 from benchmarks.cells import (
     ALL_CORES,
     CELLS,
@@ -25,7 +25,7 @@ from benchmarks.cells import (
     THREADED_POOLS,
     over_best_celery,
 )
-from benchmarks.contenders import SHOP_POOLS
+from benchmarks.contenders import FAN_OUT_SLOTS, SHOP_POOLS
 from benchmarks.cores import AFTER_LOAD, AFTER_TASKS, AT_START, START_CPU
 from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
 from benchmarks.mixed import PSS
@@ -64,7 +64,7 @@ Compare only the figures of one benchmark, because the [machine and its speed](#
 A new worker has to learn [which tasks can run green](isolation.md#how-auto-decides), and
 [how many at once](concurrency.md). So each table says whether greenworker had learned anything before the measurement
 began, and which version was measured.
-
+{fan_out}
 ## A Django project
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
@@ -121,6 +121,37 @@ your work.
 
 {places}
 """
+FAN_OUT = """
+## Many calls at once
+
+Each task posts 500 bytes of JSON over HTTPS, to the next of {hosts} hosts that answer after {delay:g} s. It calls
+`requests.post` or `httpx.post`, or uses a [shared client](../how-to/http-clients.md). The worker has one core, and the
+hosts and Redis have the other. The clients trust certifi's certificates and those of the hosts, with OpenSSL {openssl}.
+
+greenworker runs a Celery project with `--thread-safe`, and with `[worker] reuse_connections = yes` where the row says
+so. Celery runs the same project with `-P gevent`, and without gossip, mingle and heartbeats. Dramatiq runs on gevent
+without middleware, and Taskiq on uvloop. Each has one process, and a concurrency (`-c`) that was chosen in short runs
+to keep its core busy.
+
+The rate counts the successful deliveries in {measured:g} s of a backlog, after the same warm-up for all workers. With
+a `Session`, Celery and Dramatiq get {session_warmup:g} s instead, because they load the CA certificates for each new
+connection. The memory is that of all processes (PSS), including the child in which greenworker examines the task.
+"""
+HEALTHY_HOSTS = """\
+In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` is limited to 200 connections, and the
+`PoolManager` has one SSL context for all of its connections."""
+BROKEN_HOSTS = f"""\
+`scripts/bench fan-out-hosts` has 1,000 hosts. A seventh of them answer 503, refuse the connection, or hang until the
+timeout of {fan_out.CALL_TIMEOUT:g} s. No delivery is tried again. Seconds pass between two calls to a host, so
+`reuse_connections` finds no open connection, and its row shows what the setting costs then."""
+SILENT_HOSTS = """\
+In `scripts/bench fan-out-5000`, each worker has `-c 5000`, and the hosts do not answer. The figures count from the
+worker's command until 5,000 requests have arrived."""
+FAN_OUT_TABLES = {
+    "fan-out": (HEALTHY_HOSTS, (fan_out.SLOTS, fan_out.RATE, fan_out.DELIVERY_CPU, PSS)),
+    "fan-out-hosts": (BROKEN_HOSTS, (fan_out.SLOTS, fan_out.RATE, fan_out.DELIVERY_CPU, PSS, fan_out.FAILED)),
+    "fan-out-5000": (SILENT_HOSTS, (fan_out.SECONDS, fan_out.TOTAL_CPU, PSS)),
+}
 CORES = """
 ## Eight processes
 
@@ -269,12 +300,14 @@ def _page(cells: Mapping[str, Measured]) -> str:
     postgresql_rows = _overload_rows(on_postgresql, (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU))
     slow = {name: others.pop(name) for name in measured if name.startswith("slow-calls")}
     slow_rows = _overload_rows(slow, slow_calls.UNITS)
+    fanned_out = {name: others.pop(name) for name in FAN_OUT_SLOTS if name in others}
     deployed = others.pop("deploys", None)
     named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
     eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
     hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
     live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
     return TEXT.format(
+        fan_out=_fan_out_section(fanned_out),
         live=LIVE.format(table=_table(live_rows, traffic), grace=live.GRACE) if traffic else "",
         slow_calls=SLOW_CALLS.format(table=_table(slow_rows, slow)) if slow else "",
         deploys=_deploys_section(deployed),
@@ -355,6 +388,39 @@ def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         rates = {who: number(each[TASKS]) for who, each in cell.medians().items()}
         figures = [rates.get(who, "failed") for who in CELLS[name].contenders]
         yield f"| {_title(name, cell)} | {' | '.join(figures)} | `{name}` |"
+
+
+def _fan_out_section(measured: Mapping[str, Measured]) -> str:
+    """The section with a table for each part of ``fan-out``, or nothing if none has been measured."""
+    versions = {each.openssl for cell in measured.values() for each in cell.contenders.values() if each.figures}
+    if not versions:
+        return ""
+    text = FAN_OUT.format(
+        hosts=fan_out.HOSTS,
+        delay=fan_out.RESPONSE_SECONDS,
+        openssl=", ".join(sorted(versions)),
+        measured=fan_out.MEASURED_SECONDS,
+        session_warmup=fan_out.SESSION_WARMUP_SECONDS,
+    )
+    for name, cell in measured.items():
+        introduction, units = FAN_OUT_TABLES[name]
+        text += f"\n{introduction}\n\n{_table(_fan_out_rows(cell, units), {name: cell})}\n"
+    return text
+
+
+def _fan_out_rows(cell: Measured, units: tuple[str, ...]) -> Iterator[str]:
+    """A row for each HTTP client and worker. A contender's name has the form ``WORKER (CLIENT, SLOTS)``."""
+    yield f"| The task calls | Worker | {' | '.join(units)} |"
+    yield f"|---|---|{'---:|' * len(units)}"
+    previous_client = ""
+    for who, rounds in cell.contenders.items():
+        worker, _, details = who.partition(" (")
+        client = details.partition(",")[0]
+        title = "" if client == previous_client else f"`{client}`"
+        previous_client = client
+        medians = rounds.medians()
+        figures = [number(medians[unit]) if medians else "failed" for unit in units]
+        yield f"| {title} | {worker} | {' | '.join(figures)} |"
 
 
 def _deploys_section(cell: Measured | None) -> str:

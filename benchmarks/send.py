@@ -2,6 +2,7 @@
 
 usage: python -m benchmarks.send APP TASK COUNT [ARGUMENT...]    arguments are JSON
        python -m benchmarks.send APP stamp COUNT INTERVAL        one every INTERVAL seconds, which says when it was sent
+       python -m benchmarks.send APP deliver COUNT URL...        each with the next of the URLs
 """
 
 from __future__ import annotations
@@ -11,12 +12,18 @@ import json
 import sys
 import time
 from collections.abc import Iterator
+from itertools import cycle, islice
 from typing import Any
 
 
 def main(app: str, task: str, count: str, *arguments: str) -> None:
     given = tuple(json.loads(argument) for argument in arguments)
-    calls = stamps(int(count), *given) if task == "stamp" else (given for _ in range(int(count)))
+    if task == "stamp":
+        calls = stamps(int(count), *given)
+    elif task == "deliver":
+        calls = ((url,) for url in islice(cycle(given), int(count)))
+    else:
+        calls = (given for _ in range(int(count)))
     importlib.import_module(f"benchmarks.apps.{app}").send(task, calls)
 
 

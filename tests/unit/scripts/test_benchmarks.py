@@ -214,7 +214,7 @@ def test_an_older_commit_has_an_environment_and_files_of_its_own(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("amqp", "no such cell: amqp; there are django-https, "),
+        ("amqp", "no such cell: amqp; there are fan-out, "),
         ("--rounds 0", "--rounds: expected 1 or more, got 0"),
         ("sleep --against floor", "--against: no commit and nobody in sleep is called floor; there are celery, "),
         ("sleep --against celery --report", "--report keeps cells with all their contenders"),
