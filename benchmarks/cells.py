@@ -407,6 +407,9 @@ CELLS = {
         reuse_goal("fan-out", "httpx.Client", "requests.Session", least=0.85),
         warmup=fan_out.WARMUP_SECONDS,
     ),
+    "fan-out-one-host": fan_out_cell(
+        "fan-out-one-host", "The same to one host", warmup=fan_out.WARMUP_SECONDS, hosts=1
+    ),
     "fan-out-hosts": fan_out_cell(
         "fan-out-hosts",
         "The same to 1,000 hosts, of which a seventh fail or hang",

@@ -104,10 +104,17 @@ FAN_OUT_SLOTS = {
     "fan-out": {
         "requests.post": {"greenworker": 100, REUSING: 400, "celery": 20},
         "httpx.post": {"greenworker": 100, REUSING: 400},
-        "httpx.Client": {"greenworker": 200, REUSING: 200},
+        "httpx.Client": {"greenworker": 200, REUSING: 400},
+        "httpx.Client()": {"greenworker": 200},
         "requests.Session": {"greenworker": 400, "celery": 300, "dramatiq": 300},
         "urllib3.PoolManager": {"greenworker": 600, "celery": 300, "dramatiq": 600},
         "aiohttp": {"taskiq": 700},
+    },
+    "fan-out-one-host": {
+        "requests.post": {REUSING: 400},
+        "httpx.Client": {"greenworker": 200, REUSING: 400},
+        "httpx.Client()": {"greenworker": 200},
+        "requests.Session": {"greenworker": 400},
     },
     "fan-out-hosts": {
         "requests.post": {"greenworker": 150, REUSING: 150, "celery": 30},

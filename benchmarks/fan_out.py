@@ -23,7 +23,7 @@ TASK = "deliver"
 HOSTS = 100
 RESPONSE_SECONDS = 0.3
 CALL_TIMEOUT = 3.0
-WARMUP_SECONDS, MEASURED_SECONDS = 4.0, 6.0
+WARMUP_SECONDS, MEASURED_SECONDS = 4.0, 10.0
 MANY_HOSTS_WARMUP_SECONDS = 8.0  # for a shared client to connect to all, and for the first calls that hang to end
 # Under Celery and Dramatiq, each new connection of a Session loads the CA file, until its pools are full.
 SESSION_WARMUP_SECONDS = 12.0
@@ -97,6 +97,7 @@ def _delivering(
         stand.environ = {
             **{name: value for name, value in stand.environ.items() if not name.lower().endswith("_proxy")},
             "BENCH_CLIENT": trial.contender.client,
+            "BENCH_HOSTS": str(host_count),
             "BENCH_TIMEOUT": str(timeout),
             "REQUESTS_CA_BUNDLE": str(hosts.bundle),
             "SSL_CERT_FILE": str(hosts.bundle),

@@ -138,8 +138,9 @@ a `Session`, Celery and Dramatiq get {session_warmup:g} s instead, because they 
 connection. The memory is that of all processes (PSS), including the child in which greenworker examines the task.
 """
 HEALTHY_HOSTS = """\
-In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` is limited to 200 connections, and the
-`PoolManager` has one SSL context for all of its connections."""
+In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` may open and keep `-c` connections,
+whereas `httpx.Client()` has the default limits. The `PoolManager` has one SSL context for all of its connections."""
+ONE_HOST = "In `scripts/bench fan-out-one-host`, all calls go to the same host."
 BROKEN_HOSTS = f"""\
 `scripts/bench fan-out-hosts` has 1,000 hosts. A seventh of them answer 503, refuse the connection, or hang until the
 timeout of {fan_out.CALL_TIMEOUT:g} s. No delivery is tried again. Seconds pass between two calls to a host, so
@@ -149,6 +150,7 @@ In `scripts/bench fan-out-5000`, each worker has `-c 5000`, and the hosts do not
 worker's command until 5,000 requests have arrived."""
 FAN_OUT_TABLES = {
     "fan-out": (HEALTHY_HOSTS, (fan_out.SLOTS, fan_out.RATE, fan_out.DELIVERY_CPU, PSS)),
+    "fan-out-one-host": (ONE_HOST, (fan_out.SLOTS, fan_out.RATE, fan_out.DELIVERY_CPU, PSS)),
     "fan-out-hosts": (BROKEN_HOSTS, (fan_out.SLOTS, fan_out.RATE, fan_out.DELIVERY_CPU, PSS, fan_out.FAILED)),
     "fan-out-5000": (SILENT_HOSTS, (fan_out.SECONDS, fan_out.TOTAL_CPU, PSS)),
 }

@@ -17,7 +17,9 @@ from benchmarks.work import tally
 CLIENT = os.environ["BENCH_CLIENT"]
 TIMEOUT = float(os.environ["BENCH_TIMEOUT"])
 BODY = {"event": "order.paid", "text": "x" * 500}
-MAX_HOSTS, CONNECTIONS_TO_A_HOST = 1_000, 50
+SLOTS = int(os.environ["BENCH_SLOTS"])
+MAX_HOSTS = 1_000
+CONNECTIONS_TO_A_HOST = SLOTS if os.environ["BENCH_HOSTS"] == "1" else 50
 
 
 def make_post() -> Callable[[str], int]:
@@ -31,8 +33,10 @@ def make_post() -> Callable[[str], int]:
         import httpx
 
         post = httpx.post
-        if CLIENT == "httpx.Client":
-            post = httpx.Client(limits=httpx.Limits(max_connections=200, max_keepalive_connections=200)).post
+        if CLIENT == "httpx.Client()":
+            post = httpx.Client().post
+        elif CLIENT == "httpx.Client":
+            post = httpx.Client(limits=httpx.Limits(max_connections=SLOTS, max_keepalive_connections=SLOTS)).post
     else:
         import requests
 
