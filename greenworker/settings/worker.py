@@ -286,8 +286,8 @@ class WorkerSettings:
     reuse_connections: bool = setting(
         False,
         Boolean(),
-        "Let calls such as requests.post and httpx.post take over a connection that another call has used within the "
-        "last second, instead of opening one. See docs/how-to/http-clients.md.",
+        "Let calls such as requests.post and httpx.post take over a connection that another call has just released, "
+        "instead of opening one. See docs/how-to/http-clients.md.",
     )
     disabled_integrations: tuple[str, ...] = setting(
         (),
