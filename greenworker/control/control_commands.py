@@ -168,7 +168,7 @@ def max_running(
     limit = node.task_controls.set_max_running(task_name, count)
     if limit is None:
         return {"ok": f"{task_name} has no max_running"}
-    key = "" if limit.key.kind == "task" else f" per {limit.key.kind} {limit.key.name}"
+    key = "" if limit.key.kind == "task" else f" {limit.key.notation}"
     scope = "in the cluster" if limit.shared_running else "in each worker"
     return {"ok": f"{limit.budget}: at most {limit.count} at once{key} {scope}"}
 

@@ -14,7 +14,7 @@ from typing import Any
 from greenworker.base import units
 from greenworker.base.introspection import signature_of
 from greenworker.base.records import record
-from greenworker.limits.notation import LimitKey, split_key
+from greenworker.limits.notation import HOST_OF, LimitKey, split_key
 from greenworker.limits.store import BurstSwap, LimitStore
 
 FORMS = 'a time of up to a day, such as "5s", "5s per argument product" or "1m per header tenant"'
@@ -150,7 +150,7 @@ def parse_debounce(
         quiet = units.parse_duration(" ".join(words))
     except ValueError:
         raise problem from None
-    if quiet > units.DAY or key.kind not in {"task", "argument", "header"}:
+    if quiet > units.DAY or key.kind.removeprefix(HOST_OF) not in {"task", "argument", "header"}:
         raise problem
     if not quiet:
         return None

@@ -27,7 +27,7 @@ class Fairness:
     @property
     def name(self) -> str:
         """What its side queues have as their ``task``."""
-        return f"{self.task} in turns per {self.key.kind} {self.key.name}"
+        return f"{self.task} in turns {self.key.notation}"
 
     def digest(self, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Mapping[str, Any]) -> str:
         """Return what identifies a call's key, in all task names."""

@@ -46,7 +46,7 @@ class KeyedLimit:
     @property
     def name(self) -> str:
         """What its side queues have as their ``task``. Older workers must not take a timed one for ``max_running``."""
-        return f"{self.budget} per {self.key.kind} {self.key.name}".rstrip() if self.is_timed else self.budget
+        return f"{self.budget} {self.key.notation}" if self.is_timed else self.budget
 
     @property
     def batch(self) -> int:

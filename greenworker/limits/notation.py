@@ -5,6 +5,8 @@ pause_after = 20 failures in 1m | 20 failures in 1m per header host
 max_running = 5 | 2 per header tenant | 2 per argument customer | 2 per argument order.customer
 fair        = per header tenant | per argument customer | no
 unique      = by args for 1h | by argument order for 10m
+
+Any header or argument can have "host of" before it, as in: max_running = 4 per host of argument url
 """
 
 from __future__ import annotations
@@ -22,17 +24,20 @@ from greenworker.base.introspection import signature_of
 from greenworker.base.records import record
 from greenworker.base.spelling import close_matches
 from greenworker.errors import EncodeError
+from greenworker.limits.hosts import host_of
 from greenworker.protocol.serialization import AdvisingEncoder, needs_conversion
 
-MAX_RUNNING_FORMS = '"5", "2 per header tenant" or "2 per argument customer"'
+MAX_RUNNING_FORMS = '"5", "2 per header tenant", "2 per argument customer" or "4 per host of argument url"'
 UNIQUE_FORMS = '"by args for 1h" or "by argument order for 10m"'
-FAIR_FORMS = '"per argument customer", "per header tenant" or "no"'
+FAIR_FORMS = '"per argument customer", "per header tenant", "per host of argument url" or "no"'
 NOT_FAIR = "no"
 SCOPES = ("worker", "cluster")
+HOST_OF = "host of "  # begins the kind of a key that is a URL's host
+HOST_SUFFIX = ".host"  # ends its name, which so differs from that of the whole URL
 
-_MAX_RUNNING = re.compile(r"([1-9]\d{0,5})(?:\s+per\s+(header|argument)\s+(\S+))?")
-_FAIR = re.compile(r"per\s+(header|argument)\s+(\S+)")
-_UNIQUE = re.compile(r"by\s+(?:(args)|(argument)\s+(\S+))\s+for\s+(\S+)")
+_MAX_RUNNING = re.compile(r"([1-9]\d{0,5})(?:\s+per\s+((?:host\s+of\s+)?(?:header|argument))\s+(\S+))?")
+_FAIR = re.compile(r"per\s+((?:host\s+of\s+)?(?:header|argument))\s+(\S+)")
+_UNIQUE = re.compile(r"by\s+(?:(args)|((?:host\s+of\s+)?argument)\s+(\S+))\s+for\s+(\S+)")
 _RATE_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 _DIGEST_LENGTH = 20  # hex digits: 80 bits, so that keys never collide by chance
 
@@ -43,11 +48,22 @@ class LimitKey:
 
     ``kind`` is "header", "argument", "args" or "task". ``name`` is the header's or argument's name, the latter
     perhaps with fields, as in ``order.customer``. ``signature`` is the signature of the task's function.
+    The host of a URL has a kind such as "host of argument", and a name such as ``url.host``.
     """
 
     kind: str
     name: str
     signature: inspect.Signature
+
+    @property
+    def notation(self) -> str:
+        """The key as it is written in a limit, such as "per argument customer"."""
+        return f"per {self.kind} {self._source}".rstrip()
+
+    @property
+    def _source(self) -> str:
+        """The name of the header, or the path of the argument."""
+        return self.name.removesuffix(HOST_SUFFIX) if self.kind.startswith(HOST_OF) else self.name
 
     def of(self, task: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Mapping[str, Any]) -> str:
         """Return a digest that is equal for calls that share the limit.
@@ -76,9 +92,25 @@ class LimitKey:
                 return headers.get(self.name)
             case "argument":
                 return _field(self._passed(args, kwargs) or self._arguments(args, kwargs), self.name)
+            case "host of header":
+                return self._host(headers.get(self._source))
+            case "host of argument":
+                return self._host(_field(self._passed(args, kwargs) or self._arguments(args, kwargs), self._source))
             case "args":
                 return self._arguments(args, kwargs)
         return None
+
+    def _host(self, url: Any) -> str | None:
+        """A value without a host may contain a password, so a digest stands for it.
+
+        If all such values shared one key, ``unique`` and ``debounce`` would drop calls that have nothing in common.
+        """
+        if url is None:
+            return None
+        try:
+            return host_of(url) or f"no-host-{self.digest('', url)}"
+        except EncodeError:  # a pickled object, which counts as a call without the key
+            return None
 
     def _passed(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the key's argument if it is an ordinary one that was passed. Binding all arguments is much slower."""
@@ -171,12 +203,14 @@ def parse_fair(where: str, given: str, function: Callable[..., Any], *, is_stric
         raise ValueError(f"{where}, fair: expected {FAIR_FORMS}, got {given!r}")
     if is_strict:
         return _key(f"{where}, fair", found[1], found[2], function)
-    return LimitKey(found[1], found[2], signature_of(function))
+    return _unchecked_key(found[1], found[2], signature_of(function))
 
 
 def split_key(where: str, given: str, function: Callable[..., Any]) -> tuple[list[str], LimitKey]:
     """Return the words of a valid setting without its ``per ...``, and that key. Raises ValueError."""
     words = given.split()
+    if words[-5:-2] == ["per", "host", "of"] and words[-2] in {"argument", "header"}:
+        return words[:-5], _key(where, HOST_OF + words[-2], words[-1], function)
     if words[-3:-2] == ["per"]:
         return words[:-3], _key(where, words[-2], words[-1], function)
     return words, _key(where, "task", "", function)
@@ -199,12 +233,18 @@ def _field(value: Any, path: str) -> Any:
 
 
 def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> LimitKey:
-    signature = signature_of(function) if kind in {"argument", "args"} else inspect.Signature()
+    is_argument = kind.endswith("argument")
+    signature = signature_of(function) if is_argument or kind == "args" else inspect.Signature()
     argument, *fields = name.split(".")
-    if kind == "argument" and not all(fields):
+    if is_argument and not all(fields):
         raise ValueError(f"{where}: expected an argument or its field, such as order.customer, got {name!r}")
-    if kind == "argument" and argument not in signature.parameters:
+    if is_argument and argument not in signature.parameters:
         near = close_matches(argument, signature.parameters)
         hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(signature.parameters) or 'none'}"
         raise ValueError(f"{where}: the function has no argument {argument!r}; {hint}")
-    return LimitKey(kind, name, signature)
+    return _unchecked_key(kind, name, signature)
+
+
+def _unchecked_key(kind: str, name: str, signature: inspect.Signature) -> LimitKey:
+    kind = " ".join(kind.split())
+    return LimitKey(kind, name + HOST_SUFFIX if kind.startswith(HOST_OF) else name, signature)

@@ -49,7 +49,7 @@ class KeyCounts(Middleware):
     def notation(self, task: str) -> str | None:
         """Return the key of a task's limits as it is written in them, if they have just one."""
         keys = self._keys.get(task, [])
-        return f"per {keys[0].kind} {keys[0].name}" if len(keys) == 1 else None
+        return keys[0].notation if len(keys) == 1 else None
 
     def on_moved(self, outgoing: Outgoing) -> None:
         now = self._clock.monotonic()

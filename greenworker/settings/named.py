@@ -220,7 +220,8 @@ class TaskPatternSettings:
 
 
 _SCOPE = Choice(("worker", "cluster"))
-_PER_KEY = r"(\s+per\s+(header|argument)\s+\S+)?"
+_KEY = r"per\s+(host\s+of\s+)?(header|argument)\s+\S+"
+_PER_KEY = rf"(\s+{_KEY})?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +258,8 @@ class LimitSettings:
     max_running: str | None = optional(
         Text(
             "N [per ...]",
-            "a number, optionally per key, such as 2 per header tenant or 2 per argument customer",
+            "a number, optionally per key, such as 2 per header tenant, 2 per argument customer or "
+            "4 per host of argument url",
             r"[1-9]\d{0,5}" + _PER_KEY,
         ),
         "Maximum number of these tasks running at once, in total or per tenant, customer or other key.",
@@ -269,8 +271,8 @@ class LimitSettings:
     fair: str | None = optional(
         Text(
             "per ...",
-            "a key, such as per argument customer or per header tenant, or no",
-            r"no|per\s+(header|argument)\s+\S+",
+            "a key, such as per argument customer, per header tenant or per host of argument url, or no",
+            f"no|{_KEY}",
         ),
         "Let the customers, or other keys, that have waiting tasks take turns. More specific sections inherit this. "
         "See docs/how-to/fairness.md.",
@@ -320,7 +322,7 @@ class LimitSettings:
         Text(
             "by ... for DURATION",
             "a uniqueness key and a duration, such as by args for 1h or by argument order for 10m",
-            r"by\s+(args|argument\s+\S+)\s+for\s+\S+",
+            r"by\s+(args|(host\s+of\s+)?argument\s+\S+)\s+for\s+\S+",
         ),
         "Do not send a task while a duplicate is queued or running. The processes that send the task need this "
         "setting too. See docs/how-to/duplicates.md.",

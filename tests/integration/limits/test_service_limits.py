@@ -67,6 +67,13 @@ SECTIONS: dict[str, dict[str, object]] = {
         "max_pause": "1s",
     },
     "task tests.all.*": {"autoretry_for": "OSError", "max_retries": 20, "default_retry_delay": "0s"},
+    "task tests.hosts.*": {"autoretry_for": "OSError", "max_retries": 20, "default_retry_delay": "0s"},
+    "limit tests.hosts.*": {
+        "rate_limit": "50/s per host of argument url",
+        "max_running": "2 per host of argument url",
+        "pause_after": "2 failures in 1m per host of argument url",
+        "max_pause": "1s",
+    },
     "limit tests.mixed.*": {
         "rate_limit": "20/s per header region",
         "max_running": "2",
@@ -211,6 +218,45 @@ def test_all_limits_together_with_retries(scene: Services) -> None:
     scene.ended("all", 12, error=None)
     assert peak_concurrency(scene.lines("all")) <= 2
     assert len(scene.starts("all")) <= 12 + 8
+
+
+def urls_at(host: str, count: int) -> list[str]:
+    forms = "https://{}/{}", "http://ann:secret@{}:8080/{}", "{}./{}"
+    return [forms[number % 3].format(host.upper() if number % 2 else host, number) for number in range(count)]
+
+
+def test_limits_per_host_with_retries_and_bad_urls(scene: Services) -> None:
+    scene.down("down host").touch()
+    scene.send_each("tests.hosts.deliver", [(url, "down host", 0.02) for url in urls_at("down.example", 12)])
+    scene.workers[0].wait_for_line(r"breaker of tests.hosts.deliver for down\.example is open")
+    scene.send_each("tests.hosts.deliver", [(url, "others") for url in ("up.example", None, 7, "", {}, "http://[")])
+    scene.ended("others", 6, error=None)
+    assert [each.key for each in scene.survey().breakers if "hosts" in each.name] == ["down.example"]
+    scene.down("down host").unlink()
+    scene.ended("down host", 12, error=None)
+    assert peak_concurrency(scene.lines("down host")) <= 2
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("app", ["celery", "app"])
+def test_two_workers_share_a_limit_per_host(app: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    with open_services(tmp_path, request, "redis", app) as scene:
+        scene.start("one", "two", task={"isolation": "green"}, worker={"concurrency": 10})
+        scene.send_each("tests.free.per_host", [(url, "busy", 0.3) for url in urls_at("busy.example", 200)])
+        scene.send("free.per_host", "https://quiet.example/", "quiet")
+        scene.ended("quiet", 1)
+        scene.ended("busy", 8)
+        assert peak_concurrency(scene.lines("busy")) == 2
+
+        def command(*words: str) -> str:
+            return run(tmp_path, *words, "-A", f"{MODULE}:{app}", "-C", "client.ini").stdout
+
+        backlog = command("queues", "--by-key")
+        assert "url.host=busy.example" in backlog
+        assert "secret" not in backlog
+        reply = command("control", "max_running", "tests.free.per_host", "1", "--json")
+        assert "at most 1 at once per host of argument url" in reply
+        assert re.search(r"\d\d message", command("purge", "--key", "url.host=busy.example", "--force"))
 
 
 def test_limits_with_different_keys(scene: Services) -> None:

@@ -88,6 +88,11 @@ def _bound(self: Any, account: str, seconds: float = 0.0, url: str = "", library
     return call(account, seconds, url, library)
 
 
+def _deliver(url: Any, account: str, seconds: float = 0.0) -> str:
+    """The host of ``url`` is the key, and is never called."""
+    return call(account, seconds)
+
+
 def define(app: Any) -> Any:
     """Register two tasks for each kind of section, and some with options of their own."""
     for kind in ("retry", "time", "running", "shared", "rate", "burst", "pause", "wait", "mixed", "all", "free"):
@@ -97,6 +102,8 @@ def define(app: Any) -> Any:
     app.task(name="tests.retry.coded", **retries)(call)
     app.task(name="tests.time.coded", time_limit=600)(call)
     app.task(name="tests.free.limited", max_running="2")(call)
+    app.task(name="tests.hosts.deliver")(_deliver)
+    app.task(name="tests.free.per_host", max_running="2 per host of argument url", running_scope="cluster")(_deliver)
     automatic = {"autoretry_for": (Exception,), "dont_autoretry_for": (LookupError,), "default_retry_delay": 20}
     app.task(name="tests.handling", bind=True, **automatic)(_handling)
     return app

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import pytest
 
 from greenworker import App
 from greenworker.app.limits import limits_of
 from greenworker.app.services import open_limits
+from greenworker.app.task_keys import named_keys
 from greenworker.errors import AppError, EncodeError, SettingsError
 from greenworker.limits.notation import LimitKey, parse_max_running, parse_unique
 from greenworker.settings import load_settings
@@ -59,7 +62,10 @@ def test_unique_is_parsed(given: str, kind: str, name: str, period: float) -> No
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ({"max_running": 0}, 'max_running: expected "5", "2 per header tenant" or "2 per argument customer", got 0'),
+        ({"max_running": 0}, '"2 per argument customer" or "4 per host of argument url", got 0'),
+        ({"max_running": "4 per host of url"}, 'max_running: expected "5", "2 per header tenant", "2 per argument'),
+        ({"max_running": "4 per host of argument ordre"}, "no argument 'ordre'; did you mean 'order'?"),
+        ({"debounce": "5s per host of args order"}, "got '5s per host of args order'"),
         ({"max_running": "two per tenant"}, "got 'two per tenant'"),
         ({"max_running": "2 per argument custmer"}, "no argument 'custmer'; did you mean 'customer'?"),
         ({"max_running": "2 per argument x"}, "no argument 'x'; it takes order, customer, fast"),
@@ -153,3 +159,65 @@ def test_key_may_be_a_field_of_an_argument() -> None:
         parse_max_running("task shop.ship", "2 per argument ordre.customer", ship)
     with pytest.raises(ValueError, match="expected an argument or its field"):
         parse_max_running("task shop.ship", "2 per argument order.", ship)
+
+
+def host_key(url: Any) -> Any:
+    return parse_max_running("task shop.ship", "4 per host of argument order", ship).key.value([url], {}, {})
+
+
+@pytest.mark.parametrize(
+    ("url", "host"),
+    [
+        ("HTTPS://Shop.Example.ORG.:8443/a?b=//c@d#e", "shop.example.org"),
+        ("https://ann:p@ss:w@example.org/", "example.org"),
+        ("http://example.org\\@other.example/", "example.org"),
+        (" example.org:8080/hook ", "example.org"),
+        ("ann:secret@example.org", "example.org"),
+        ("//example.org?a", "example.org"),
+        ("https://BÜCHER.example/", "xn--bcher-kva.example"),
+        ("https://xn--bcher-kva.example/", "xn--bcher-kva.example"),
+        ("http://[2001:DB8:0::1%25eth0]:80/", "[2001:db8::1]"),
+        ("http://192.0.2.1:80", "192.0.2.1"),
+        (b"https://example.org/", "example.org"),
+        (httpx.URL("https://ann:secret@example.org/"), "example.org"),
+        (None, None),
+        (object(), None),
+    ],
+)
+def test_key_may_be_the_host_of_a_url(url: Any, host: str | None) -> None:
+    assert host_key(url) == host
+
+
+def test_values_without_a_host_have_keys_of_their_own_that_reveal_nothing() -> None:
+    texts = ["", "/secret", "file:///secret", "https://secret:pass/word@example.org", "http://[secret]/", "a secret"]
+    values = [*texts, "http://a..b/", "http://\ud800/", "x" * 1_000_000, "@" * 1_000_000, 7, ["a"], {"secret": 1}]
+    keys = {host_key(value) for value in values}
+    assert len(keys) == len(values)
+    assert all(re.fullmatch("no-host-[0-9a-f]{20}", each) for each in keys)
+
+
+@pytest.mark.parametrize("source", ["argument order.url", "header url"])
+def test_every_limit_takes_a_host_as_its_key(source: str, tmp_path: Path) -> None:
+    starts = {"max_running": "4", "rate_limit": "5/s", "pause_after": "5 failures in 1m", "debounce": "5s", "fair": ""}
+    file = tmp_path / "shop.ini"
+    file.write_text("[limit shop.*]\n" + "".join(f"{k} = {v} per host  of {source}\n" for k, v in starts.items()))
+    task = App("shop", config=file, set_as_current=False).task(name="shop.ship")(ship)
+    limits = limits_of(task)
+    (keyed,) = limits.keyed
+    assert (keyed.name, keyed.count, keyed.rate) == (f"shop.ship per host of {source}", 4, 5)
+    assert keyed.breaker and limits.fair and limits.debounce
+    call = {"url": "https://example.org/a"}
+    for each in keyed.key, limits.fair.key, limits.debounce.key:
+        assert each.value([call], {}, call) == "example.org"
+
+
+def test_a_url_and_its_host_are_different_keys() -> None:
+    options = {"max_running": "1 per argument order", "fair": "per host of argument order"}
+    task = App("shop", set_as_current=False).task(
+        name="shop.ship", unique="by host of argument order for 1m", **options
+    )
+    made = task(ship)
+    assert [each.name for each in named_keys(made)] == ["order", "order.host"]
+    unique = limits_of(made).unique
+    assert unique is not None
+    assert unique.key.value(["https://example.org/a"], {}, {}) == "example.org"
