@@ -18,8 +18,7 @@ from greenworker.adaptive.ceiling import BACKING_OFF, OPEN, Ceiling
 from greenworker.adaptive.fixed_limits import LOCK
 from greenworker.adaptive.fixed_rules import FixedRules, FixedUse
 from greenworker.adaptive.memory import MemoryBudget
-from greenworker.adaptive.quotas import CUSTOMER_TIME
-from greenworker.adaptive.services import STALL_TIMEOUT, Call, Service
+from greenworker.adaptive.services import RECENT, STALL_TIMEOUT, Call, Service
 from greenworker.adaptive.task_limit import TaskLimit
 from greenworker.adaptive.task_state import MAX_HOSTS, RUN_WEIGHT, FailingNames, TaskState
 from greenworker.base.observations import (
@@ -28,6 +27,7 @@ from greenworker.base.observations import (
     CallEnded,
     CallStarted,
     Caught,
+    Connecting,
     LockTime,
     MailTime,
     Observation,
@@ -37,7 +37,9 @@ from greenworker.base.observations import (
 from greenworker.protocol.proofs import Proof, StoredProof
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
+MAX_FAILING = 1_000  # hosts that are tracked besides, because their last call has failed
 MAX_LISTED = 20
+MAX_LISTED_FAILING = 10
 MAX_RUN_HOSTS = 100  # that are remembered of one run
 MAX_OPEN_CALLS = 1_000  # of one run, which may abandon any number
 CALLING_SHARE = 0.1  # if more of a name's runs make calls, the others have skipped the work
@@ -46,6 +48,7 @@ MAX_USUAL_FAILURES = 0.9  # any more is an outage
 WARNING_INTERVAL = 30.0  # seconds between two warnings about a service's quota
 ROUTINE_SHARE = 0.9  # if more of all its runs have logged an error, that means nothing
 MIN_ROUTINE_RUNS = 10
+NOT_MODIFIED = 304
 
 
 class Verdict(enum.Enum):
@@ -68,10 +71,15 @@ class Observed:
     refused_by: set[Service] = field(default_factory=set)
     has_server_error: bool = False
     has_customer_error: bool = False  # its last call has failed for one account, or at one host among many
+    has_host_failure: bool = False  # a call has failed, and its host is to blame
+    last_failure: str = ""  # how the last call has failed, if its host is to blame
+    last_status: tuple[Service, int] | None = None  # of the last call, if that is from 300 to 499
+    unanswered: int = 0  # the calls and connections for which it waits now
     has_streamed: bool = False
     has_logged_error: bool = False
     has_retried: bool = False
-    caught: str = ""  # see Caught
+    caught: str = ""  # see Caught, like the next
+    caught_failure: str = ""
     fixed: FixedUse = field(default_factory=FixedUse)
 
 
@@ -103,6 +111,7 @@ class ConcurrencyPolicy:
         self._warn = warn or log
         self._tasks: dict[str, TaskState] = {}  # no more than there are registered tasks
         self._services: dict[str, Service] = {}  # the least recently called first
+        self._failing_services: dict[str, Service] = {}  # the least recent failure first
         self._saved_fixed_services: dict[str, str] = {}  # by task name, like the next
         self._saved_proofs: dict[str, Proof] = {}
         self._borrowed: dict[str, StoredProof] = {}  # by task name: see ``borrow_proof``
@@ -126,7 +135,8 @@ class ConcurrencyPolicy:
         def log(text: str) -> None:
             self._log(f"Concurrency of service {host} {text}")
 
-        service = self._services.pop(host, None) or Service(host, self._floor, self._baseline, log)
+        known = self._services.pop(host, None) or self._failing_services.get(host)
+        service = known or Service(host, self._floor, self._baseline, log)
         if len(self._services) >= MAX_SERVICES:
             unused = (key for key, each in self._services.items() if not (each.users or each.fixed_users))
             self._services.pop(next(unused, ""), None)
@@ -146,8 +156,10 @@ class ConcurrencyPolicy:
 
     def on_observed(self, task: TaskState, run: Observed, seen: Observation, started_at: float, now: float) -> None:
         if isinstance(seen, CallStarted):
+            run.unanswered += 1
             self._on_call_started(task, run, seen, now)
         elif isinstance(seen, CallEnded):
+            run.unanswered -= 1
             self._on_call_ended(task, run, seen, started_at, now)
         elif isinstance(seen, BodyEnded):
             if seen.refusal:
@@ -156,6 +168,8 @@ class ConcurrencyPolicy:
             elif seen.number in run.open_calls:  # the limits have counted its answer at the headers
                 service, call = run.open_calls.pop(seen.number)
                 service.count_end(now, now - call.began_at, "", call.open_calls)
+        elif isinstance(seen, Connecting):
+            run.unanswered += -1 if seen.is_finished else 1
         elif isinstance(seen, MailTime):
             self._fixed_rules.on_mail_time(task, run.fixed, seen, now - started_at)
         elif isinstance(seen, SshLogin):
@@ -164,11 +178,10 @@ class ConcurrencyPolicy:
             self._fixed_rules.on_lock_time(task, run.fixed, seen, started_at, now)
         elif isinstance(seen, Caught):
             run.caught = seen.kind
+            run.caught_failure = seen.failure
         elif isinstance(seen, Swallowed):
-            if seen.is_retry:
-                run.has_retried = True
-            else:
-                run.has_logged_error = True
+            run.has_retried |= seen.is_retry
+            run.has_logged_error |= not seen.is_retry
 
     def _on_call_started(self, task: TaskState, run: Observed, seen: CallStarted, now: float) -> None:
         if len(run.open_calls) >= MAX_OPEN_CALLS:
@@ -194,8 +207,7 @@ class ConcurrencyPolicy:
             del run.open_calls[seen.number]
             service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
         run.has_server_error |= seen.is_error
-        has_failed = seen.is_error or bool(seen.refusal)
-        run.has_customer_error = seen.is_client_error or (has_failed and task not in service.users)
+        self._note_failure(task, run, service, seen, now)
         if service in run.last_refused:
             run.last_refused[service] = bool(seen.refusal)
             if seen.refusal and not seen.is_error:
@@ -210,6 +222,9 @@ class ConcurrencyPolicy:
             if seen.refusal in RATE_LIMITS and service.ceiling.is_down and task in service.users:
                 self._pause(task, service, seen, now)
             return
+        if seen.failure and task.has_other_hosts(now):  # if most hosts fail, the network or the resolver may be down
+            task.refusals.on_refusal(started_at, now, task.running)
+            return
         task.refusals.on_answer()
         service.on_answer(call, seen.account, now, task.is_experimenting)
         paused = task.paused_service(now)
@@ -219,10 +234,37 @@ class ConcurrencyPolicy:
             run.has_streamed = True
             task.limit.on_stream(started_at, now, min(call.load, task.running), task.is_experimenting)
 
+    def _note_failure(self, task: TaskState, run: Observed, service: Service, seen: CallEnded, now: float) -> None:
+        """Note whether a call has failed, and whether that is its host's own doing."""
+        lost = seen.refusal or seen.failure
+        is_bad_status = seen.is_error or (seen.status >= 300 and seen.status != NOT_MODIFIED)
+        failure = lost or (f"HTTP {seen.status}" if is_bad_status else "")
+        run.last_status = None
+        if lost or seen.is_error:
+            self._count_failure(service, failure, now)
+        elif failure:  # a redirect or a 404 may be just what the task expects, which shows when it ends
+            run.last_status = service, seen.status
+        elif service.failures_in_a_row:
+            service.failures_in_a_row = 0
+            self._failing_services.pop(service.host, None)
+        # If the one service of a task rejects a request, concurrent runs may have mixed up their requests.
+        is_own_service = task in service.users
+        is_hosts_fault = bool(failure) and (bool(lost) or not is_own_service or task.has_other_hosts(now))
+        run.last_failure = failure if is_hosts_fault else ""
+        run.has_customer_error = seen.is_client_error or (bool(failure) and not is_own_service)
+        if seen.is_client_error or (is_hosts_fault and not 300 <= seen.status < 400):
+            run.has_host_failure = True
+
+    def _count_failure(self, service: Service, failure: str, now: float) -> None:
+        service.count_failure(failure, now)
+        self._failing_services.pop(service.host, None)
+        self._failing_services[service.host] = service
+        if len(self._failing_services) > MAX_FAILING:
+            del self._failing_services[next(iter(self._failing_services))]
+
     def _pause(self, task: TaskState, service: Service, seen: CallEnded, now: float) -> None:
-        has_other_hosts = now < task.changed_hosts_at + CUSTOMER_TIME
         has_other_accounts = service.refused_account and service.accounts.has_several(now)
-        if has_other_hosts or has_other_accounts:
+        if task.has_other_hosts(now) or has_other_accounts:
             return
         seconds = service.quota.pause(now, seen.retry_after)
         if seconds and now >= service.warned_at + WARNING_INTERVAL:
@@ -280,6 +322,9 @@ class ConcurrencyPolicy:
         for service, call in run.open_calls.values():  # it has left a response open, or its child has died
             service.count_end(now, now - call.began_at, "", call.open_calls)
         task.calling -= bool(run.last_refused)
+        if run.last_status and (verdict is Verdict.FAILURE or run.caught or run.has_logged_error or run.has_retried):
+            service, status = run.last_status
+            self._count_failure(service, f"HTTP {status}", now)
         for service, was_refused in run.last_refused.items():
             service.runs[task.name] -= 1
             if was_refused and verdict is SUCCESS and not run.has_retried:
@@ -317,8 +362,9 @@ class ConcurrencyPolicy:
             return SUCCESS if is_unharmed else Verdict.NEITHER
         if verdict is SUCCESS and run.has_server_error and len(run.last_refused) <= MAX_HOSTS:
             verdict = Verdict.FAILURE
-        if verdict is Verdict.FAILURE and run.has_customer_error:
-            return Verdict.NEITHER
+        has_lost_call = bool(run.last_failure) and not run.last_status and len(run.last_refused) == 1
+        if run.has_customer_error and (verdict is Verdict.FAILURE or has_lost_call):
+            return Verdict.NEITHER  # as a success, its short run time would make all others look slow
         return verdict
 
     # --- now and then -----------------------------------------------------------------------------------------------
@@ -373,10 +419,23 @@ class ConcurrencyPolicy:
         return limit, cause, reason
 
     def services(self, now: float) -> dict[str, dict[str, Any]]:
-        """Describe the busiest hosts."""
+        """Describe the busiest hosts, and those that have failed most often in a row."""
         called = (each for each in self._services.values() if each.calls)
         busiest = heapq.nlargest(MAX_LISTED, called, key=lambda each: each.activity(now))
-        return {each.host: each.describe(now) for each in busiest}
+        return {each.host: each.describe(now) for each in busiest + self._worst_first(now)[:MAX_LISTED_FAILING]}
+
+    def failing_hosts(self, now: float) -> dict[str, Any]:
+        """Count the hosts whose last call has failed, and describe the worst."""
+        failing = self._worst_first(now)
+        worst = {
+            each.host: {"calls": each.failures_in_a_row, "failure": each.last_failure, "tasks": sorted(each.callers)}
+            for each in failing[:MAX_LISTED_FAILING]
+        }
+        return {"count": len(failing), "is_complete": len(failing) < MAX_FAILING, "worst": worst}
+
+    def _worst_first(self, now: float) -> list[Service]:
+        recent = (each for each in self._failing_services.values() if now < each.failed_at + RECENT)
+        return sorted(recent, key=lambda each: -each.failures_in_a_row)
 
     def swallowed(self, now: float) -> dict[str, dict[str, Any]]:
         """Describe the hosts whose refusals tasks have lately swallowed."""

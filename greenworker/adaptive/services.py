@@ -69,6 +69,9 @@ class Service:
         self.callers: dict[str, SwallowedRefusals] = {}
         self.calls = self.open_calls = self.refusals = 0
         self.last_refusal = ""
+        self.failures = self.failures_in_a_row = 0  # calls that have failed in any way, including the refused ones
+        self.last_failure = ""
+        self.failed_at = -math.inf
         self._floor = floor
         self._fewest_refused = math.inf  # calls at once, at a recent refusal
         self._refused_at = self._faded_at = -math.inf
@@ -155,6 +158,12 @@ class Service:
         self._accepted_at_refusal = self._recent_calls - self._recent_refusals
         self._share_at_refusal = self._recent_refusals / self._recent_calls
 
+    def count_failure(self, failure: str, now: float) -> None:
+        self.failures += 1
+        self.failures_in_a_row += 1
+        self.last_failure = failure
+        self.failed_at = now
+
     def count_swallowed(self, task: str, now: float, *, is_user: bool = True) -> None:
         if (swallowed := self.callers.get(task)) is not None:
             if now > swallowed.last_at + RECENT:
@@ -186,6 +195,8 @@ class Service:
             "calls_per_minute": round(self._recent_calls / filled),
             "refusals_per_minute": round(self._recent_refusals / filled),
             "refusals": self.refusals,
+            "failures": self.failures,
+            "last_failure": self.last_failure,
             "limit": limit,
             "reason": reason,
         }

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 
 from greenworker.adaptive.fixed_limits import FIXED_SHARE, LOCK
+from greenworker.adaptive.quotas import CUSTOMER_TIME
 from greenworker.adaptive.services import STALL_TIMEOUT, Service
 from greenworker.adaptive.task_limit import MEASURING, TaskLimit
 
@@ -132,6 +133,10 @@ class TaskState:
         assert self.limit is not None
         ceilings = (self.limit.failures, *(service.ceiling for service in self.services))
         return self.refusals.limit < math.inf or any(ceiling.is_down for ceiling in ceilings)
+
+    def has_other_hosts(self, now: float) -> bool:
+        """Return whether its runs have lately called different hosts, as with customers' webhooks."""
+        return now < self.changed_hosts_at + CUSTOMER_TIME
 
     def may_call(self, service: Service) -> int:
         """Return how many of its running tasks have not called ``service`` yet, and are expected to."""

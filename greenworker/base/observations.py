@@ -33,6 +33,8 @@ class CallEnded(NamedTuple):
     ``account`` is a salted 64-bit hash of the request's credential, or 0 if it had none. ``is_error`` marks a status of
     500 or more that is no refusal. The body of an answer that ``is_streamed`` is still being produced. A call that
     ``has_body`` has only been answered: it lasts until its BodyEnded, or else until the end of the run.
+
+    ``failure`` says why a call has got no answer, if that is the host's fault and no refusal: see ``host_failures``.
     """
 
     number: int
@@ -43,6 +45,14 @@ class CallEnded(NamedTuple):
     is_streamed: bool = False
     is_client_error: bool = False  # such as a revoked key or a deleted webhook, which no load causes
     has_body: bool = False
+    failure: str = ""
+    status: int = 0  # of an answer that is no refusal
+
+
+class Connecting(NamedTuple):
+    """The run has begun or finished opening a connection, before the call for which it is meant."""
+
+    is_finished: bool
 
 
 class BodyEnded(NamedTuple):
@@ -84,13 +94,15 @@ class Caught(NamedTuple):
     """The run has logged a warning or worse while it handled an exception of the class named ``kind``."""
 
     kind: str
+    failure: str = ""  # see ``host_failures``
 
 
 class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
-Observation = CallStarted | CallEnded | BodyEnded | MailTime | SshLogin | LockTime | Swallowed | Caught | ResultAwaited
+CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
+Observation = CallObservation | MailTime | SshLogin | LockTime | Swallowed | Caught | ResultAwaited
 Report = Callable[[Observation], None]
 
 

@@ -491,9 +491,10 @@ def concurrency(node: Node) -> Any:
 def services(node: Node) -> Any:
     """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and the limits that result.
 
-    For each of up to 20 hosts, the reply has the ``tasks`` that call it, the calls ``running`` now, the ``seconds`` of
-    a recent call, ``calls_per_minute``, ``refusals_per_minute``, all ``refusals`` so far, and the ``limit`` on its
-    tasks at once with its ``reason``. Celery nodes do not support this command.
+    The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the ``tasks``
+    that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
+    ``refusals_per_minute``, all ``refusals`` so far, the ``failures`` of any kind with the ``last_failure``, and the
+    ``limit`` on its tasks at once with its ``reason``. Celery nodes do not support this command.
     """
     return node.scheduler.statistics.services()
 

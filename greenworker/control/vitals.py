@@ -195,6 +195,7 @@ class Vitals:
             "holds": self._holds.report(),
             "swallowed": self._swallowed(now),
             "outages": self._outages(now),
+            "failing_hosts": node.scheduler.statistics.policy.failing_hosts(now),
             "has_limit_store": self.has_limit_store,
         }
 

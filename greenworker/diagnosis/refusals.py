@@ -20,6 +20,9 @@ from greenworker.diagnosis.model import (
 )
 
 HEADROOM = 0.8  # of what the service has accepted
+MAX_CUSTOMERS = 3  # hosts among many that get a finding of their own; ``check_failing_hosts`` counts all
+MAX_HOSTS = 5  # that a finding names
+MIN_FAILURES = 5  # calls in a row to one host, or hosts
 MAX_TASKS = 5  # for which a section is printed
 RETRY = "have the task retry a refused call"
 OCCASIONAL = "Most calls are accepted, so look for one broken customer first. If the load is to blame, try"
@@ -34,6 +37,18 @@ def _by_host(found: Deployment, key: str) -> dict[str, list[Row]]:
     return by_host
 
 
+def _to_report(found: Deployment, key: str) -> dict[str, list[Row]]:
+    """Like ``_by_host``, but of the hosts that only some runs call, keep those with the most refusals."""
+    by_host = _by_host(found, key)
+    customers = {
+        host: sum(row.get("calls") or sum(row["runs"].values()) for row in rows)
+        for host, rows in by_host.items()
+        if all(row.get("is_one_of_many") for row in rows)
+    }
+    worst = dict(Counter(customers).most_common(MAX_CUSTOMERS))
+    return {host: rows for host, rows in by_host.items() if host in worst or host not in customers}
+
+
 def _with_store(found: Deployment, sections: str) -> str:
     """Add a comment if a worker would refuse to start with only these sections."""
     has_store = all(node.get("has_limit_store", True) for node in found.vitals.values())
@@ -43,7 +58,7 @@ def _with_store(found: Deployment, sections: str) -> str:
 def check_outages(found: Deployment) -> Iterator[Finding]:
     protected = {breaker["name"] for breaker in found.breakers}
     swallowed = _by_host(found, "swallowed")
-    for host, rows in _by_host(found, "outages").items():
+    for host, rows in _to_report(found, "outages").items():
         tasks = sorted({task for row in rows for task in row["tasks"]} - protected)
         if not tasks:
             continue
@@ -57,9 +72,31 @@ def check_outages(found: Deployment) -> Iterator[Finding]:
         if catching := [task for row in swallowed.get(host, ()) for task in row["runs"] if task in tasks]:
             fix += f" First change {listing(catching)} to raise or retry when a call is refused."
         if "per argument NAME" in sections:
-            fix += " For NAME, put the argument that names the customer."
+            fix += " For NAME, put the argument that names the customer. For a URL, write per host of argument NAME."
         fix += f" If the task has a section already, add the line there:\n{_with_store(found, sections)}"
         yield Finding(WARNING, "outages", text, fix, "service_down", host)
+
+
+def check_failing_hosts(found: Deployment) -> Iterator[Finding]:
+    """Report them all in one finding, because a crawler has hundreds."""
+    reports = [node["failing_hosts"] for node in found.vitals.values() if "failing_hosts" in node]  # 0.10.0 has none
+    rows = {host: row for report in reports for host, row in report["worst"].items()}
+    calls: Counter[str] = Counter()
+    for report in reports:
+        calls.update({host: row["calls"] for host, row in report["worst"].items()})
+    count = max([len(rows), *(report["count"] for report in reports)])  # workers share most of their hosts
+    is_reported = rows.keys() <= _to_report(found, "outages").keys() and count == len(rows)
+    if is_reported or max(count, *calls.values()) < MIN_FAILURES:
+        return
+    is_exact = len(reports) == 1 and reports[0]["is_complete"]
+    tasks = listing(task for row in rows.values() for task in row["tasks"])
+    worst = [f"{host} ({rows[host]['failure']}, {number:,} in a row)" for host, number in calls.most_common(MAX_HOSTS)]
+    text = f"The last call to {'' if is_exact else 'at least '}{count:,} host(s) has failed, in {tasks}"
+    fix = (
+        "correct or remove their addresses; greenworker inspect services has more. To pause only a failing host's "
+        "tasks, give them a circuit breaker, such as pause_after = 5 failures in 1m per host of argument url"
+    )
+    yield Finding(WARNING, "hosts", f"{text}: {', '.join(worst)}", fix, "failing_hosts")
 
 
 def _breaker_section(task: str, outage: Row) -> str:
@@ -71,7 +108,7 @@ def _breaker_section(task: str, outage: Row) -> str:
 
 
 def check_refusals(found: Deployment) -> Iterator[Finding]:
-    for host, rows in _by_host(found, "swallowed").items():
+    for host, rows in _to_report(found, "swallowed").items():
         runs: Counter[str] = Counter()
         for row in rows:
             runs.update(row["runs"])

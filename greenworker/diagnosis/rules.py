@@ -11,7 +11,7 @@ from greenworker.diagnosis.holds import check_holds
 from greenworker.diagnosis.memory import check_memory
 from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deployment, Finding, Row, span
 from greenworker.diagnosis.queues import check_queues
-from greenworker.diagnosis.refusals import check_outages, check_refusals
+from greenworker.diagnosis.refusals import check_failing_hosts, check_outages, check_refusals
 from greenworker.diagnosis.schedule import check_schedule
 from greenworker.diagnosis.shared_state import check_shared_state
 from greenworker.diagnosis.shutdown import check_shutdown
@@ -26,6 +26,7 @@ RULES = (
     check_retries,
     check_failures,
     check_outages,
+    check_failing_hosts,
     check_refusals,
     check_schedule,
     check_shutdown,

@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Any
 
 from greenworker.adaptive.policy import Observed
-from greenworker.isolation.placement.failures import MAX_KINDS, REFUSAL, Symptom
+from greenworker.isolation.placement.failures import BAD_HOST, MAX_KINDS, REFUSAL, Symptom
 from greenworker.isolation.placement.symptoms import swallowed_symptom
 
 
@@ -77,7 +77,7 @@ class RunTally:
         return {
             **counts,
             "bursts": {"all": self.bursts.total, "above": self.bursts.above},
-            "refused": self._errors[REFUSAL.kind],
+            "refused": self._errors[REFUSAL.kind] + self._errors[BAD_HOST.kind],
             "caught": self._caught,
             "for_customer": self._for_customer,
             "errors": dict(self._errors),

@@ -6,6 +6,7 @@ import sys
 from typing import Any
 from urllib.parse import urlsplit
 
+from greenworker.base.observations import Connecting, current_report
 from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
@@ -72,14 +73,22 @@ def _send(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> An
 def _connect(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     """urllib3 opens an HTTPS connection before it begins the request."""
     timing = _time_call(connection)
+    _report_connecting(is_finished=False)
     try:
         return original(connection, *args, **kwargs)
-    except Exception as exc:
+    except BaseException as exc:
         report_end(_take_call(connection) or begin_call(_connection_host, connection), exc)
         raise
     finally:
+        _report_connecting(is_finished=True)
         if timing is not None:
             timing.end()
+
+
+@guarded
+def _report_connecting(*, is_finished: bool) -> None:
+    if (report := current_report()) is not None:
+        report(Connecting(is_finished))
 
 
 @guarded

@@ -14,6 +14,7 @@ from greenworker.base.observations import (
 )
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
+    failure_in,
     guarded,
 )
 
@@ -35,7 +36,7 @@ def _note_record(log: logging.Logger, record: logging.LogRecord) -> None:
         error = sys.exception()
         is_harmless = isinstance(error, queue.Full)  # urllib3 warns when it closes a surplus connection
         if error is not None and not is_harmless and (report := current_report()) is not None:
-            report(Caught(type(error).__name__))
+            report(Caught(type(error).__name__, failure_in(error)))
         if level >= logging.ERROR:
             report_swallowed(is_retry=False)
 

@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
+from greenworker.base.host_failures import INTERRUPTED, host_failure
 from greenworker.base.observations import (
     BROKEN_RESPONSE,
     CONNECTION_REFUSED,
@@ -146,6 +147,7 @@ def report_answer(call: OpenCall | None, response: Any, follow_body: FollowBody 
             is_streamed=status < 300 and headers.get("Content-Type", "").startswith(STREAMED_TYPES),
             is_client_error=status in CLIENT_ERRORS,
             has_body=call.has_open_body,
+            status=status,
         )
         call.report(answer)
 
@@ -170,9 +172,20 @@ def report_end(call: OpenCall | None, error: BaseException | None = None) -> Non
     if call is None:
         return
     call.timing.end()
-    call.report(CallEnded(call.number, refusal_in(error), account=call.account))
+    refusal = refusal_in(error)
+    failure = "" if refusal or error is None else _call_failure(error)
+    call.report(CallEnded(call.number, refusal, account=call.account, failure=failure))
     if any(map(_may_be_overload, itertools.islice(_causes(error), MAX_CAUSES))):
         call.report(Swallowed(is_retry=False))
+
+
+def _call_failure(error: BaseException) -> str:
+    is_interrupted = not isinstance(error, Exception) or type(error).__name__.endswith("TimeLimitExceeded")
+    return INTERRUPTED if is_interrupted else failure_in(error)
+
+
+def failure_in(error: BaseException) -> str:
+    return host_failure(itertools.islice(_causes(error), MAX_CAUSES))
 
 
 def _may_be_overload(error: BaseException) -> bool:
@@ -220,7 +233,7 @@ async def await_response(call: OpenCall | None, pending: Any, follow_body: Follo
         response = await pending
     except BaseException as exc:
         status = getattr(exc, "status", None)  # aiohttp's raise_for_status=True
-        if isinstance(status, int) and status >= 400:
+        if isinstance(status, int) and status >= 400 and exc.__cause__ is None:  # it also gives garbage a 400
             report_answer(call, exc)
         else:
             report_end(call, exc)

@@ -17,6 +17,7 @@ from greenworker.integrations.calls.hooks import Method, MethodHook, install_hoo
 from greenworker.integrations.calls.observer import (
     OPEN_CALL,
     CallTiming,
+    failure_in,
     guarded,
     host_name,
     next_number,
@@ -55,6 +56,7 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
     if is_call:
         _report_mail(report, CallStarted(number, server))
     refusals: list[str] = []  # ``_smtp_getreply`` adds to it
+    failure = ""
     began = time.monotonic()
     timing = CallTiming(server)
     try:
@@ -62,6 +64,7 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
         return original(smtp, *args, **kwargs)
     except OSError as exc:
         refusals.append(refusal_in(exc))
+        failure = failure_in(exc)
         raise
     finally:
         timing.end()
@@ -71,7 +74,7 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
         if refusal and not is_call:
             _report_mail(report, CallStarted(number, server))
         if refusal or is_call:
-            _report_mail(report, CallEnded(number, refusal))
+            _report_mail(report, CallEnded(number, refusal, failure="" if refusal else failure))
 
 
 def _smtp_getreply(original: Method, smtp: Any, /) -> Any:

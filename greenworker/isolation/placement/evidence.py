@@ -20,12 +20,12 @@ from greenworker.isolation.children.limits import ChildLimits
 from greenworker.isolation.children.process import ChildProcess
 from greenworker.isolation.placement.blocks import Blocks
 from greenworker.isolation.placement.candidates import Candidates
-from greenworker.isolation.placement.failures import HANG, Symptom
+from greenworker.isolation.placement.failures import Symptom
 from greenworker.isolation.placement.head_start import HeadStarts
 from greenworker.isolation.placement.leaks import LeakGuard
 from greenworker.isolation.placement.profiles import EXAMINED_RUNS, Hang, Profile
 from greenworker.isolation.placement.saturation import Saturation
-from greenworker.isolation.placement.symptoms import symptom_of
+from greenworker.isolation.placement.symptoms import hang_symptom, symptom_of
 from greenworker.isolation.placement.table import VerdictTable
 from greenworker.isolation.placement.verdicts import SENT_BACK, Cause, Place
 
@@ -276,7 +276,7 @@ class Placement(Middleware):
             if profile.failures.longest_success and profile not in reported:
                 reported.add(profile)
                 self._report_hang(request, profile, seconds)
-            self._count_run(request, profile, HANG)
+            self._count_run(request, profile, hang_symptom(request))
 
     def _report_hang(self, request: Request, profile: Profile, seconds: float) -> None:
         line = self._locate(request) or "an unknown line"

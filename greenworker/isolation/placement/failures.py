@@ -32,6 +32,7 @@ class Symptom(NamedTuple):
 
 HANG = Symptom("a run that does not end", is_contained=True)
 REFUSAL = Symptom("a refusal by a service")  # the concurrency limits deal with it
+BAD_HOST = Symptom("a remote host's failure")
 
 
 class Failures:
@@ -101,6 +102,8 @@ class Failures:
         """
         if self._suspect is None or not self._was_promoted:
             return None
+        if self._suspect is BAD_HOST:  # the queue may have held many calls to one host
+            return None
         has_only_failed = self._green_count >= green_runs
         runs = list(self._in_children)
         works_in_children = runs.count(None) >= SUSPICIOUS_FAILURES and self._suspect not in runs
@@ -111,7 +114,7 @@ class Failures:
     def _is_due_to_move(self, symptom: Symptom, count: int) -> bool:
         """Return whether most of the first runs in children have failed in a way that no green run has."""
         runs = len(self._in_children)
-        if runs > FIRST_RUNS or symptom.is_contained:
+        if runs > FIRST_RUNS or symptom.is_contained or symptom is BAD_HOST:
             return False
         if self._count_green(symptom):
             return False
@@ -119,6 +122,10 @@ class Failures:
 
     def _is_worse_in_worker(self, symptom: Symptom) -> bool:
         count = self._count_green(symptom)
+        if symptom is BAD_HOST:
+            # Unless the worker reaches no host at all, as when eventlet's own resolver does not know their names.
+            has_only_failed = count >= FIRST_RUNS and self._green_count >= self._green[-1][0]
+            return self._was_promoted and has_only_failed and self._child_rates.get(symptom, 0.0) < CLEARLY_MORE
         if symptom in self._child_rates:
             return count / WINDOW > self._child_rates[symptom] + CLEARLY_MORE
         return symptom.is_sign or count >= SUSPICIOUS_FAILURES

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from greenworker.adaptive.policy import Observed
+from greenworker.base.host_failures import CERTAIN, INTERRUPTED, host_failure
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.isolation.placement.failures import REFUSAL, Symptom
+from greenworker.isolation.placement.failures import BAD_HOST, HANG, REFUSAL, Symptom
 from greenworker.limits.verdict import with_causes
 from greenworker.protocol.display import safe_str
 
@@ -28,6 +29,7 @@ SIGNS_OF_SHARING = (
     "grpc.aio cannot run in green threads",
 )
 REJECTED_MAIL = ("SMTPDataError", "SMTPRecipientsRefused")  # the server's verdict on one message
+STATUS_ERRORS = ("HTTPError", "HTTPStatusError", "ClientResponseError")  # from urllib, and from raise_for_status
 
 
 def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
@@ -46,8 +48,36 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
         return symptom
     if request.child is not None and request.child.crashed:
         return symptom._replace(is_contained=True)
+    if _is_hosts_fault(outcome, observed):
+        symptom = BAD_HOST
     is_servers_fault = observed.has_server_error or symptom.kind in REJECTED_MAIL
     return REFUSAL if is_servers_fault else symptom
+
+
+def hang_symptom(request: Request) -> Symptom:
+    """Return the symptom of a run that does not end, which may only be waiting for a host's answer."""
+    observed = getattr(request.run, "observed", None)
+    return BAD_HOST if observed is not None and observed.unanswered else HANG
+
+
+def _is_hosts_fault(outcome: Outcome, observed: Observed) -> bool:
+    """A failed call does not excuse whatever goes wrong later in the run, after another call has worked."""
+    if observed.last_failure not in {"", INTERRUPTED}:
+        return True
+    if isinstance(outcome, Failed | Retried | TimedOut):
+        errors = list(with_causes(outcome.error))
+        kinds = [type(each).__name__ for each in errors]
+        failure = host_failure(errors)
+    elif observed.caught:
+        kinds = [observed.caught]
+        failure = observed.caught_failure
+    else:
+        return observed.has_host_failure
+    if failure in CERTAIN:
+        return True
+    if observed.last_failure == INTERRUPTED or observed.unanswered:  # any error cancels the other calls of a coroutine
+        return "PoolTimeout" not in kinds and any("Timeout" in kind or "TimeLimit" in kind for kind in kinds)
+    return observed.has_host_failure and (bool(failure) or any(kind in STATUS_ERRORS for kind in kinds))
 
 
 def _own_symptom(outcome: Outcome, observed: Observed) -> Symptom | None:

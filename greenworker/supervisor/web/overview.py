@@ -470,6 +470,8 @@ def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             key: sum(row[key] for row in rows)
             for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals")
         },
+        "failures": sum(row.get("failures", 0) for row in rows),  # a worker of 0.10.0 has none
+        "last_failure": max(rows, key=lambda row: row.get("failures", 0)).get("last_failure", ""),
         "seconds": sum(seconds) / len(seconds) if seconds else None,
         "limit": sum(row["limit"] for row in limited) if limited else None,
         "reason": (limited or rows)[0]["reason"],

@@ -6,10 +6,12 @@ from statistics import mean
 
 import pytest
 
-from greenworker.adaptive.policy import MAX_LISTED, MAX_SERVICES, Verdict
+from greenworker.adaptive.policy import MAX_FAILING, MAX_LISTED, MAX_LISTED_FAILING, MAX_SERVICES, Verdict
 from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
 from greenworker.base.observations import SSH_PREFIX, TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime, SshLogin
+from greenworker.diagnosis.model import Deployment
+from greenworker.diagnosis.refusals import check_failing_hosts, check_outages
 from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, PolledLock, Server
 from tests.support.tiers import quick_only
 
@@ -402,3 +404,65 @@ def test_calls_per_minute_are_right_from_the_start_and_after_a_pause(seconds, ex
         row = service.describe(start + seconds)
         assert row["calls_per_minute"] == pytest.approx(expected, abs=1)
         assert row["refusals_per_minute"] == pytest.approx(expected / 2, abs=1)
+
+
+def deliveries(hosts, is_bad, end, verdict=Verdict.FAILURE):
+    """Return a body that calls so many hosts in turn."""
+    numbers = itertools.cycle(range(hosts))
+
+    def body(run):
+        number = next(numbers)
+        run.observe(CallStarted(0, f"host{number}:443"))
+        if not is_bad(number, run):
+            yield 0.3
+            run.observe(CallEnded(0, status=200))
+            return True
+        yield 5 if end.get("refusal") == "timeout" else 0.002
+        run.observe(CallEnded(0, **end))
+        run.verdict = verdict
+        return False
+
+    return body
+
+
+UNRESOLVED = {"failure": "name not resolved"}
+
+
+@pytest.mark.parametrize("verdict", [Verdict.FAILURE, Verdict.SUCCESS])
+@pytest.mark.parametrize("end", [UNRESOLVED, {"refusal": "timeout"}, {"status": 403}], ids=str)
+def test_a_seventh_of_the_hosts_failing_does_not_slow_down_the_others(end, verdict):
+    backlog = Backlog(task=deliveries(1_000, lambda number, run: number % 7 == 0, end, verdict)).run(20)
+    assert backlog.rate(since=15) > 0.8 * FULL_RATE
+    assert backlog.lines == []
+
+
+def test_a_resolver_that_is_down_uses_up_the_backlog_at_the_baseline():
+    backlog = Backlog(task=deliveries(1_000, lambda number, run: run.backlog.now > 5, UNRESOLVED)).run(7)
+    assert backlog.explain()[:2] == (FLOOR, "refusals")
+
+
+@pytest.mark.parametrize(("every", "count", "failures"), [(50, "100", 2), (3, f"at least {MAX_FAILING:,}", 1)])
+def test_failing_hosts_stay_visible_among_thousands(every, count, failures):
+    backlog = Backlog(task=deliveries(5_000, lambda number, run: number % every == 0, UNRESOLVED)).run(30)
+    policy = backlog.policy
+    assert len(policy._services) <= MAX_SERVICES
+    rows = policy.services(backlog.now).values()
+    assert len(rows) <= MAX_LISTED + MAX_LISTED_FAILING
+    assert sum(row["failures"] >= failures for row in rows) >= MAX_LISTED_FAILING
+    (finding,) = host_findings(backlog)
+    assert finding.text.startswith(f"The last call to {count} host(s) has failed, in task: host")
+
+
+def test_many_hosts_that_are_down_give_few_findings_and_none_after_their_recovery():
+    end = {"refusal": "connection refused"}
+    backlog = Backlog(task=deliveries(100, lambda number, run: number < 15 and run.backlog.now < 15, end)).run(14)
+    assert [each.kind for each in host_findings(backlog)] == ["service_down"] * 3 + ["failing_hosts"]
+    assert host_findings(backlog.run(10)) == []
+
+
+def host_findings(backlog):
+    policy, now = backlog.policy, backlog.now
+    found = Deployment(
+        now, vitals={"node": {"outages": policy.outages(now), "failing_hosts": policy.failing_hosts(now)}}
+    )
+    return [*check_outages(found), *check_failing_hosts(found)]

@@ -6,7 +6,7 @@ import pytest
 
 from greenworker.isolation.children.channel import Usage
 from greenworker.isolation.placement.blocks import Blocks
-from greenworker.isolation.placement.failures import HANG, REFUSAL, Failures, Symptom
+from greenworker.isolation.placement.failures import BAD_HOST, HANG, REFUSAL, Failures, Symptom
 from greenworker.isolation.placement.profiles import ChildRuns, Examination, Profile, WarmUp
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 
@@ -135,13 +135,28 @@ def test_name_ends_up_in_children_only_if_it_fails_less_there(seed):
 
 
 @pytest.mark.parametrize(
-    ("symptom", "successes", "is_undone"), [(BUG, 1, True), (BUG, 10, False), (HANG, 0, False), (REFUSAL, 0, False)]
+    ("symptom", "successes", "is_undone"),
+    [(BUG, 1, True), (BUG, 10, False), (HANG, 0, False), (REFUSAL, 0, False), (BAD_HOST, 0, False)],
 )
 def test_only_errors_right_after_a_move_undo_it(symptom, successes, is_undone):
     failures = Failures()
     failures.on_move(is_green=False)
     proposals = [failures.add_child_run(each) for each in [None] * successes + [symptom] * 30]
     assert ((Cause.FAILS_IN_CHILDREN, symptom.kind) in proposals) == is_undone
+
+
+@pytest.mark.parametrize(("is_promoted", "successes", "moves"), [(True, 0, True), (True, 1, False), (False, 0, False)])
+def test_bad_hosts_count_only_if_no_run_has_worked_since_the_promotion(is_promoted, successes, moves):
+    failures = Failures()
+    if is_promoted:
+        failures.on_move(is_green=True)
+    proposals = [failures.add_green_failure(BAD_HOST, successes + number) for number in range(1, 200)]
+    assert proposals[:9] == [None] * 9
+    assert any(proposals) == moves
+    failures.on_move(is_green=False)
+    for _ in range(3):
+        failures.add_child_run(None)
+    assert failures.fails_only_green(199) is None
 
 
 @pytest.mark.parametrize(
