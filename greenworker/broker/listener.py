@@ -162,8 +162,10 @@ class Listener:
                 return
             except (BrokerError, StateFolderError) as exc:
                 self._record_failure(exc)
-            except Exception as exc:  # kombu cannot decode a broadcast; a new connection will not receive it again
-                logger.error("Cannot decode a broadcast; reconnecting: %r", exc)
+            except Exception as exc:  # such as a broadcast that kombu cannot decode; it is not received again
+                if not self._outage_logged:
+                    logger.exception("Unexpected error while listening for broadcasts; reconnecting")
+                self._record_failure(BrokerError(f"{type(exc).__name__}: {exc}"))
             finally:
                 self._close()
                 self._attempted.set()

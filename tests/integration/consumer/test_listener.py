@@ -124,7 +124,27 @@ def test_undecodable_broadcast_does_not_stop_listener(redis_url: str, caplog: py
             return hears()
 
         wait_until(is_reached)
-    assert "Cannot decode a broadcast; reconnecting" in caplog.text
+    assert "Unexpected error while listening for broadcasts; reconnecting" in caplog.text
+
+
+def test_lasting_unexpected_error_is_reported_as_an_outage(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    def queue_of(connection: Any) -> Any:
+        if has_started.is_set():
+            raise ValueError("not the broker's fault")
+        return make_mailbox().get_queue(NODE)
+
+    has_started = threading.Event()
+    ears = Listener(lambda: open_any([redis_url], ConnectionOptions()))
+    ears.subscribe(Subscription(queue_of, lambda message: None))
+    ears.start()
+    try:
+        has_started.set()
+        ears.reopen()
+        wait_until(lambda: "Remote control cannot reach this worker" in caplog.text)
+    finally:
+        ears.stop()
+    assert caplog.messages[-1].endswith("ValueError: not the broker's fault")
+    assert "decode" not in " ".join(caplog.messages)
 
 
 @contextmanager
