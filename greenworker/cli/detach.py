@@ -10,13 +10,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import select
 import subprocess
 import sys
 import time
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 
+from greenworker.base.readable import wait_readable
 from greenworker.cli.output import print_stderr
 from greenworker.cli.process import STDERR, STDOUT, Invocation, node_path
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, GreenworkerError, UsageError
@@ -61,7 +61,7 @@ def _read_report(reader: int, process: subprocess.Popen[bytes]) -> bytes:
     deadline = time.monotonic() + START_TIMEOUT
     while READY not in report and time.monotonic() < deadline:
         has_exited = process.poll() is not None
-        is_readable = select.select([reader], [], [], 0)[0]
+        is_readable = wait_readable([reader], 0)
         chunk = os.read(reader, 65_536) if is_readable else b""
         report += chunk
         if LOADED in chunk:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextvars
 import math
 import select
+import selectors
 import signal
 import socket
 import sys
@@ -50,11 +51,22 @@ def prepare(pool: str) -> None:
         _keep_asgiref_locals(green_thread_id)
         if (kombu := sys.modules.get("kombu.utils.compat")) is not None:
             vars(kombu)["_environment"] = None  # by which Celery chooses how to wait for results
+        _restore_pollers()
         _fork_by_default()
         _pickle_sockets(green_socket)
 
     on_undo(reset_process)
     after_undo(convert)
+
+
+def _restore_pollers() -> None:
+    """Give back ``epoll`` and ``poll`` to modules that missed them at import, and chose ``select`` with its limit."""
+    if not hasattr(select, "epoll"):  # the project has applied the patches again
+        return
+    if (eventio := sys.modules.get("kombu.utils.eventio")) is not None:
+        vars(eventio)["epoll"] = select.epoll
+    if (connection := sys.modules.get("multiprocessing.connection")) is not None:
+        vars(connection)["_WaitSelector"] = selectors.PollSelector
 
 
 def instances_of(*classes: type) -> list[Any]:

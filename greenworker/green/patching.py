@@ -225,11 +225,13 @@ def _patch_gevent() -> list[PatchFinding]:
         with cached_entry_points():
             monkey.patch_all()
     guard.require("gevent")
-    from greenworker.green.socket_waits import wait_with_bare_timers  # these must not be imported before patching
+    from greenworker.green.high_descriptors import patch_gevent_select  # these must not be imported before patching
+    from greenworker.green.socket_waits import wait_with_bare_timers
     from greenworker.green.tls import patch_tls
 
     patch_tls()
     _refuse_concurrent_polls()
+    patch_gevent_select(monkey.get_original)
     wait_with_bare_timers()
     patch_when_imported("gevent.resolver.thread", _patch_resolver)
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.

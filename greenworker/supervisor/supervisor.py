@@ -10,7 +10,6 @@ import itertools
 import logging
 import math
 import os
-import select
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -19,6 +18,7 @@ from functools import partial
 from typing import Any
 from uuid import uuid4
 
+from greenworker.base.readable import wait_readable
 from greenworker.base.units import format_duration, format_size
 from greenworker.errors import SettingsError, UsageError
 from greenworker.service.early_signals import (
@@ -113,7 +113,7 @@ class Supervisor:
         self._maintain(self.last_iteration_at)
         self._notify_systemd()
         readers: list[Any] = [signal_fd, *(each for child in self._table.entries for each in child.sockets)]
-        if signal_fd in select.select(readers, [], [], POLL_INTERVAL)[0]:
+        if signal_fd in wait_readable(readers, POLL_INTERVAL):
             for signum in os.read(signal_fd, 64):
                 self.handle_signal(signal.Signals(signum))
         for child in self._table.entries:

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import operator
-import select
 import socket
 from contextlib import suppress
 
+from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
 from greenworker.beat.scheduler import STOP_TIMEOUT, Scheduler, beat_store
 from greenworker.beat.timetable import periodic_tasks
@@ -40,7 +40,7 @@ def serve_beat(worker: WorkController, descriptor: int) -> None:
     scheduler.start()
     with socket.socket(fileno=descriptor) as channel:
         with suppress(ConnectionError):  # the worker has died
-            while not select.select([channel], [], [], CHECK_INTERVAL)[0]:
+            while not wait_readable([channel], CHECK_INTERVAL):
                 if leads != bool(scheduler.leads):
                     channel.send(bytes([leads := not leads]))
         scheduler.stop()

@@ -19,7 +19,6 @@ import json
 import logging
 import os
 import posix
-import select
 import signal
 import socket
 import sys
@@ -29,6 +28,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from greenworker.base.readable import wait_readable
 from greenworker.green.base import Backend
 from greenworker.green.forking import fork_worker
 from greenworker.integrations.forking import close_django_connections, flush_libraries, reset_libraries
@@ -112,7 +112,7 @@ class Template:
     def _serve_once(self) -> Fork | None:
         is_busy = self._control is None or self._waiting
         sockets = self._links if self._control is None else [self._control, *self._links]
-        readable = select.select(sockets, [], [], BUSY_INTERVAL if is_busy else IDLE_INTERVAL)[0]
+        readable = wait_readable(sockets, BUSY_INTERVAL if is_busy else IDLE_INTERVAL)
         self._forks = list(filter(process_exists, self._forks))
         self._predecessors = list(filter(process_exists, self._predecessors))
         for link in [each for each in self._links if each in readable]:

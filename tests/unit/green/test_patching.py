@@ -110,6 +110,12 @@ def test_libraries_find_a_plain_process_after_the_patches_are_undone(pool: str) 
     run_patched(pool, load_program("green_patching/after_undo"))
 
 
+@green_pools
+@pytest.mark.full
+def test_descriptors_above_1023_can_be_waited_on(pool: str) -> None:
+    run_patched(pool, load_program("green_patching/high_descriptors"))
+
+
 @pytest.mark.full
 def test_patching_searches_for_entry_points_once() -> None:
     """Each search reads the metadata of all installed packages."""
