@@ -292,7 +292,7 @@ def check_actions(site: Site, running_id: str) -> None:
 
 def check_reload(site: Site) -> None:
     """The new worker takes tasks while the calls of the old one go on."""
-    site.worker.send(signal.SIGHUP)
+    assert run_in_process(site.scene.folder, "reload", str(site.worker.pid))[0] == 0
     site.worker.wait_for_line(rf"Quiet: .* {site.count - 1} running", TIMEOUT)
     assert site.use_kombu("reloaded") == "reloaded"
     site.answer()
