@@ -71,7 +71,8 @@ class IdleConnections:
         self._entries[entry] = True
         self._stacks.setdefault(key, []).append(entry)
         if len(self._entries) > MAX_IDLE:
-            self._expire(list(self._entries)[0])  # noqa: RUF015 - another thread may change it under an iterator
+            for oldest in list(self._entries)[:-MAX_IDLE]:
+                self._expire(oldest)
         with suppress(RuntimeError):  # there can be no more threads. The response is good, and the next call retries
             self._sweeper.start()
 

@@ -251,7 +251,7 @@ def test_two_workers_share_a_limit_per_host(app: str, tmp_path: Path, request: p
         def command(*words: str) -> str:
             return run(tmp_path, *words, "-A", f"{MODULE}:{app}", "-C", "client.ini").stdout
 
-        backlog = command("queues", "--by-key")
+        backlog = command("queues", "--by-key", "--json")
         assert "url.host=busy.example" in backlog
         assert "secret" not in backlog
         reply = command("control", "max_running", "tests.free.per_host", "1", "--json")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -103,7 +104,9 @@ def define(app: Any) -> Any:
     app.task(name="tests.time.coded", time_limit=600)(call)
     app.task(name="tests.free.limited", max_running="2")(call)
     app.task(name="tests.hosts.deliver")(_deliver)
-    app.task(name="tests.free.per_host", max_running="2 per host of argument url", running_scope="cluster")(_deliver)
+    with suppress(ValueError):  # older releases load this module too, and do not know the key
+        per_host = {"max_running": "2 per host of argument url", "running_scope": "cluster"}
+        app.task(name="tests.free.per_host", **per_host)(_deliver)
     automatic = {"autoretry_for": (Exception,), "dont_autoretry_for": (LookupError,), "default_retry_delay": 20}
     app.task(name="tests.handling", bind=True, **automatic)(_handling)
     return app
