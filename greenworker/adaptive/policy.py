@@ -75,6 +75,7 @@ class Observed:
     last_failure: str = ""  # how the last call has failed, if its host is to blame
     last_status: tuple[Service, int] | None = None  # of the last call, if that is from 300 to 499
     unanswered: int = 0  # the calls and connections for which it waits now
+    connecting_since: float = math.inf  # urllib3's call begins only once that has ended or failed
     has_streamed: bool = False
     has_logged_error: bool = False
     has_retried: bool = False
@@ -170,6 +171,7 @@ class ConcurrencyPolicy:
                 service.count_end(now, now - call.began_at, "", call.open_calls)
         elif isinstance(seen, Connecting):
             run.unanswered += -1 if seen.is_finished else 1
+            run.connecting_since = math.inf if seen.is_finished else now
         elif isinstance(seen, MailTime):
             self._fixed_rules.on_mail_time(task, run.fixed, seen, now - started_at)
         elif isinstance(seen, SshLogin):
@@ -205,7 +207,7 @@ class ConcurrencyPolicy:
             service.active_at = now
         else:
             del run.open_calls[seen.number]
-            service.count_end(now, now - call.began_at, seen.refusal, call.open_calls)
+            service.count_end(now, now - min(call.began_at, run.connecting_since), seen.refusal, call.open_calls)
         run.has_server_error |= seen.is_error
         self._note_failure(task, run, service, seen, now)
         if service in run.last_refused:

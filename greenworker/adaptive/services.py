@@ -46,6 +46,7 @@ class ServiceUser(Protocol):
     """See TaskState."""
 
     name: str
+    changed_hosts_at: float
     running: int
     progress_at: float
 
@@ -230,9 +231,11 @@ class Service:
     def outage(self, now: float) -> dict[str, Any] | None:
         if self._in_a_row < OUTAGE_REFUSALS or now > self._refused_at + RECENT:
             return None
+        # A burst for one customer makes a task the user of that customer's host.
+        has_changed_hosts = any(user.changed_hosts_at > -math.inf for user in self.users)
         return {
             "tasks": sorted(user.name for user in self.users) or sorted(self.callers),
-            "is_one_of_many": not self.users,
+            "is_one_of_many": not self.users or has_changed_hosts,
             "refusal": self.last_refusal,
             "calls": self._in_a_row,
         }

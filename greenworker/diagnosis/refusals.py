@@ -89,13 +89,20 @@ def check_failing_hosts(found: Deployment) -> Iterator[Finding]:
     if is_reported or max(count, *calls.values()) < MIN_FAILURES:
         return
     is_exact = len(reports) == 1 and reports[0]["is_complete"]
-    tasks = listing(task for row in rows.values() for task in row["tasks"])
+    callers = {task for row in rows.values() for task in row["tasks"]}
     worst = [f"{host} ({rows[host]['failure']}, {number:,} in a row)" for host, number in calls.most_common(MAX_HOSTS)]
-    text = f"The last call to {'' if is_exact else 'at least '}{count:,} host(s) has failed, in {tasks}"
-    fix = (
-        "correct or remove their addresses; greenworker inspect services has more. To pause only a failing host's "
-        "tasks, give them a circuit breaker, such as pause_after = 5 failures in 1m per host of argument url"
+    text = (
+        f"The last call to {'' if is_exact else 'at least '}{count:,} host(s) has failed, in {listing(sorted(callers))}"
     )
+    fix = (
+        "if all hosts fail alike, check this machine's network and resolver. Otherwise correct or remove their "
+        "addresses; greenworker inspect services has more"
+    )
+    if callers - {breaker["name"] for breaker in found.breakers}:
+        fix += (
+            ". To pause only a failing host's tasks, give them a circuit breaker, such as "
+            "pause_after = 5 failures in 1m per host of argument url"
+        )
     yield Finding(WARNING, "hosts", f"{text}: {', '.join(worst)}", fix, "failing_hosts")
 
 

@@ -9,7 +9,15 @@ import pytest
 from greenworker.adaptive.policy import MAX_FAILING, MAX_LISTED, MAX_LISTED_FAILING, MAX_SERVICES, Verdict
 from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
-from greenworker.base.observations import SSH_PREFIX, TOO_MANY_REQUESTS, CallEnded, CallStarted, MailTime, SshLogin
+from greenworker.base.observations import (
+    SSH_PREFIX,
+    TOO_MANY_REQUESTS,
+    CallEnded,
+    CallStarted,
+    Connecting,
+    MailTime,
+    SshLogin,
+)
 from greenworker.diagnosis.model import Deployment
 from greenworker.diagnosis.refusals import check_failing_hosts, check_outages
 from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, PolledLock, Server
@@ -458,6 +466,26 @@ def test_many_hosts_that_are_down_give_few_findings_and_none_after_their_recover
     backlog = Backlog(task=deliveries(100, lambda number, run: number < 15 and run.backlog.now < 15, end)).run(14)
     assert [each.kind for each in host_findings(backlog)] == ["service_down"] * 3 + ["failing_hosts"]
     assert host_findings(backlog.run(10)) == []
+
+
+def test_after_a_burst_for_one_dead_host_the_advised_breaker_has_a_key():
+    healthy = deliveries(200, lambda number, run: False, {})
+    dead = deliveries(1, lambda number, run: True, {"refusal": "timeout"})
+    backlog = Backlog(task=lambda run: (healthy if run.backlog.now < 5 else dead)(run)).run(200)
+    (finding,) = host_findings(backlog)
+    assert finding.fix.endswith("pause_after = 5 failures in 1m per argument NAME")
+
+
+def test_a_call_that_fails_to_connect_counts_the_time_for_that():
+    def body(run):
+        run.observe(Connecting(is_finished=False))
+        yield 2
+        for seen in CallStarted(0, "api:443"), CallEnded(0, "timeout"), Connecting(is_finished=True):
+            run.observe(seen)
+        return False
+
+    backlog = Backlog(task=body).run(10)
+    assert backlog.policy.services(backlog.now)["api:443"]["seconds"] == pytest.approx(2)
 
 
 def host_findings(backlog):
