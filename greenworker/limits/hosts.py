@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from urllib.parse import unquote
 
 MAX_HOST_CHARS = 254  # the longest name in DNS, with its trailing dot
 
@@ -30,7 +31,7 @@ def host_of(url: object) -> str | None:
     try:
         if found["address"]:
             return f"[{ipaddress.IPv6Address(found['address'].partition('%')[0])}]"
-        name = found["name"].encode("idna").decode().lower().removesuffix(".")
+        name = unquote(found["name"]).encode("idna").decode().lower().removesuffix(".")
     except ValueError:  # it is no valid address or name
         return None
     return name if _NAME.fullmatch(name) else None

@@ -16,6 +16,8 @@ from greenworker.app.task_keys import label_of, parking_keys, values_of
 from greenworker.base.records import record
 from greenworker.broker.health import age_of_oldest
 from greenworker.errors import MalformedMessage, UsageError
+from greenworker.limits.hosts import host_of
+from greenworker.limits.notation import HOST_OF
 from greenworker.limits.store import SideQueue
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.protocol.signing import check_signature
@@ -73,11 +75,13 @@ class ParkingKeys:
         if not equals or name not in self.names:
             expected = " or ".join(f"{each}=VALUE" for each in self.names)
             raise UsageError(f"expected a key such as {expected}, got {label!r:.100}")
+        keys = {limit: key for limit, key in self.by_limit.items() if key.name == name}
         values = values_of(text)
+        if any(key.kind.startswith(HOST_OF) for key in keys.values()):
+            values.append(host_of(text) or text)
         digests = {
             limit: tuple(key.digest(scope, value) for value in values for scope in (limit, "fair"))
-            for limit, key in self.by_limit.items()
-            if key.name == name
+            for limit, key in keys.items()
         }
         return lambda side: side.key.startswith(digests.get(side.task, ()))
 

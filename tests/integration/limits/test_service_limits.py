@@ -256,7 +256,7 @@ def test_two_workers_share_a_limit_per_host(app: str, tmp_path: Path, request: p
         assert "secret" not in backlog
         reply = command("control", "max_running", "tests.free.per_host", "1", "--json")
         assert "at most 1 at once per host of argument url" in reply
-        assert re.search(r"\d\d message", command("purge", "--key", "url.host=busy.example", "--force"))
+        assert re.search(r"\d\d message", command("purge", "--key", "url.host=Busy.Example", "--force"))
 
 
 def test_limits_with_different_keys(scene: Services) -> None:

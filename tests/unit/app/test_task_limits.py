@@ -173,6 +173,7 @@ def host_key(url: Any) -> Any:
         ("http://example.org\\@other.example/", "example.org"),
         (" example.org:8080/hook ", "example.org"),
         ("ann:secret@example.org", "example.org"),
+        ("http://www%2eexample.org/", "www.example.org"),
         ("//example.org?a", "example.org"),
         ("https://BÜCHER.example/", "xn--bcher-kva.example"),
         ("https://xn--bcher-kva.example/", "xn--bcher-kva.example"),
