@@ -394,6 +394,8 @@ ROWS = (
             "httpx._client": "HTTPTransport",
             "httpx._config": "DEFAULT_LIMITS",
             "httpx:HTTPTransport()": "_pool",
+            "httpcore:HTTPConnection()": "_connection",
+            "httpcore:HTTP11Connection()": "_h11_state",
         },
     ),
     Row(
@@ -413,6 +415,8 @@ ROWS = (
             "httpx2._client": "HTTPTransport",
             "httpx2._config": "DEFAULT_LIMITS",
             "httpx2:HTTPTransport()": "_pool",
+            "httpcore2:HTTPConnection()": "_connection",
+            "httpcore2:HTTP11Connection()": "_h11_state",
         },
     ),
     Row(

@@ -27,6 +27,7 @@ SHARING = [
     f"{REUSE}::test_calls_share_a_connection_and_nothing_else",
     f"{REUSE}::test_a_connection_is_not_shared_across_verification_settings",
     f"{REUSE}::test_an_unfinished_call_closes_its_connection",
+    f"{REUSE}::test_bytes_beyond_a_response_do_not_reach_the_next_call",
     "integration/integrations/test_shared_http_clients.py",
 ]
 TESTS = {

@@ -147,7 +147,7 @@ class SharingTransport:
     def _release(self, key: Hashable, transport: Any, admitted: Any, is_complete: bool) -> None:
         if self._limit:
             self._limit.release(admitted)
-        if is_complete and may_share():
+        if is_complete and may_share() and _is_between_calls(transport):
             idle_connections.put(key, transport, type(transport).close)
         elif transport is not None:
             transport.close()
@@ -166,6 +166,18 @@ class SharingTransport:
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
+
+
+def _is_between_calls(transport: Any) -> bool:
+    """Return whether a transport has an idle connection, on which the server has sent no more than its response.
+
+    httpcore would take any surplus, such as the body of a 204, for the beginning of the next response.
+    """
+    for connection in transport._pool.connections:
+        if connection.is_idle():
+            surplus, _ = connection._connection._h11_state.trailing_data
+            return not surplus
+    return False
 
 
 @functools.lru_cache(MAX_CONTEXTS)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import resource
 import socket
 import threading
 import time
@@ -29,6 +30,7 @@ from greenworker.green.backends import is_patched
 IDLE_TIMEOUT = 0.75
 SWEEP_INTERVAL = 0.25  # seconds
 MAX_IDLE = 500  # about what one core releases within IDLE_TIMEOUT
+FILES_PER_IDLE = 16  # of the limit on open files: a low one must be left to the running calls
 # These schemes log the connection in, so that its later requests need no credentials.
 CONNECTION_LOGIN = re.compile(r"\s*(NTLM|Negotiate|Kerberos|CredSSP)\b", re.IGNORECASE)
 
@@ -70,8 +72,10 @@ class IdleConnections:
         entry = Entry(key, connection, dispose, time.monotonic() + IDLE_TIMEOUT)
         self._entries[entry] = True
         self._stacks.setdefault(key, []).append(entry)
-        if len(self._entries) > MAX_IDLE:
-            for oldest in list(self._entries)[:-MAX_IDLE]:
+        file_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        max_idle = min(MAX_IDLE, file_limit // FILES_PER_IDLE)
+        if len(self._entries) > max_idle:
+            for oldest in list(self._entries)[:-max_idle]:
                 self._expire(oldest)
         with suppress(RuntimeError):  # there can be no more threads. The response is good, and the next call retries
             self._sweeper.start()

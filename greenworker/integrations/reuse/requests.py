@@ -103,6 +103,8 @@ def _is_between_calls(connection: Any) -> bool:
     response = getattr(connection, "_HTTPConnection__response", None)
     if connection.sock is None or response is None:
         return False
+    if hasattr(connection.sock, "pending") and connection.sock.pending():  # decrypted bytes, which no poll sees
+        return False
     # http.client takes "103 Early Hints" for the response, and the real one would go to the next call.
     return bool(response.isclosed() and not response.length and response.status >= 200)
 

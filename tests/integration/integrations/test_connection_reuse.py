@@ -116,6 +116,12 @@ def test_a_connection_that_the_server_has_closed_is_replaced(
 
 @libraries
 @places
+def test_bytes_beyond_a_response_do_not_reach_the_next_call(scene: Scene, place: str, library: str) -> None:
+    assert scene.run(place, "after_surplus", library) == [204, 200, 204, 200]
+
+
+@libraries
+@places
 def test_no_request_is_repeated(scene: Scene, server: KeepAliveServer, place: str, library: str) -> None:
     path = new_path("drop")
     assert scene.run(place, "dropped", library, path) == "failed"
@@ -155,13 +161,13 @@ def test_a_forked_process_gets_none_of_the_connections(scene: Scene, library: st
     assert in_fork != before
 
 
-@pytest.mark.parametrize("library", LIBRARIES[:2])
+@pytest.mark.parametrize(("library", "bound"), [("requests", "MAX_IDLE"), ("httpx", "FILES_PER_IDLE")])
 @places
 def test_idle_connections_are_bounded_and_closed_when_traffic_ends(
-    scene: Scene, server: KeepAliveServer, place: str, library: str
+    scene: Scene, server: KeepAliveServer, place: str, library: str, bound: str
 ) -> None:
     path = new_path("held")
-    result = scene.call(place, "burst", library, path, 10)
+    result = scene.call(place, "burst", library, path, 10, bound)
     wait_until(lambda: server.requests[path] == 10)
     server.release(path)
     connections, idle = result.get(timeout=20)

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import resource
 import shutil
 import socket
 import ssl
@@ -135,6 +136,10 @@ def after_server_has_closed(library, path, closed):
     return before, connection(library)
 
 
+def after_surplus(library):
+    return [library.post(URL + path, timeout=20).status_code for path in ("/surplus", "/", "/surplus", "/")]
+
+
 def dropped(library, path):
     connection(library)
     try:
@@ -196,9 +201,10 @@ def after_fork(library):
     return before, in_fork, connection(library)
 
 
-def burst(library, path, count):
-    """Return the connections of concurrent calls, and how many are idle afterwards if there is room for three."""
-    with mock.patch.object(idle, "MAX_IDLE", 3), ThreadPoolExecutor(count) as threads:
+def burst(library, path, count, bound):
+    """Return the connections of concurrent calls, and how many are idle afterwards if ``bound`` allows three."""
+    value = 3 if bound == "MAX_IDLE" else resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3
+    with mock.patch.object(idle, bound, value), ThreadPoolExecutor(count) as threads:
         first = set(threads.map(lambda _: connection(library, path), range(count)))
         return sorted(first), len(idle.idle_connections._entries)
 

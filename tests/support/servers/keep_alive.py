@@ -83,6 +83,8 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf")
             self.rfile.peek(1)
             self.wfile.write(b" a job")
+        elif action == "surplus":
+            self.wfile.write(b"HTTP/1.1 204 No Content\r\n\r\n" + b"x" * 10_000)  # more than http.client buffers
         elif action == "held":
             with self.server.changed:
                 self.server.changed.wait_for(lambda: self.path in self.server.released, TIMEOUT)
