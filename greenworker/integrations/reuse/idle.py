@@ -54,24 +54,25 @@ class IdleConnections:
 
     def _reset(self) -> None:
         self._entries: OrderedDict[Entry, bool] = OrderedDict()  # the oldest first
-        self._stacks: dict[Hashable, list[Entry]] = {}  # only an index: an entry that it lacks just expires
+        self._by_key: dict[Hashable, list[Entry]] = {}  # only an index: an entry that it lacks just expires
         self._sweeper = LoopThread("idle-connections", self._sweep)
 
     def take(self, key: Hashable) -> Any:
-        """Return the connection that was released last, or None. Its server may have closed it."""
-        try:
-            entry = self._stacks[key][-1]
-        except (KeyError, IndexError):
-            return None
-        if time.monotonic() < entry.deadline and self._remove(entry):
-            return entry.connection
+        """Return the oldest connection that has not expired, or None. Its server may have closed it.
+
+        Taking the newest would let the others expire between two bursts, and one call in nine then had to connect.
+        """
+        now = time.monotonic()
+        for entry in self._by_key.get(key, []).copy():
+            if now < entry.deadline and self._remove(entry):
+                return entry.connection
         return None
 
     def put(self, key: Hashable, connection: Any, dispose: Callable[[Any], object]) -> None:
         """Offer a connection whose response has been read to its end."""
         entry = Entry(key, connection, dispose, time.monotonic() + IDLE_TIMEOUT)
         self._entries[entry] = True
-        self._stacks.setdefault(key, []).append(entry)
+        self._by_key.setdefault(key, []).append(entry)
         file_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         max_idle = min(MAX_IDLE, file_limit // FILES_PER_IDLE)
         if len(self._entries) > max_idle:
@@ -82,11 +83,11 @@ class IdleConnections:
 
     def _remove(self, entry: Entry) -> bool:
         """Return False if another thread has removed it first."""
-        stack = self._stacks.get(entry.key, [])
+        same_key = self._by_key.get(entry.key, [])
         with suppress(ValueError):
-            stack.remove(entry)
-        if not stack:
-            self._stacks.pop(entry.key, None)
+            same_key.remove(entry)
+        if not same_key:
+            self._by_key.pop(entry.key, None)
         return self._entries.pop(entry, False)
 
     def _expire(self, entry: Entry) -> None:

@@ -65,6 +65,11 @@ def test_calls_share_a_connection_and_nothing_else(scene: Scene, place: str, lib
     assert first["connection"] != scene.run(place, "at_import")
 
 
+def test_idle_connections_take_turns_so_that_none_expires_between_bursts(scene: Scene) -> None:
+    opened, reused = scene.run("green", "in_turn", "requests")
+    assert sorted(reused) == sorted(opened)
+
+
 @libraries
 @places
 def test_a_connection_is_not_shared_across_verification_settings(scene: Scene, place: str, library: str) -> None:

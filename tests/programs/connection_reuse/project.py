@@ -33,6 +33,9 @@ CLIENT.post(URL, timeout=20)  # as a check at startup does
 
 
 def call(name, library=None, *args):
+    if name not in {"sweepers", "limited"}:  # begin without the connections of earlier tests
+        for entry in list(idle.idle_connections._entries):
+            idle.idle_connections._expire(entry)
     return globals()[name](*([importlib.import_module(library)] if library else []), *args)
 
 
@@ -65,6 +68,12 @@ def one_after_another(library):
     with new_client(library) as client:
         second = post(client)
     return [first, second, post(library)]
+
+
+def in_turn(library):
+    with ThreadPoolExecutor(2) as threads:
+        opened = list(threads.map(lambda _: connection(library, "/slow"), range(2)))
+    return opened, [connection(library) for _ in range(2)]
 
 
 def verification_settings(library):
