@@ -136,6 +136,7 @@ to keep its core busy.
 The rate counts the successful deliveries in {measured:g} s of a backlog, after the same warm-up for all workers. With
 a `Session`, Celery and Dramatiq get {session_warmup:g} s instead, because they load the CA certificates for each new
 connection. The memory is that of all processes (PSS), including the child in which greenworker examines the task.
+greenworker had the changes that the [changelog](../../CHANGELOG.md) lists as unreleased.
 """
 HEALTHY_HOSTS = """\
 In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` may open and keep `-c` connections,
