@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-import requests
 
 from greenworker.adaptive.policy import ConcurrencyPolicy, Observed
 from greenworker.base.host_failures import INTERRUPTED
@@ -60,7 +59,7 @@ def request_after(*observations):
     ],
 )
 def test_a_call_that_fails_in_the_worker_itself_is_not_blamed_on_its_host(cause, is_hosts):
-    error = requests.ConnectionError()
+    error = httpx.ConnectError("")
     error.__cause__ = cause
     request = request_after(CallEnded(0, failure=failure_in(error)))
     assert (symptom_of(request, Failed(error, "")) is BAD_HOST) == is_hosts
@@ -69,9 +68,9 @@ def test_a_call_that_fails_in_the_worker_itself_is_not_blamed_on_its_host(cause,
 @pytest.mark.parametrize(
     ("end", "error", "is_hosts"),
     [
-        ({"status": 404, "is_client_error": True}, requests.HTTPError(), True),
+        ({"status": 404, "is_client_error": True}, httpx.HTTPError(""), True),
         ({"status": 404, "is_client_error": True}, KeyError(), False),
-        ({"status": 400}, requests.HTTPError(), False),
+        ({"status": 400}, httpx.HTTPError(""), False),
         ({"status": 200}, ConnectionResetError(), False),
         ({"failure": INTERRUPTED}, TimeoutError(), True),
         ({"failure": INTERRUPTED}, KeyError(), False),
