@@ -15,9 +15,6 @@ from typing import Any
 
 from greenworker.catalog import guard
 
-# For each of select's three lists, the events of ``poll`` that Linux counts as ready.
-READY_EVENTS = (select.POLLIN | select.POLLHUP | select.POLLERR, select.POLLOUT | select.POLLERR, select.POLLPRI)
-
 Original = Callable[[str, str], Any]  # returns the unpatched attribute of a module
 
 
@@ -37,8 +34,10 @@ class ImmediateSelect:
             return self._select_with_poll(lists)
 
     def _select_with_poll(self, lists: Iterable[list[Any]]) -> tuple[list[Any], ...]:
+        # The events that Linux counts for each of the three lists. Windows imports this module, and has none of them.
+        ready_events = select.POLLIN | select.POLLHUP | select.POLLERR, select.POLLOUT | select.POLLERR, select.POLLPRI
         ready = []
-        for objects, wanted in zip(lists, READY_EVENTS, strict=True):
+        for objects, wanted in zip(lists, ready_events, strict=True):
             poll = self._poll()
             for each in objects:
                 poll.register(each, wanted)
